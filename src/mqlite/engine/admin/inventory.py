@@ -1,4 +1,4 @@
-"""Counts the messages of all queues by state, and measures the lag of maintenance.
+"""Counts the messages of all queues by state, and measures how far maintenance is behind.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -6,7 +6,7 @@ The generators here yield SQL to the store, which runs it and sends back the row
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -30,20 +30,21 @@ COUNT_LOCKED: Final = Sql.no_lock("""
 """)
 """For each queue with locked messages, selects their number, the earliest lease deadline, and when
 the first of them was enqueued."""
-_OLDEST_ACTIVE: Final = ", ".join(
+_OLDEST_ACTIVE_COLUMNS: Final = ", ".join(
     f"({sql.text.replace('?', 'q.id')})"
     for index_range, sql in browse.SELECT_OLDEST_CANDIDATES.items()
     if index_range != "locked"
 )
-"""A select list of subqueries, each of which gives the enqueue time of an active message that may
-be the oldest in the queue `q`. `_counts_from_rows` takes the earliest of them."""
+"""One subquery for each index that holds active messages. Each gives the enqueue time of a message
+that may be the oldest in the queue `q`. The statements are reused with `q.id` as their
+parameter."""
 SELECT_QUEUE_COUNTS_PAGE: Final = Sql.no_lock(f"""
     SELECT q.id, q.name, q.kind, q.deleted_at, q.paused,
            (SELECT count(*) FROM mqlite_messages
              WHERE queue_id = q.id AND failure_count > 0 AND state <> 'dead_lettered'),
            {count_in_state_sql("active", "q.id")}, {count_in_state_sql("deferred", "q.id")},
            {count_in_state_sql("scheduled", "q.id")}, {count_in_state_sql("dead_lettered", "q.id")},
-           {_OLDEST_ACTIVE}
+           {_OLDEST_ACTIVE_COLUMNS}
       FROM mqlite_queues AS q WHERE q.id > ? ORDER BY q.id LIMIT ?
 """)
 SELECT_TOPICS: Final = Sql.no_lock("""
@@ -60,40 +61,39 @@ SELECT_NEXT_DUE_BY_PASS: Final = {
     "ttl": ttl_expiry.SELECT_NEXT_EXPIRY,
     "schedules": SELECT_NEXT_SCHEDULE_RUN,
 }
-"""For each maintenance pass, the statement that finds when its earliest work is due."""
+"""For each maintenance pass (a periodic background task, such as expiring leases), the statement
+that finds when its earliest work is due."""
 
 
 class QueueCounts(msgspec.Struct, frozen=True):
-    """A queue and its message counts by state.
-
-    `oldest_at` is when the oldest active or locked message was enqueued, or None if there is none.
-    `lease_ends_at` is when the next lease expires, or 0.
-    """
+    """A queue and its message counts by state. Times are in epoch milliseconds."""
 
     id: int
     name: str
     kind: QueueKind
     paused: bool
     retrying: int
+    """Messages that have failed but are not dead letters. They also count under their state."""
     active: int
     locked: int
     deferred: int
     scheduled: int
     dead_lettered: int
     oldest_at: int | None
+    """When the oldest active or locked message was enqueued, or None if there is none."""
     lease_ends_at: int
+    """When the next lease expires, or 0 if no message is locked."""
 
 
 class Inventory(msgspec.Struct, frozen=True):
-    """The counts of all queues at the time `at`, sorted by name.
-
-    `lags` gives, for each maintenance pass, how many milliseconds its earliest work is overdue, or
-    0.
-    """
+    """A snapshot of all queues."""
 
     at: int
+    """When the snapshot was taken, in epoch milliseconds."""
     queues: list[QueueCounts]
+    """Sorted by name."""
     lags: dict[str, int]
+    """For each maintenance pass, how many milliseconds its earliest work is overdue, or 0."""
 
 
 @operation(read_only=True)
@@ -102,69 +102,91 @@ def count_messages() -> OperationSteps[Inventory]:
     count reads only an index."""
     now: int = yield GET_TIME
     queues = yield from _count_all_queues()
-    lags = {}
+    overdue_ms_by_pass = {}
     for pass_name, sql in SELECT_NEXT_DUE_BY_PASS.items():
-        due = yield Statement(sql)
-        lags[pass_name] = max(now - due[0][0], 0) if due else 0
-    return Inventory(now, queues, lags)
+        rows = yield Statement(sql)
+        due_at = rows[0][0] if rows else now
+        overdue_ms_by_pass[pass_name] = max(now - due_at, 0)
+    return Inventory(now, queues, overdue_ms_by_pass)
 
 
 @operation(read_only=True)
 def list_stats() -> OperationSteps[list[QueueOverview]]:
     """Returns the counts and pause flags of all queues, sorted by name."""
     now: int = yield GET_TIME
-    topics = {row[0]: row[1:] for row in (yield Statement(SELECT_TOPICS))}
-    queues = yield from _count_all_queues()
-    return [_overview(queue, now, *topics.get(queue.id, ("", 0))) for queue in queues]
+    topic_rows = yield Statement(SELECT_TOPICS)
+    topic_by_queue_id = {queue_id: (name, paused) for queue_id, name, paused in topic_rows}
+    overviews = []
+    for queue in (yield from _count_all_queues()):
+        # Only the queue of a subscription has a topic.
+        topic, topic_paused = topic_by_queue_id.get(queue.id, ("", False))
+        overviews.append(_overview(queue, now, topic, bool(topic_paused)))
+    return overviews
 
 
-def _overview(queue: QueueCounts, now: int, topic: str, topic_paused: int) -> QueueOverview:
-    states = {state: getattr(queue, state) for state in MESSAGE_STATES}
+def _overview(queue: QueueCounts, now: int, topic: str, topic_paused: bool) -> QueueOverview:
+    count_by_state = {state: getattr(queue, state) for state in MESSAGE_STATES}
     return QueueOverview(
         queue=queue.name,
         kind=queue.kind,
         topic=topic,
         paused=queue.paused,
-        topic_paused=bool(topic_paused),
+        topic_paused=topic_paused,
         retrying=queue.retrying,
-        total=sum(states.values()),
+        total=sum(count_by_state.values()),
         next_lease_end_ms=queue.lease_ends_at,
         oldest_message_age_ms=0 if queue.oldest_at is None else max(now - queue.oldest_at, 0),
-        **states,
+        **count_by_state,
     )
 
 
 def _count_all_queues() -> OperationSteps[list[QueueCounts]]:
     """Returns the counts of all queues that are not deleted, sorted by name."""
-    locked = {row[0]: row for row in (yield Statement(COUNT_LOCKED))}
-    queues: dict[str, QueueCounts] = {}
-    after = 0
-    while page := (yield Statement(SELECT_QUEUE_COUNTS_PAGE, (after, QUEUES_PER_PAGE))):
-        after = page[-1][0]
-        # Keyed by name, because a queue that is deleted and recreated between two pages can appear
-        # twice. `row[1]` is the name, and `row[3]` is `deleted_at`.
-        queues |= {
-            row[1]: _counts_from_rows(row, locked.get(row[0])) for row in page if row[3] is None
-        }
-    return [queues[name] for name in sorted(queues)]
+    locked_rows = yield Statement(COUNT_LOCKED)
+    locked_by_queue_id = {queue_id: columns for queue_id, *columns in locked_rows}
+    # Keyed by name, because a queue that is deleted and recreated between two pages appears twice.
+    counts_by_name: dict[str, QueueCounts] = {}
+    last_id = 0
+    while page := (yield Statement(SELECT_QUEUE_COUNTS_PAGE, (last_id, QUEUES_PER_PAGE))):
+        for row in page:
+            queue_id, name, _, deleted_at, *_ = row
+            if deleted_at is None:
+                counts_by_name[name] = _counts_from_row(row, locked_by_queue_id.get(queue_id))
+            last_id = queue_id
+    return [counts_by_name[name] for name in sorted(counts_by_name)]
 
 
-def _counts_from_rows(row: Row, locked_row: Row | None) -> QueueCounts:
-    """Combines a row of `SELECT_QUEUE_COUNTS_PAGE` with the queue's row of `COUNT_LOCKED`, if it has one."""
-    id_, name, kind, _, paused, retrying, active, deferred, scheduled, dead_lettered, *oldest = row
-    _, locked_count, lease_ends, oldest_locked = locked_row or (id_, 0, 0, None)
-    enqueue_times = [at for at in (*oldest, oldest_locked) if at is not None]
-    return QueueCounts(
-        id_,
+def _counts_from_row(row: Row, locked_columns: list[Any] | None) -> QueueCounts:
+    """Combines a row of `SELECT_QUEUE_COUNTS_PAGE` with the queue's columns of `COUNT_LOCKED`, if
+    it has locked messages."""
+    (
+        queue_id,
         name,
         kind,
-        bool(paused),
+        _deleted_at,
+        paused,
         retrying,
         active,
-        locked_count,
         deferred,
         scheduled,
         dead_lettered,
-        min(enqueue_times, default=None),
-        lease_ends,
+        *oldest_active_times,
+    ) = row
+    locked, lease_ends_at, oldest_locked_time = locked_columns or (0, 0, None)
+    enqueue_times = [
+        time for time in (*oldest_active_times, oldest_locked_time) if time is not None
+    ]
+    return QueueCounts(
+        id=queue_id,
+        name=name,
+        kind=kind,
+        paused=bool(paused),
+        retrying=retrying,
+        active=active,
+        locked=locked,
+        deferred=deferred,
+        scheduled=scheduled,
+        dead_lettered=dead_lettered,
+        oldest_at=min(enqueue_times, default=None),
+        lease_ends_at=lease_ends_at,
     )

@@ -1,10 +1,10 @@
 """Creates, lists and revokes access keys, and looks up the permissions of a token.
 
-Revoking and looking up are marked `is_settlement=True`, although they settle no message. That lets them
-use the capacity that the store reserves for settlements, so a flood of sends cannot block them.
+A key's token is its secret. It is returned once, when the key is created, and only its digest is
+stored.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `FinalStatement` marks the final statement, so that the store can commit with it.
+`engine/steps.py`. `FinalStatement` lets the store commit together with a statement.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ RefusalReason = Literal["invalid", "revoked", "expired"]
 """Why a token is refused."""
 
 TokenLookup = tuple[str, Permissions | RefusalReason]
-"""The result of looking up a token: its key's id (empty if there is no such key), and either the
-key's permissions or the reason for refusing it."""
+"""`(key_id, permissions)` for a valid token, and `(key_id, reason)` for a refused one. The id is
+empty if no key has the token."""
 
-_COLUMNS: Final = "id, name, permissions, created_at, expires_at, revoked_at"
+_KEY_COLUMNS: Final = "id, name, permissions, created_at, expires_at, revoked_at"
 
 SELECT_BY_DIGEST: Final = Sql.no_lock(
     "SELECT id, permissions, expires_at, revoked_at FROM mqlite_keys WHERE digest = ?"
@@ -50,19 +50,19 @@ INSERT_KEY: Final = Sql.write("""
     VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO NOTHING RETURNING id
 """)
 SELECT_KEYS_BY_ID: Final = Sql.no_lock(
-    f"SELECT {_COLUMNS} FROM mqlite_keys WHERE id > ? ORDER BY id LIMIT ?"
+    f"SELECT {_KEY_COLUMNS} FROM mqlite_keys WHERE id > ? ORDER BY id LIMIT ?"
 )
 SELECT_NEWEST_KEYS: Final = Sql.no_lock(
-    f"SELECT {_COLUMNS} FROM mqlite_keys ORDER BY created_at DESC, id DESC LIMIT ?"
+    f"SELECT {_KEY_COLUMNS} FROM mqlite_keys ORDER BY created_at DESC, id DESC LIMIT ?"
 )
 SELECT_OLDER_KEYS: Final = Sql.no_lock(f"""
-    SELECT {_COLUMNS} FROM mqlite_keys
+    SELECT {_KEY_COLUMNS} FROM mqlite_keys
      WHERE (created_at, id) < (?, ?) ORDER BY created_at DESC, id DESC LIMIT ?
 """)
 SELECT_KEY_TIMES: Final = Sql.no_lock("SELECT created_at, revoked_at FROM mqlite_keys WHERE id = ?")
 SET_REVOKED: Final = Sql.write("UPDATE mqlite_keys SET revoked_at = ? WHERE id = ?")
 
-_ID: Final = re.compile(r"[0-9a-f]{32}")
+_KEY_ID_PATTERN: Final = re.compile(r"[0-9a-f]{32}")
 
 
 def hash_token(token: bytes) -> bytes:
@@ -72,32 +72,35 @@ def hash_token(token: bytes) -> bytes:
 
 @operation()
 def create(
-    id_: str, name: str, permissions: Sequence[str], expires_at: int
+    key_id: str, name: str, permissions: Sequence[str], expires_at: int
 ) -> OperationSteps[CreatedKey]:
     """Creates a key with a new token. `expires_at` is in epoch milliseconds, or 0 for no expiry.
 
     Raises InvalidArgument, KeyConflict.
     """
-    check_key_id(id_)
+    check_key_id(key_id)
     _check_name(name)
     granted = _normalize_permissions(permissions)
     now: int = yield GET_TIME
     if not (expires_at == 0 or now < expires_at <= MAX_MS):
-        hint = "; it counts milliseconds, not seconds" if now < expires_at * 1000 <= MAX_MS else ""
+        looks_like_seconds = now < expires_at * 1000 <= MAX_MS
+        hint = "; it counts milliseconds, not seconds" if looks_like_seconds else ""
         raise InvalidArgument(f"expires_at_ms must be in the future, or 0 for no expiry{hint}")
     token = generate_token()
-    row = (hash_token(token.encode()), id_, name, ",".join(granted), now, expires_at)
-    if not (yield FinalStatement(Statement(INSERT_KEY, row))):
-        raise KeyConflict(f"a key with the id {id_} exists; its token cannot be shown again")
+    row = (hash_token(token.encode()), key_id, name, ",".join(granted), now, expires_at)
+    inserted_rows = yield FinalStatement(Statement(INSERT_KEY, row))
+    if not inserted_rows:
+        raise KeyConflict(f"a key with the id {key_id} exists; its token cannot be shown again")
     key = AccessKey(
-        id=id_, name=name, permissions=granted, created_at_ms=now, expires_at_ms=expires_at
+        id=key_id, name=name, permissions=granted, created_at_ms=now, expires_at_ms=expires_at
     )
     return CreatedKey(key, token)
 
 
 @operation(read_only=True)
 def list_page(after_id: str, limit: int, sort: str) -> OperationSteps[KeyPage]:
-    """Returns a page of keys. A `limit` of 0 means the default. Raises InvalidArgument."""
+    """Returns the page of keys that follows the key `after_id`. An empty or zero argument selects
+    its default. Raises InvalidArgument."""
     if after_id:
         check_key_id(after_id, "after_id")
     limit = limit or DEFAULT_KEY_PAGE
@@ -109,59 +112,62 @@ def list_page(after_id: str, limit: int, sort: str) -> OperationSteps[KeyPage]:
     if sort == "id_asc":
         rows = yield Statement(SELECT_KEYS_BY_ID, (after_id, limit + 1))
     elif after_id:
-        rows = yield from _older_than(after_id, limit + 1)
+        rows = yield from _select_keys_older_than(after_id, limit + 1)
     else:
         rows = yield Statement(SELECT_NEWEST_KEYS, (limit + 1,))
     keys = [_key_from_row(row) for row in rows[:limit]]
     return KeyPage(keys, keys[-1].id if len(rows) > limit else "")
 
 
-def _older_than(id_: str, limit: int) -> OperationSteps[list[Row]]:
-    times = yield Statement(SELECT_KEY_TIMES, (id_,))
-    if not times:
+def _select_keys_older_than(key_id: str, limit: int) -> OperationSteps[list[Row]]:
+    time_rows = yield Statement(SELECT_KEY_TIMES, (key_id,))
+    if not time_rows:
         raise InvalidArgument("after_id must be the id of a key when sort is created_desc")
-    rows: list[Row] = yield Statement(SELECT_OLDER_KEYS, (times[0][0], id_, limit))
+    [(created_at, _)] = time_rows
+    rows: list[Row] = yield Statement(SELECT_OLDER_KEYS, (created_at, key_id, limit))
     return rows
 
 
+# `revoke` and `look_up` use the capacity that the store reserves for settling messages
+# (`is_settlement`), so that a flood of sends cannot block them.
 @operation(is_settlement=True)
-def revoke(id_: str) -> OperationSteps[None]:
+def revoke(key_id: str) -> OperationSteps[None]:
     """Revokes a key; revoking it again has no effect. Raises InvalidArgument, NotFound."""
-    check_key_id(id_)
-    times = yield Statement(SELECT_KEY_TIMES, (id_,))
-    if not times:
-        raise NotFound(f"key {id_} does not exist")
-    [(_, revoked_at)] = times
+    check_key_id(key_id)
+    time_rows = yield Statement(SELECT_KEY_TIMES, (key_id,))
+    if not time_rows:
+        raise NotFound(f"key {key_id} does not exist")
+    [(_, revoked_at)] = time_rows
     if not revoked_at:
         now: int = yield GET_TIME
         # The stored time is at least 1, because 0 means "not revoked".
-        yield FinalStatement(Statement(SET_REVOKED, (max(now, 1), id_)))
+        yield FinalStatement(Statement(SET_REVOKED, (max(now, 1), key_id)))
 
 
 @operation(read_only=True, is_settlement=True)
 def look_up(digests: Sequence[bytes]) -> OperationSteps[list[TokenLookup]]:
     """Looks up tokens by their digests. A key is already expired at the exact time of its
     expiry."""
-    row_lists = yield tuple(Statement(SELECT_BY_DIGEST, (digest,)) for digest in digests)
+    rows_per_digest = yield tuple(Statement(SELECT_BY_DIGEST, (digest,)) for digest in digests)
     now: int = yield GET_TIME
-    return [_lookup_result(rows, now) for rows in row_lists]
+    return [_lookup_result(rows, now) for rows in rows_per_digest]
 
 
 def _lookup_result(rows: list[Row], now: int) -> TokenLookup:
     """Returns the lookup result for a token's rows of `SELECT_BY_DIGEST`."""
     if not rows:
         return "", "invalid"
-    [(id_, permissions, expires_at, revoked_at)] = rows
+    [(key_id, permissions, expires_at, revoked_at)] = rows
     if revoked_at:
-        return id_, "revoked"
+        return key_id, "revoked"
     if expires_at and expires_at <= now:
-        return id_, "expired"
-    return id_, _parse_permissions(permissions)
+        return key_id, "expired"
+    return key_id, _parse_permissions(permissions)
 
 
 def check_key_id(value: str, field: str = "id") -> None:
     """Raises InvalidArgument, naming `field`, unless the value has the form of a key id."""
-    if not isinstance(value, str) or not _ID.fullmatch(value):
+    if not isinstance(value, str) or not _KEY_ID_PATTERN.fullmatch(value):
         raise InvalidArgument(f"{field} must be 32 lower-case hexadecimal characters")
 
 
@@ -199,9 +205,9 @@ def _parse_permissions(permissions: str) -> Permissions:
 
 
 def _key_from_row(row: Row) -> AccessKey:
-    id_, name, permissions, created_at, expires_at, revoked_at = row
+    key_id, name, permissions, created_at, expires_at, revoked_at = row
     return AccessKey(
-        id=id_,
+        id=key_id,
         name=name,
         permissions=_parse_permissions(permissions),
         created_at_ms=created_at,

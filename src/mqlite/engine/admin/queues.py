@@ -1,11 +1,10 @@
 """Creates, updates, pauses, deletes and lists queues.
 
-A queue of the kind "subscription" is a *backing queue*: it holds the messages of a subscription.
+A queue of the kind "subscription" is a backing queue: it holds the messages of a subscription.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `MARK_SAFE_TO_RETRY` lets the store rerun an operation whose commit has an unknown
-outcome. `CatalogChanged(name)` removes that name from the store's cache of queues and topics. `QueuePaused`
-and `QueueDeleted` tell waiting receivers that their queue was paused or deleted.
+`engine/steps.py`. After a change, they yield `CatalogChanged`, which invalidates the store's cached
+entry for the queue.
 """
 
 from __future__ import annotations
@@ -63,7 +62,6 @@ RELEASE_ALL_LEASES: Final = Sql.write("""
 """Ends the leases of all locked messages in a queue."""
 MARK_DELETED: Final = Sql.exclusive("UPDATE mqlite_queues SET deleted_at = ? WHERE id = ?")
 _COUNT_LIMIT: Final = 1000
-# Counts a queue's messages in each state, but stops at one more than `_COUNT_LIMIT`.
 COUNT_UP_TO_LIMIT: Final = Sql.no_lock(
     " UNION ALL ".join(
         f"SELECT '{index_range}', count(*) FROM (SELECT 1 FROM mqlite_messages"
@@ -71,22 +69,24 @@ COUNT_UP_TO_LIMIT: Final = Sql.no_lock(
         for index_range, condition in INDEX_RANGE_CONDITIONS.items()
     )
 )
+"""Counts a queue's messages in each state, but stops at one more than `_COUNT_LIMIT`."""
 
-_HOW_TO_EMPTY: Final = {
+_HOW_TO_REMOVE_BY_STATE: Final = {
     "active": "receive and complete",
     "locked": "complete",
     "deferred": "receive by number and complete",
     "scheduled": "cancel",
     "dead_lettered": "purge or redrive",
 }
+"""Advice for the error that a queue is not empty."""
 
 
 def merge_settings(settings: Mapping[str, Any], current: QueueConfig | None) -> QueueConfig:
     """Returns the configuration that results from applying `settings` to the `current` one.
 
     A setting that is left out is reset to its default. The `PYTHON_ONLY_SETTINGS` keep their values
-    instead: Go mqlite does not have them, so its clients always leave them out. Raises
-    InvalidArgument naming the setting.
+    instead: mqlite's Go implementation does not have them, so its clients always leave them out.
+    Raises InvalidArgument naming the setting.
     """
     merged = dict(settings)
     if current is not None:
@@ -94,15 +94,17 @@ def merge_settings(settings: Mapping[str, Any], current: QueueConfig | None) -> 
             merged[name] = getattr(current, name)
     config = QueueConfig(**merged)
     defaults = QueueConfig()
-    # The HTTP API accepts any negative value. It means "default" for the first two settings below,
-    # "off" for the next two, and "unlimited" (stored as -1) for the `dlq_` limits.
+    # The HTTP API accepts any negative value, so normalize those.
     config = msgspec.structs.replace(
         config,
+        # Zero or less means the default.
         lock_duration_ms=max(config.lock_duration_ms, 0) or defaults.lock_duration_ms,
         max_delivery_count=min(max(config.max_delivery_count, 0), _MAX_DELIVERIES)
         or defaults.max_delivery_count,
+        # Zero or less means off.
         default_ttl_ms=max(config.default_ttl_ms, 0),
         dedup_window_ms=max(config.dedup_window_ms, 0),
+        # Less than zero means unlimited, which is stored as -1.
         dlq_max_age_ms=max(config.dlq_max_age_ms, -1),
         dlq_max_count=max(config.dlq_max_count, -1),
         dlq_max_bytes=max(config.dlq_max_bytes, -1),
@@ -113,14 +115,14 @@ def merge_settings(settings: Mapping[str, Any], current: QueueConfig | None) -> 
 
 
 def _check_config(config: QueueConfig) -> None:
-    for name, kind in SETTING_TYPES.items():
+    for name, setting_type in SETTING_TYPES.items():
         value = getattr(config, name)
         if name.startswith("dlq_"):
             check_range(name, value, -1, MAX_DURATION_MS)
         elif name.endswith("_ms"):
             check_range(name, value, 0, MAX_DURATION_MS)
-        elif get_origin(kind) is Literal:
-            check_choice(name, value, get_args(kind))
+        elif get_origin(setting_type) is Literal:
+            check_choice(name, value, get_args(setting_type))
     if not (math.isfinite(config.retry_multiplier) and config.retry_multiplier >= 1):
         raise InvalidArgument(
             f"retry_multiplier must be a finite number of at least 1, got {config.retry_multiplier}"
@@ -140,7 +142,7 @@ def create_queue(name: str, kind: str, settings: Mapping[str, Any]) -> Operation
     check_name(name)
     kind = kind or "queue"
     check_choice("kind", kind, ("queue", "subscription"))
-    new_config = merge_settings(settings, None)
+    new_config = merge_settings(settings, current=None)
     yield MARK_SAFE_TO_RETRY
     queue: Queue | Topic | None = yield ResolveName(name)
     if isinstance(queue, Topic):
@@ -168,10 +170,11 @@ def update_settings(queue: Queue, config: QueueConfig) -> OperationSteps[None]:
     now: int = yield GET_TIME
     yield Statement(UPDATE_QUEUE, (now, *msgspec.structs.astuple(config), queue.id))
     yield CatalogChanged(queue.name)
-    strict = config.ordering_mode == "strict_fifo"
-    if strict != queue.is_strict_fifo:
-        yield from fifo.reassign_lines(queue.id, strict=strict)
-        if strict:
+    is_strict_fifo = config.ordering_mode == "strict_fifo"
+    if is_strict_fifo != queue.is_strict_fifo:
+        yield from fifo.reassign_lines(queue.id, strict=is_strict_fifo)
+        if is_strict_fifo:
+            # Such a queue cannot have jobs with a concurrency or rate limit.
             yield from job_limits.check_no_limited_jobs(queue)
 
 
@@ -179,7 +182,7 @@ def update_settings(queue: Queue, config: QueueConfig) -> OperationSteps[None]:
 def set_paused(name: str, paused: bool) -> OperationSteps[None]:
     """Pauses or resumes delivery to receivers; sends and settlements continue. Raises NotFound."""
     yield MARK_SAFE_TO_RETRY
-    queue = yield from require_queue(name, "name")
+    queue = yield from require_queue(name, field="name")
     now: int = yield GET_TIME
     yield Statement(SET_PAUSED, (paused, now, queue.id))
     yield from announce_pause(queue, paused)
@@ -195,41 +198,49 @@ def announce_pause(queue: Queue, paused: bool) -> OperationSteps[None]:
 
 
 @operation()
-def delete_queue(name: str, expected: str, discard_messages: bool) -> OperationSteps[None]:
-    """Deletes a plain queue, if its generation is still the `expected` one. The generation is the
-    queue's id as a string, which changes if the queue is deleted and created again.
+def delete_queue(
+    name: str, expected_generation: str, discard_messages: bool
+) -> OperationSteps[None]:
+    """Deletes a queue that is not a backing queue. Its messages are deleted too if
+    `discard_messages` is set; otherwise it must be empty.
 
-    Raises InvalidArgument (for a missing generation or a backing queue), NotFound, QueueChanged,
-    QueueNotEmpty.
+    A queue's generation changes if the queue is deleted and created again, so `expected_generation`
+    guards against deleting a newer queue of the same name. Raises InvalidArgument, NotFound,
+    QueueChanged, QueueNotEmpty.
     """
-    queue = yield from require_queue(name, "name")
+    queue = yield from require_queue(name, field="name")
     if queue.kind != "queue":
         raise InvalidArgument(f"{name!r} is a subscription; unsubscribe removes it")
-    yield from check_and_mark_deleted(queue, expected, discard_messages)
+    yield from check_and_mark_deleted(queue, expected_generation, discard_messages)
 
 
 def check_and_mark_deleted(
-    queue: Queue, expected: str, discard_messages: bool
+    queue: Queue, expected_generation: str, discard_messages: bool
 ) -> OperationSteps[None]:
-    """Calls `mark_deleted` after checking that the queue has the `expected` generation, and that it is
-    empty unless `discard_messages` is set."""
-    if not expected:
+    """Marks a queue as deleted if it has the expected generation. It must also be empty, unless
+    `discard_messages` is set."""
+    if not expected_generation:
         raise InvalidArgument("generation must be given; list_queues reports it")
-    if expected != queue.generation:
+    if expected_generation != queue.generation:
         raise QueueChanged(
-            f"{queue.name!r} was recreated, and no longer has generation {expected!r}"
+            f"{queue.name!r} was recreated, and no longer has generation {expected_generation!r}"
         )
     if not discard_messages:
-        counts = dict(
-            (yield Statement(COUNT_UP_TO_LIMIT, (queue.id,) * len(INDEX_RANGE_CONDITIONS)))
-        )
-        # `INDEX_RANGE_CONDITIONS` splits active messages into two index ranges, "active" and "aside".
-        counts["active"] += counts.pop("aside")
-        if descriptions := [
-            _describe_count(state, number) for state, number in counts.items() if number
-        ]:
-            raise QueueNotEmpty(f"{queue.name!r} still holds messages: {', '.join(descriptions)}")
+        yield from _check_empty(queue)
     yield from mark_deleted(queue)
+
+
+def _check_empty(queue: Queue) -> OperationSteps[None]:
+    """Raises QueueNotEmpty if the queue has messages. The error says how to get rid of them."""
+    rows = yield Statement(COUNT_UP_TO_LIMIT, (queue.id,) * len(INDEX_RANGE_CONDITIONS))
+    count_by_state = dict(rows)
+    # Active messages are spread over two indexes, and the second is counted as "aside".
+    count_by_state["active"] += count_by_state.pop("aside")
+    descriptions = [
+        _describe_count(state, count) for state, count in count_by_state.items() if count
+    ]
+    if descriptions:
+        raise QueueNotEmpty(f"{queue.name!r} still holds messages: {', '.join(descriptions)}")
 
 
 def mark_deleted(queue: Queue) -> OperationSteps[None]:
@@ -243,9 +254,9 @@ def mark_deleted(queue: Queue) -> OperationSteps[None]:
     yield QueueDeleted(queue.id, queue.name)
 
 
-def _describe_count(state: str, number: int) -> str:
-    amount = f"more than {_COUNT_LIMIT}" if number > _COUNT_LIMIT else number
-    return f"{amount} {state} ({_HOW_TO_EMPTY[state]})"
+def _describe_count(state: str, count: int) -> str:
+    amount = f"more than {_COUNT_LIMIT}" if count > _COUNT_LIMIT else count
+    return f"{amount} {state} ({_HOW_TO_REMOVE_BY_STATE[state]})"
 
 
 @operation(read_only=True)

@@ -1,21 +1,18 @@
-"""Manages topics and their subscriptions, each of which stores its messages in a backing queue.
+"""Manages topics and their subscriptions.
 
-A topic is `lasting` if it was created explicitly or was given a schedule. Any other topic was
-created by its first subscription, and is deleted with its last.
-
-A *subscriber* is a subscription that was created through the `/v1` API. Its backing queue is named
-`<topic>/<name>`; any other subscription has the same name as its backing queue.
+Each subscription stores its messages in a queue of its own, the backing queue. A topic is permanent
+if it was created explicitly or was given a schedule. Any other topic was created by its first
+subscription, and is deleted with its last.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `MARK_SAFE_TO_RETRY` lets the store rerun an operation whose commit has an unknown
-outcome. `ResolveName(name)` looks up a queue or topic through the store's cache, and `CatalogChanged(name)`
-removes it from that cache. `create_steps()` runs another operation within the current transaction.
+`engine/steps.py`. After a change, they yield `CatalogChanged`, which invalidates the store's cached
+entry for that queue or topic.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
 import msgspec
@@ -47,7 +44,8 @@ INSERT_TOPIC: Final = Sql.write("""
     INSERT INTO mqlite_topics (uuid, name, lasting, created_at) VALUES (?, ?, ?, ?)
         ON CONFLICT (name) DO UPDATE SET lasting = max(mqlite_topics.lasting, excluded.lasting)
 """)
-"""Inserts a topic. An existing topic can become `lasting` this way, but never loses that flag."""
+"""Inserts a topic. An existing topic can become permanent (`lasting`) this way, but not the
+reverse."""
 DELETE_TOPIC: Final = Sql.write("DELETE FROM mqlite_topics WHERE name = ?")
 DELETE_UNUSED_TOPIC: Final = Sql.write("""
     DELETE FROM mqlite_topics WHERE name = ? AND lasting = 0
@@ -75,32 +73,16 @@ SELECT_SUBSCRIPTIONS: Final = Sql.no_lock("""
 """)
 
 
-@operation()
-def subscribe(topic: str, name: str, expr: str = "") -> OperationSteps[None]:
-    """Creates a subscription and a backing queue of the same name, or replaces an existing
-    subscription's filter.
+# Topics
 
-    Raises InvalidArgument, NameConflict.
-    """
-    check_name(topic, "topic")
-    check_name(name, "name")
-    if topic == name:
-        raise NameConflict("a subscription cannot have the name of its topic")
-    compile_or_raise(expr)
-    check_text(expr, "expr")  # Checks the length, which compiling skips for a blank filter.
+
+@operation()
+def create_topic(name: str) -> OperationSteps[None]:
+    """Creates a permanent topic, or makes an existing topic permanent. Raises InvalidArgument,
+    NameConflict."""
+    check_name(name)
     yield MARK_SAFE_TO_RETRY
-    yield from ensure_topic(topic, lasting=False)
-    queue: Queue | Topic | None = yield ResolveName(name)
-    if isinstance(queue, Topic):
-        raise NameConflict(f"{name!r} is a topic")
-    if queue is None:
-        queue = yield from _new_queue(name, QueueConfig())
-    elif queue.kind != "subscription":
-        raise NameConflict(
-            f"{name!r} is a queue; a subscription needs an unused name for its own queue"
-        )
-    yield from _attach(queue, topic, expr)
-    yield CatalogChanged(topic)
+    yield from ensure_topic(name, lasting=True)
 
 
 def ensure_topic(name: str, *, lasting: bool) -> OperationSteps[None]:
@@ -112,141 +94,9 @@ def ensure_topic(name: str, *, lasting: bool) -> OperationSteps[None]:
     yield CatalogChanged(name)
 
 
-def _check_subscription_limit(topic: Topic, additional: int) -> None:
-    """Raises InvalidArgument if adding `additional` subscriptions would exceed the topic's limit."""
-    if len(topic.subscriptions) + additional > MAX_SUBSCRIPTIONS:
-        raise InvalidArgument(
-            f"topic {topic.name!r} can have at most {MAX_SUBSCRIPTIONS} subscriptions"
-        )
-
-
-def _new_queue(name: str, config: QueueConfig) -> OperationSteps[Queue]:
-    yield from queues.insert_queue(name, "subscription", config)
-    queue: Queue = yield ResolveName(name)
-    return queue
-
-
-def _attach(queue: Queue, topic: str, expr: str) -> OperationSteps[None]:
-    """Subscribes the backing queue to the topic, or updates its filter if it is already subscribed.
-    Raises NameConflict if it belongs to another topic."""
-    now: int = yield GET_TIME
-    owner_rows = yield Statement(SELECT_TOPIC_OF, (queue.id,))
-    if not owner_rows:
-        stored_topic = yield from require_topic(topic)
-        if queue.name in [subscription.name for subscription in stored_topic.subscriptions]:
-            raise NameConflict(f"topic {topic!r} already has a subscription {queue.name!r}")
-        _check_subscription_limit(stored_topic, 1)
-        yield Statement(INSERT_SUBSCRIPTION, (queue.id, topic, queue.name, expr, now, now))
-        yield CatalogChanged(queue.name)
-    elif owner_rows[0][0] != topic:
-        raise NameConflict(f"{queue.name!r} is a subscription of topic {owner_rows[0][0]!r}")
-    else:
-        yield Statement(UPDATE_EXPR, (expr, now, queue.id))
-
-
-@operation()
-def unsubscribe(
-    topic: str, name: str, expected: str, discard_messages: bool
-) -> OperationSteps[None]:
-    """Removes the backing queue `name` and its subscription, if the queue's generation is still the
-    `expected` one. The generation is the queue's id as a string, which changes if the queue is
-    deleted and created again. A topic that is not `lasting` is deleted with its last subscription.
-
-    Raises InvalidArgument, NotFound, QueueChanged, QueueNotEmpty.
-    """
-    queue = yield from _subscribed_queue(topic, name)
-    yield from queues.check_and_mark_deleted(queue, expected, discard_messages)
-    yield Statement(DELETE_SUBSCRIPTION, (queue.id,))
-    yield Statement(DELETE_UNUSED_TOPIC, (topic,))
-    yield CatalogChanged(topic)
-
-
-def _subscribed_queue(topic: str, name: str) -> OperationSteps[Queue]:
-    """Returns the backing queue of this name. Raises NotFound unless it belongs to the topic."""
-    check_nonempty_text(topic, "topic")
-    check_nonempty_text(name, "name")
-    queue = yield from resolve_queue(name)
-    owner = (yield Statement(SELECT_TOPIC_OF, (queue.id,))) if queue else []
-    if queue is None or not owner or owner[0][0] != topic:
-        raise NotFound(f"topic {topic!r} has no subscription {name!r}")
-    return queue
-
-
-@operation(read_only=True)
-def list_subscriptions() -> OperationSteps[list[SubscriptionInfo]]:
-    """Returns all subscriptions, named after their backing queues, sorted by topic and name."""
-    rows = yield Statement(SELECT_SUBSCRIPTIONS)
-    return [SubscriptionInfo(topic=row[0], name=row[1], expr=row[2]) for row in rows]
-
-
-@operation()
-def create_topic(name: str) -> OperationSteps[None]:
-    """Creates a topic that exists until it is deleted, or marks an existing topic as `lasting`.
-    Raises InvalidArgument, NameConflict."""
-    check_name(name)
-    yield MARK_SAFE_TO_RETRY
-    yield from ensure_topic(name, lasting=True)
-
-
-@operation()
-def create_with_subscribers(
-    name: str, subscribers: Mapping[str, QueueConfig]
-) -> OperationSteps[Topic]:
-    """Creates a new topic with subscribers. Raises NameConflict, and then creates nothing."""
-    if (yield ResolveName(name)) is not None:
-        raise NameConflict(f"the name {name!r} is taken")
-    yield from ensure_topic(name, lasting=True)
-    yield from _add_subscribers(name, subscribers)
-    return (yield from require_topic(name))
-
-
-@operation()
-def add_subscribers(topic: str, subscribers: Mapping[str, QueueConfig]) -> OperationSteps[None]:
-    """Adds new subscribers to a topic. Raises NotFound or NameConflict, and then adds none."""
-    stored_topic = yield from require_topic(topic)
-    existing_names = {
-        subscription.name for subscription in stored_topic.subscriptions
-    } & subscribers.keys()
-    if existing_names:
-        raise NameConflict(f"topic {topic!r} already has a subscription {min(existing_names)!r}")
-    yield from _add_subscribers(topic, subscribers)
-
-
-@operation()
-def configure(topic: str, name: str, settings: Mapping[str, Any]) -> OperationSteps[None]:
-    """Changes the given settings of a subscription's backing queue, and keeps the others. Raises
-    NotFound."""
-    queue = yield from require_backing_queue(topic, name)
-    yield from queues.update_settings(queue, msgspec.structs.replace(queue.config, **settings))
-
-
-def _add_subscribers(topic: str, subscribers: Mapping[str, QueueConfig]) -> OperationSteps[None]:
-    """Adds subscriptions whose backing queues are named `<topic>/<name>`."""
-    _check_subscription_limit((yield from require_topic(topic)), len(subscribers))
-    now: int = yield GET_TIME
-    for name, config in subscribers.items():
-        queue_name = f"{topic}/{name}"
-        if (yield ResolveName(queue_name)) is not None:
-            raise NameConflict(f"the name {queue_name!r} is taken")
-        queue = yield from _new_queue(queue_name, config)
-        yield Statement(INSERT_SUBSCRIPTION, (queue.id, topic, name, "", now, now))
-        yield CatalogChanged(queue_name)
-    yield CatalogChanged(topic)
-
-
-@operation()
-def discard_subscription(topic: str, name: str) -> OperationSteps[None]:
-    """Removes a subscription with all its messages. Raises NotFound."""
-    queue = yield from require_backing_queue(topic, name)
-    yield from queues.mark_deleted(queue)
-    yield Statement(DELETE_SUBSCRIPTION, (queue.id,))
-    yield Statement(DELETE_UNUSED_TOPIC, (topic,))
-    yield CatalogChanged(topic)
-
-
 @operation()
 def delete_topic(name: str) -> OperationSteps[None]:
-    """Removes a topic with its subscriptions and all their messages. Raises NotFound."""
+    """Deletes a topic with its subscriptions and all their messages. Raises NotFound."""
     topic = yield from require_topic(name)
     for subscription in topic.subscriptions:
         yield from queues.mark_deleted((yield GetQueueById(subscription.queue_id)))
@@ -279,10 +129,175 @@ def list_topics(after: str = "", limit: int = -1) -> OperationSteps[list[TopicIn
     ]
 
 
+# Helpers for all subscriptions
+
+
+def _check_subscription_limit(topic: Topic, additional: int) -> None:
+    """Raises InvalidArgument if the topic has no room for `additional` more subscriptions."""
+    if len(topic.subscriptions) + additional > MAX_SUBSCRIPTIONS:
+        raise InvalidArgument(
+            f"topic {topic.name!r} can have at most {MAX_SUBSCRIPTIONS} subscriptions"
+        )
+
+
+def _create_backing_queue(name: str, config: QueueConfig) -> OperationSteps[Queue]:
+    yield from queues.insert_queue(name, "subscription", config)
+    queue: Queue = yield ResolveName(name)
+    return queue
+
+
+def _delete_subscription_and_unused_topic(topic: str, queue: Queue) -> OperationSteps[None]:
+    yield Statement(DELETE_SUBSCRIPTION, (queue.id,))
+    yield Statement(DELETE_UNUSED_TOPIC, (topic,))
+    yield CatalogChanged(topic)
+
+
+# Subscriptions that are identified by the name of their backing queue
+
+
 @operation()
-def set_subscription_paused(topic: str, name: str, paused: bool) -> OperationSteps[None]:
+def subscribe(topic: str, queue_name: str, expr: str = "") -> OperationSteps[None]:
+    """Creates a subscription and a backing queue that are both called `queue_name`, or replaces an
+    existing subscription's filter expression. Raises InvalidArgument, NameConflict."""
+    check_name(topic, field="topic")
+    check_name(queue_name, field="name")
+    if topic == queue_name:
+        raise NameConflict("a subscription cannot have the name of its topic")
+    compile_or_raise(expr)
+    check_text(expr, "expr")  # Checks the length, which compiling skips for a blank filter.
+    yield MARK_SAFE_TO_RETRY
+    yield from ensure_topic(topic, lasting=False)
+    queue: Queue | Topic | None = yield ResolveName(queue_name)
+    if isinstance(queue, Topic):
+        raise NameConflict(f"{queue_name!r} is a topic")
+    if queue is None:
+        queue = yield from _create_backing_queue(queue_name, QueueConfig())
+    elif queue.kind != "subscription":
+        raise NameConflict(
+            f"{queue_name!r} is a queue; a subscription needs an unused name for its own queue"
+        )
+    yield from _subscribe_or_update_filter(queue, topic, expr)
+    yield CatalogChanged(topic)
+
+
+def _subscribe_or_update_filter(queue: Queue, topic: str, expr: str) -> OperationSteps[None]:
+    """Raises NameConflict if the backing queue belongs to another topic."""
+    now: int = yield GET_TIME
+    current_topic = yield from _find_topic_of_queue(queue)
+    if current_topic is None:
+        stored_topic = yield from require_topic(topic)
+        if queue.name in [subscription.name for subscription in stored_topic.subscriptions]:
+            raise NameConflict(f"topic {topic!r} already has a subscription {queue.name!r}")
+        _check_subscription_limit(stored_topic, additional=1)
+        yield Statement(INSERT_SUBSCRIPTION, (queue.id, topic, queue.name, expr, now, now))
+        yield CatalogChanged(queue.name)
+    elif current_topic != topic:
+        raise NameConflict(f"{queue.name!r} is a subscription of topic {current_topic!r}")
+    else:
+        yield Statement(UPDATE_EXPR, (expr, now, queue.id))
+
+
+def _find_topic_of_queue(queue: Queue) -> OperationSteps[str | None]:
+    """Returns the name of the topic that the queue is subscribed to, if any."""
+    rows = yield Statement(SELECT_TOPIC_OF, (queue.id,))
+    return rows[0][0] if rows else None
+
+
+@operation()
+def unsubscribe(
+    topic: str, queue_name: str, expected_generation: str, discard_messages: bool
+) -> OperationSteps[None]:
+    """Deletes a backing queue and its subscription. The generation guards against deleting a newer
+    queue of the same name. Raises InvalidArgument, NotFound, QueueChanged, QueueNotEmpty."""
+    check_nonempty_text(topic, "topic")
+    check_nonempty_text(queue_name, "name")
+    queue = yield from resolve_queue(queue_name)
+    if queue is None or (yield from _find_topic_of_queue(queue)) != topic:
+        raise NotFound(f"topic {topic!r} has no subscription {queue_name!r}")
+    yield from queues.check_and_mark_deleted(queue, expected_generation, discard_messages)
+    yield from _delete_subscription_and_unused_topic(topic, queue)
+
+
+@operation(read_only=True)
+def list_subscriptions() -> OperationSteps[list[SubscriptionInfo]]:
+    """Returns all subscriptions, named after their backing queues, sorted by topic and name."""
+    rows = yield Statement(SELECT_SUBSCRIPTIONS)
+    return [SubscriptionInfo(topic=topic, name=name, expr=expr) for topic, name, expr in rows]
+
+
+# Subscriptions that are identified by their name within the topic. The `/v1` HTTP API uses these
+# operations, and says "subscriber" for subscription.
+
+
+class SubscriptionBacklog(NamedTuple):
+    name: str
+    queue_id: int
+    waiting_count: int
+    locked_count: int
+
+
+@operation()
+def create_with_subscribers(
+    topic: str, config_by_subscription: Mapping[str, QueueConfig]
+) -> OperationSteps[Topic]:
+    """Creates a new topic with subscriptions. Raises NameConflict, and then creates nothing."""
+    if (yield ResolveName(topic)) is not None:
+        raise NameConflict(f"the name {topic!r} is taken")
+    yield from ensure_topic(topic, lasting=True)
+    yield from _create_subscriptions(topic, config_by_subscription)
+    return (yield from require_topic(topic))
+
+
+@operation()
+def add_subscribers(
+    topic: str, config_by_subscription: Mapping[str, QueueConfig]
+) -> OperationSteps[None]:
+    """Adds new subscriptions to a topic. Raises NotFound or NameConflict, and then adds none."""
+    stored_topic = yield from require_topic(topic)
+    existing_names = {subscription.name for subscription in stored_topic.subscriptions}
+    if taken_names := existing_names & config_by_subscription.keys():
+        raise NameConflict(f"topic {topic!r} already has a subscription {min(taken_names)!r}")
+    yield from _create_subscriptions(topic, config_by_subscription)
+
+
+def _create_subscriptions(
+    topic: str, config_by_subscription: Mapping[str, QueueConfig]
+) -> OperationSteps[None]:
+    """Creates subscriptions without filters. Their backing queues are named `<topic>/<name>`."""
+    stored_topic = yield from require_topic(topic)
+    _check_subscription_limit(stored_topic, additional=len(config_by_subscription))
+    now: int = yield GET_TIME
+    for name, config in config_by_subscription.items():
+        queue_name = f"{topic}/{name}"
+        if (yield ResolveName(queue_name)) is not None:
+            raise NameConflict(f"the name {queue_name!r} is taken")
+        queue = yield from _create_backing_queue(queue_name, config)
+        yield Statement(INSERT_SUBSCRIPTION, (queue.id, topic, name, "", now, now))
+        yield CatalogChanged(queue_name)
+    yield CatalogChanged(topic)
+
+
+@operation()
+def configure(topic: str, subscription: str, settings: Mapping[str, Any]) -> OperationSteps[None]:
+    """Changes the given settings of a subscription's backing queue, and keeps the others. Raises
+    NotFound."""
+    queue = yield from require_backing_queue(topic, subscription)
+    yield from queues.update_settings(queue, msgspec.structs.replace(queue.config, **settings))
+
+
+@operation()
+def discard_subscription(topic: str, subscription: str) -> OperationSteps[None]:
+    """Deletes a subscription with all its messages. Raises NotFound."""
+    queue = yield from require_backing_queue(topic, subscription)
+    yield from queues.mark_deleted(queue)
+    yield from _delete_subscription_and_unused_topic(topic, queue)
+
+
+@operation()
+def set_subscription_paused(topic: str, subscription: str, paused: bool) -> OperationSteps[None]:
     """Pauses or resumes delivery from one subscription. Raises NotFound."""
-    queue = yield from require_backing_queue(topic, name)
+    queue = yield from require_backing_queue(topic, subscription)
+    # `create_steps` runs that operation within the current transaction.
     yield from queues.set_paused(queue.name, paused).create_steps()
 
 
@@ -297,13 +312,13 @@ def get_subscription(topic: str, subscription: str) -> OperationSteps[tuple[Queu
 
 @operation(read_only=True)
 def list_subscriptions_of(
-    topic: str, after: str, limit: int
-) -> OperationSteps[list[tuple[str, int, int, int]]]:
-    """Returns a page of a topic's subscriptions whose names sort after `after`. Each is a tuple of
-    name, queue id, waiting messages and locked messages. Raises NotFound."""
+    topic: str, after_name: str, limit: int
+) -> OperationSteps[list[SubscriptionBacklog]]:
+    """Returns a page of a topic's subscriptions, with their message counts. Raises NotFound."""
     stored_topic = yield from require_topic(topic)
+    remaining = [each for each in stored_topic.subscriptions if each.name > after_name]
     page = []
-    for each in [each for each in stored_topic.subscriptions if each.name > after][:limit]:
-        [(waiting, locked)] = yield Statement(COUNT_UNFINISHED, (each.queue_id,))
-        page.append((each.name, each.queue_id, waiting, locked))
+    for subscription in remaining[:limit]:
+        [(waiting, locked)] = yield Statement(COUNT_UNFINISHED, (subscription.queue_id,))
+        page.append(SubscriptionBacklog(subscription.name, subscription.queue_id, waiting, locked))
     return page

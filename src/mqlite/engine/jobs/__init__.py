@@ -1,4 +1,4 @@
-"""Operations on jobs: enqueue, query, cancel and retry."""
+"""Operations on jobs: enqueue, query, cancel, retry, and save or resume their progress."""
 
 from typing import TYPE_CHECKING
 
@@ -7,11 +7,13 @@ from mqlite.runtime.lazy_imports import defer_submodules
 if not TYPE_CHECKING:
     __getattr__ = defer_submodules(
         __name__,
+        "checkpoint_listing",
         "checkpoints",
         "job_arguments",
         "job_enqueueing",
         "job_retry",
         "job_search",
+        "job_signals",
         "job_tracking",
         "parking",
     )

@@ -1,12 +1,12 @@
 """Lists and searches jobs, newest first.
 
-The filters by workflow, state and queue have indexes, each of which yields a superset of the
-matching jobs. A search reads a *window* from each such index: the next N sequence numbers (`seq`,
-which a job shares with its message). It then examines the window that reaches furthest back,
-because that index skips the most jobs. So the cost depends on the most selective filter.
+The filters by workflow, state and queue each have an index, but no index combines them. So a search
+reads a window from each usable index: the sequence numbers (`seq`) of its next few jobs. It keeps
+the window that reaches furthest back, because that index skips the most jobs, and checks those jobs
+against the whole filter. The cost therefore depends on the most selective filter.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. In SQL, no-ops such as `+seq` keep the planner from choosing a worse index.
+`engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -29,37 +29,39 @@ from mqlite.types.integers import MAX_INT64
 from mqlite.types.jobs import DEFAULT_JOBS_PER_PAGE, JOB_STATES, MAX_JOBS_PER_PAGE, Job, JobPage
 
 MAX_EXAMINED_JOBS: Final = 10_000
-_MAX_WINDOW: Final = 2_000
+_MAX_WINDOW_SIZE: Final = 2_000
 """A search starts with a window of about one page, and quadruples it up to this size."""
-_MESSAGE_STATES: Final = {
+_NO_NEXT_PAGE: Final = 0
+"""The `next_before_seq` of the last page."""
+_MESSAGE_STATE_BY_JOB_STATE: Final = {
     "scheduled": "scheduled",
     "queued": "active",
     "running": "locked",
     "deferred": "deferred",
 }
-"""An unblocked, unfinished job (phase "open") has the state of its message. This maps those job
-states to message states."""
+"""The job states that are derived from the state of the job's message. The job's `phase` column is
+then 'open'. Every other job state is stored in that column."""
 
 SELECT_NEWEST_JOBS_BY_INDEX: Final = {
-    by: Sql.no_lock(
+    index_name: Sql.no_lock(
         f"SELECT seq FROM mqlite_jobs WHERE {condition} AND seq < ? ORDER BY seq DESC LIMIT ?"
     )
-    for by, condition in {
-        # A workflow is a set of jobs connected by dependencies. Its index covers only jobs with a
-        # follower or a predecessor, so the query must repeat that condition.
+    for index_name, condition in {
+        # A workflow is a set of jobs connected by dependencies. Its partial index covers only jobs
+        # that run before (`followed`) or after (`step`) another, so the query must say so too.
         "workflow": "followed + step > 0"
         " AND workflow = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)",
         "id": "job_id = ?",
         "phase": "phase = ? AND phase <> 'open'",
         "queue": "queue_name = ?",
-        "number": "seq > ?",
+        "number": "seq > ?",  # the primary key; the value 0 selects all jobs
     }.items()
 }
-"""For each index, selects the newest jobs. Parameters: the value to look up, an upper bound for the
-sequence number, and a limit. "number" selects all jobs, and takes the value 0."""
+"""Parameters: the value to look up, an exclusive upper bound for `seq`, and a limit."""
 SELECT_LOCKED: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages WHERE state = 'locked' AND +seq < ? ORDER BY +seq DESC LIMIT ?
 """)
+"""Selects the newest leased messages. The `+` keeps the planner from choosing a worse index."""
 SELECT_CANDIDATES: Final = Sql.no_lock(f"""
     SELECT {job_arguments.READ_SIZE_SQL}, {JOB_COLUMNS} FROM {JOBS_WITH_MESSAGES}
      WHERE j.seq IN (SELECT value FROM json_each(?)) AND ? IN ('', j.queue_name) AND ? IN ('', j.subject)
@@ -67,155 +69,201 @@ SELECT_CANDIDATES: Final = Sql.no_lock(f"""
 """Selects the given jobs, each preceded by the bytes that reading its arguments would cost. The
 last two parameters filter by queue and by task; '' matches all."""
 
+_WindowQuery = tuple[Statement, ...]
+"""Statements that select sequence numbers, and whose combined rows form one window."""
+
 
 class JobFilter(msgspec.Struct, frozen=True, kw_only=True):
-    """Which jobs to list. An empty field matches every job. `error` and `arguments` match
-    substrings, ignoring case."""
+    """Which jobs to list. An empty field matches every job."""
 
     queue: str = ""
     state: str = ""
     workflow: str = ""
+    """The id of any job in the workflow."""
     task: str = ""
     error: str = ""
+    """A substring of the job's error, ignoring case."""
     arguments: str = ""
+    """A substring of the job's arguments, ignoring case."""
+
+
+class _ArgumentLoader:
+    """Loads the arguments of jobs, within the byte budget of one search."""
+
+    def __init__(self) -> None:
+        self.remaining_bytes = job_arguments.MAX_BYTES_PER_LISTING
+        self.size_by_seq: dict[int, int] = {}
+        """The bytes that loading each examined job's arguments would cost."""
+
+    def load(self, jobs: list[Job]) -> OperationSteps[int]:
+        """Loads the jobs' arguments in order until the budget is used up, and returns for how many
+        jobs it did so."""
+        count = 0
+        while count < len(jobs) and self.remaining_bytes > 0:
+            self.remaining_bytes -= self.size_by_seq[jobs[count].seq_number]
+            count += 1
+        yield from job_arguments.load_arguments(
+            [job for job in jobs[:count] if self.size_by_seq[job.seq_number]]
+        )
+        return count
 
 
 @operation(read_only=True)
-def list_jobs(wanted: JobFilter, before: int, limit: int) -> OperationSteps[list[Job]]:
+def list_jobs(job_filter: JobFilter, before_seq: int, limit: int) -> OperationSteps[list[Job]]:
     """Like `find_jobs`, but with no limit on the number of jobs examined."""
-    return (yield from _search(wanted, before, limit, MAX_INT64)).jobs
+    page = yield from _search(job_filter, before_seq, limit, max_examined=MAX_INT64)
+    return page.jobs
 
 
 @operation(read_only=True)
-def find_jobs(wanted: JobFilter, before: int, limit: int) -> OperationSteps[JobPage]:
-    """Returns the matches among the next `MAX_EXAMINED_JOBS` jobs. Raises InvalidArgument, and NotFound
-    if the queue does not exist and has no retained jobs."""
-    return (yield from _search(wanted, before, limit, MAX_EXAMINED_JOBS))
+def find_jobs(job_filter: JobFilter, before_seq: int, limit: int) -> OperationSteps[JobPage]:
+    """Returns the matches among the next `MAX_EXAMINED_JOBS` jobs below `before_seq`, which is 0 to
+    start at the newest job. Raises InvalidArgument, and NotFound if the queue does not exist and
+    has no retained jobs."""
+    return (yield from _search(job_filter, before_seq, limit, max_examined=MAX_EXAMINED_JOBS))
 
 
 def _search(
-    wanted: JobFilter, before_seq: int, limit: int, max_examined: int
+    job_filter: JobFilter, before_seq: int, limit: int, max_examined: int
 ) -> OperationSteps[JobPage]:
-    """Reads windows of candidates below the sequence number `before_seq` (0 for the newest), and
-    filters them. It stops when the page is full, `max_examined` is reached, or the byte budget for
-    arguments is used up."""
-    for field in ("queue", "workflow"):
-        if name := getattr(wanted, field):
-            check_name(name, field)
-    if wanted.state:
-        check_choice("state", wanted.state, JOB_STATES)
+    _check_filter(job_filter)
     limit = min(limit, MAX_JOBS_PER_PAGE) if limit > 0 else DEFAULT_JOBS_PER_PAGE
     page = JobPage(next_before_seq=before_seq or MAX_INT64)
-    window_size, error_substring = limit + 1, wanted.error.casefold()
-    argument_bytes: dict[int, int] = {}
-    budget = job_arguments.MAX_BYTES_PER_LISTING
+    loader = _ArgumentLoader()
+    window_size = limit + 1
     while (
-        page.next_before_seq
+        page.next_before_seq != _NO_NEXT_PAGE
         and len(page.jobs) < limit
         and page.examined < max_examined
-        and budget > 0
+        and loader.remaining_bytes > 0
     ):
-        seqs = yield from _candidates(
-            wanted, page.next_before_seq, window_size, narrow=page.examined > 0
-        )
-        rows = yield Statement(SELECT_CANDIDATES, (json.dumps(seqs), wanted.queue, wanted.task))
-        jobs = [job_from_row(row[1:]) for row in rows]
-        argument_bytes |= {job.seq_number: row[0] for job, row in zip(jobs, rows, strict=True)}
-        jobs = [
-            j
-            for j in jobs
-            if wanted.state in ("", j.state) and error_substring in j.error.casefold()
-        ]
-        jobs.sort(key=lambda job: -job.seq_number)
-        # A window that is not full is the last one, which 0 signals.
-        page.next_before_seq = seqs[-1] if len(seqs) == window_size else 0
-        if wanted.arguments:
-            loaded, budget = yield from _read_arguments(jobs, argument_bytes, budget)
-            # If the byte budget ran out, the next page continues after the last job loaded.
-            if loaded < len(jobs):
-                page.next_before_seq = jobs[loaded - 1].seq_number
-            jobs = [
-                job
-                for job in jobs[:loaded]
-                if job_arguments.arguments_contain(job, wanted.arguments)
-            ]
-        page.jobs += jobs
-        page.examined += sum(seq >= page.next_before_seq for seq in seqs)
-        window_size = max(min(4 * window_size, _MAX_WINDOW), window_size)
+        yield from _extend_page(page, job_filter, window_size, loader)
+        window_size = max(min(4 * window_size, _MAX_WINDOW_SIZE), window_size)
     if len(page.jobs) > limit:
         del page.jobs[limit:]
         page.next_before_seq = page.jobs[-1].seq_number
-    if not wanted.arguments:
-        loaded, _ = yield from _read_arguments(page.jobs, argument_bytes, budget)
-        for job in page.jobs[loaded:]:
-            job.arguments_cut = argument_bytes[job.seq_number] > 0
-    # An empty result may mean that the queue is unknown, in which case `require_queue` raises
-    # NotFound.
-    any_job = Statement(SELECT_NEWEST_JOBS_BY_INDEX["queue"], (wanted.queue, MAX_INT64, 1))
-    if wanted.queue and not page.jobs and not (yield any_job):
-        yield from require_queue(wanted.queue)
+    if not job_filter.arguments:  # otherwise filtering has already loaded them
+        loaded_count = yield from loader.load(page.jobs)
+        for job in page.jobs[loaded_count:]:
+            job.arguments_cut = loader.size_by_seq[job.seq_number] > 0
+    if job_filter.queue and not page.jobs:
+        yield from _check_queue_is_known(job_filter.queue)
     return page
 
 
-def _read_arguments(
-    jobs: list[Job], argument_bytes: dict[int, int], budget: int
-) -> OperationSteps[tuple[int, int]]:
-    """Loads the arguments of the jobs in order, until the byte budget is used up. Returns the
-    number of jobs loaded and the remaining budget."""
-    loaded = 0
-    while loaded < len(jobs) and budget > 0:
-        budget -= argument_bytes[jobs[loaded].seq_number]
-        loaded += 1
-    yield from job_arguments.load_arguments(
-        [job for job in jobs[:loaded] if argument_bytes[job.seq_number]]
+def _check_filter(job_filter: JobFilter) -> None:
+    if job_filter.queue:
+        check_name(job_filter.queue, "queue")
+    if job_filter.workflow:
+        check_name(job_filter.workflow, "workflow")
+    if job_filter.state:
+        check_choice("state", job_filter.state, JOB_STATES)
+
+
+def _check_queue_is_known(name: str) -> OperationSteps[None]:
+    """Raises NotFound unless the queue exists, or has left jobs behind when it was deleted."""
+    newest_job_rows = yield Statement(SELECT_NEWEST_JOBS_BY_INDEX["queue"], (name, MAX_INT64, 1))
+    if not newest_job_rows:
+        yield from require_queue(name)
+
+
+def _extend_page(
+    page: JobPage, job_filter: JobFilter, window_size: int, loader: _ArgumentLoader
+) -> OperationSteps[None]:
+    """Examines the next window, adds its matches to the page, and advances the page's cursor."""
+    # The message indexes cost statements for every queue, so the first window does without them.
+    window = yield from _read_best_window(
+        job_filter, page.next_before_seq, window_size, use_message_indexes=page.examined > 0
     )
-    return loaded, budget
+    matches = yield from _read_jobs_matching_columns(window, job_filter, loader)
+    page.next_before_seq = window[-1] if len(window) == window_size else _NO_NEXT_PAGE
+    if job_filter.arguments:
+        loaded_count = yield from loader.load(matches)
+        if loaded_count < len(matches):
+            # The byte budget ran out, so the next page continues after the last job loaded.
+            page.next_before_seq = matches[loaded_count - 1].seq_number
+        matches = [
+            job
+            for job in matches[:loaded_count]
+            if job_arguments.arguments_contain(job, job_filter.arguments)
+        ]
+    page.jobs += matches
+    page.examined += sum(seq >= page.next_before_seq for seq in window)
 
 
-def _candidates(
-    wanted: JobFilter, before: int, size: int, *, narrow: bool
+def _read_jobs_matching_columns(
+    window: list[int], job_filter: JobFilter, loader: _ArgumentLoader
+) -> OperationSteps[list[Job]]:
+    """Returns the window's jobs that match the filter's queue, task, state and error, newest first.
+    It tells the loader the sizes of their arguments."""
+    rows = yield Statement(
+        SELECT_CANDIDATES, (json.dumps(window), job_filter.queue, job_filter.task)
+    )
+    error_substring = job_filter.error.casefold()
+    matches = []
+    for argument_bytes, *job_columns in rows:
+        job = job_from_row(tuple(job_columns))
+        if job_filter.state in ("", job.state) and error_substring in job.error.casefold():
+            loader.size_by_seq[job.seq_number] = argument_bytes
+            matches.append(job)
+    return sorted(matches, key=lambda job: -job.seq_number)
+
+
+def _read_best_window(
+    job_filter: JobFilter, before_seq: int, size: int, *, use_message_indexes: bool
 ) -> OperationSteps[list[int]]:
     """Returns the sequence numbers of the next `size` candidate jobs in descending order, or fewer
-    at the end. With `narrow`, it also tries the message indexes, which costs statements for every
-    queue."""
-    phase = "" if wanted.state in _MESSAGE_STATES else wanted.state
-    lookups = {"workflow": wanted.workflow, "phase": phase, "queue": wanted.queue}
-    # Each source is a group of statements whose combined rows form one window.
-    sources: list[tuple[Statement, ...]] = [
-        (Statement(SELECT_NEWEST_JOBS_BY_INDEX[index_name], (key, before, size)),)
-        for index_name, key in lookups.items()
-        if key
-    ] or [(Statement(SELECT_NEWEST_JOBS_BY_INDEX["number"], (0, before, size)),)]
-    # A job without predecessors or followers is not in the workflow index, so look it up by id too.
-    if wanted.workflow:
-        sources[0] += (
-            Statement(SELECT_NEWEST_JOBS_BY_INDEX["id"], (wanted.workflow, before, size)),
-        )
-    if wanted.state == "running":
-        sources.insert(0, (Statement(SELECT_LOCKED, (before, size)),))
-    elif narrow and wanted.state in _MESSAGE_STATES:
-        if wanted.queue:
-            queue = yield from resolve_queue(wanted.queue)
-            queue_ids = [queue.id] if queue else []
-        else:
-            queue_ids = [row[0] for row in (yield Statement(SELECT_QUEUES))]
-        state_queries = [
-            browse.SELECT_LATEST[index_range]
-            for index_range in fifo.index_ranges((_MESSAGE_STATES[wanted.state],))
-        ]
-        if queue_ids:
-            sources.append(
-                tuple(
-                    Statement(sql, (id_, before - 1, size))
-                    for id_ in queue_ids
-                    for sql in state_queries
-                )
-            )
-    windows: list[list[int]] = []
-    for source in sources:
-        seqs = sorted({seq for (seq,) in chain.from_iterable((yield source))}, reverse=True)[:size]
-        if len(seqs) < size:
-            return seqs
-        windows.append(seqs)
-    # All windows are full, so choose the one that reaches furthest back.
-    return min(windows, key=lambda seqs: seqs[-1])
+    at the end."""
+    queries = _job_index_queries(job_filter, before_seq, size)
+    if job_filter.state == "running":
+        queries.insert(0, (Statement(SELECT_LOCKED, (before_seq, size)),))
+    elif use_message_indexes and job_filter.state in _MESSAGE_STATE_BY_JOB_STATE:
+        message_query = yield from _message_index_query(job_filter, before_seq, size)
+        if message_query:
+            queries.append(message_query)
+    full_windows: list[list[int]] = []
+    for query in queries:
+        rows_per_statement = yield query
+        seqs = {seq for (seq,) in chain.from_iterable(rows_per_statement)}
+        window = sorted(seqs, reverse=True)[:size]
+        if len(window) < size:  # this window holds all remaining candidates
+            return window
+        full_windows.append(window)
+    return min(full_windows, key=lambda window: window[-1])
+
+
+def _job_index_queries(job_filter: JobFilter, before_seq: int, size: int) -> list[_WindowQuery]:
+    """Returns a query for each index of `mqlite_jobs` that the filter can use."""
+
+    def select(index_name: str, value: str | int) -> Statement:
+        return Statement(SELECT_NEWEST_JOBS_BY_INDEX[index_name], (value, before_seq, size))
+
+    queries: list[_WindowQuery] = []
+    if job_filter.workflow:
+        # A job that is connected to no other is not in the workflow index, so look up its id too.
+        queries.append((select("workflow", job_filter.workflow), select("id", job_filter.workflow)))
+    if job_filter.state and job_filter.state not in _MESSAGE_STATE_BY_JOB_STATE:
+        queries.append((select("phase", job_filter.state),))
+    if job_filter.queue:
+        queries.append((select("queue", job_filter.queue),))
+    return queries or [(select("number", 0),)]
+
+
+def _message_index_query(
+    job_filter: JobFilter, before_seq: int, size: int
+) -> OperationSteps[_WindowQuery]:
+    """Returns a query for the newest messages in the filter's state, in its queue or in all queues.
+    The query is empty if there is no such queue."""
+    if job_filter.queue:
+        queue = yield from resolve_queue(job_filter.queue)
+        queue_ids = [queue.id] if queue else []
+    else:
+        queue_ids = [queue_id for queue_id, *_ in (yield Statement(SELECT_QUEUES))]
+    message_state = _MESSAGE_STATE_BY_JOB_STATE[job_filter.state]
+    index_ranges = [*fifo.index_ranges((message_state,))]
+    max_seq = before_seq - 1
+    return tuple(
+        Statement(browse.SELECT_LATEST[index_range], (queue_id, max_seq, size))
+        for queue_id in queue_ids
+        for index_range in index_ranges
+    )

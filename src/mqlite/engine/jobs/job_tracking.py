@@ -1,13 +1,9 @@
 """Reads the state and result of jobs, records progress, and cancels jobs.
 
-A job's `forget_at` column says when the finished job may be deleted, so `forget_at = 0` in SQL
-means that the job is unfinished. Its `step` column is its depth in a workflow, and is above 0 only
-if the job runs after other jobs.
+A job is a row of `mqlite_jobs` and a message, which share one sequence number, `seq`.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `FinalStatement` marks the final statement, so that the store can commit with it. `create_steps()`
-runs another operation within the current transaction. In SQL, no-ops such as `+ 0` keep the planner
-from choosing a worse index.
+`engine/steps.py`. `FinalStatement` lets the store commit together with a statement.
 """
 
 from __future__ import annotations
@@ -39,18 +35,19 @@ from mqlite.engine.steps import (
 from mqlite.errors import InvalidArgument, NotFound
 from mqlite.types.jobs import MAX_NOTE_CHARS, Job
 
-_STATE: Final = """
+_STATE_SQL: Final = """
     CASE WHEN j.phase <> 'open' THEN j.phase WHEN m.state = 'active' THEN 'queued'
          WHEN m.state = 'locked' THEN 'running' ELSE m.state END
 """
-"""SQL for a job's public state. That is its `phase`, except in the phase "open", where the state of
-the job's message decides."""
+"""A job's public state. The `phase` column holds it, except that 'open' leaves it to the state of
+the job's message."""
 _FIELD_SQL: Final = {
     "id": "j.job_id",
     "queue": "j.queue_name",
     "seq_number": "j.seq",
-    "state": _STATE,
+    "state": _STATE_SQL,
     "subject": "j.subject",
+    # `forget_at` is when a finished job may be deleted, so `forget_at = 0` means unfinished.
     "attempts": "CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END",
     "progress": "CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END",
     "note": "j.note",
@@ -60,7 +57,7 @@ _FIELD_SQL: Final = {
     "finished_at_ms": "j.finished_at",
     "limit_key": "j.limit_key",
     "waiting_for": "j.waiting_for",
-    "step": "j.step",
+    "step": "j.step",  # the depth in its workflow: above 0 only if it runs after other jobs
 }
 """The SQL for each field of `Job` that both listings and single lookups return."""
 JOB_COLUMNS: Final = ", ".join(_FIELD_SQL.values())
@@ -75,20 +72,19 @@ SELECT_JOBS: Final = Sql.no_lock(f"""
 SELECT_PREDECESSORS: Final = Sql.no_lock(
     "SELECT after_id FROM mqlite_dependencies WHERE job_id = ? AND place >= 0 ORDER BY place"
 )
-"""Selects the ids of the jobs that a job runs after. Dependencies with a negative `place` are its
-child jobs instead."""
+"""Selects the ids of a job's predecessors, the jobs that it runs after."""
 COUNT_CHILDREN: Final = Sql.no_lock("""
     SELECT count(*) FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE d.job_id = ? AND d.place < 0 AND a.forget_at + 0 = 0
 """)
-"""Counts a job's unfinished child jobs, which are its dependencies with a negative `place`."""
+"""Counts a job's unfinished child jobs. A negative `place` marks a dependency as a child, not a
+predecessor. The `+ 0` keeps the planner from choosing a worse index."""
 SELECT_UNFINISHED: Final = Sql.for_update(f"""
     SELECT {fifo.MESSAGE_REF_COLUMNS}, queue_id FROM mqlite_messages
      WHERE seq = (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = ? AND j.forget_at = 0)
        AND state <> 'dead_lettered'
 """)
-"""Locks the message of an unfinished job. The row has the columns from which `fifo.message_ref_from_row` builds a
-reference to the message, followed by the queue id."""
+"""Locks the message of an unfinished job, and selects a `MessageRef` followed by the queue id."""
 LOCK_CANCELED: Final = Sql.write(
     "UPDATE mqlite_jobs SET former_key = '' WHERE seq = ? AND phase = 'canceled' RETURNING seq"
 )
@@ -110,8 +106,8 @@ SET_PROGRESS: Final = Sql.write(
 
 
 def job_from_row(row: Row) -> Job:
-    """Builds a job from a row of `JOB_COLUMNS`. Zero values are left to the field's default, because
-    the JSON encoder omits only the default object itself, not an equal 0.0."""
+    """Builds a job from a row of `JOB_COLUMNS`. Zero values are left to the field's default,
+    because the JSON encoder omits only the default object itself, not an equal 0.0."""
     return Job(**{field: value for field, value in zip(_FIELD_SQL, row, strict=True) if value})
 
 
@@ -127,15 +123,19 @@ def find_jobs(ids: Collection[str]) -> OperationSteps[dict[str, Job]]:
 
 @operation(read_only=True)
 def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
-    """Returns a job with all its fields. Pass `is_outermost` if this is not called from within another
-    operation; that can save a round trip. Raises InvalidArgument, NotFound."""
+    """Returns a job with all its fields. Raises InvalidArgument, NotFound.
+
+    Pass `is_outermost` unless this runs within another operation. The store can then end the
+    transaction together with the query, which saves a round trip.
+    """
     check_name(job_id, "id")
     select = Statement(SELECT_JOB, (job_id,))
-    rows = yield FinalStatement(select) if is_outermost else select
+    rows = yield (FinalStatement(select) if is_outermost else select)
     if not rows:
         raise job_not_found_error(job_id)
-    job = job_from_row(rows[0][3:])
-    job.error, result, arguments = rows[0][:3]
+    [(full_error, result, arguments, *job_columns)] = rows
+    job = job_from_row(tuple(job_columns))
+    job.error = full_error
     job_arguments.set_arguments(job, arguments)
     if result is not None:
         job.result = msgspec.json.decode(result)
@@ -143,11 +143,14 @@ def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
     # the number of its unfinished children.
     if job.state == "blocked" and not job.waiting_for:
         [(job.waiting_for,)] = yield Statement(COUNT_CHILDREN, (job_id,))
-    if job.step:
+    has_predecessors = job.step > 0
+    if has_predecessors:
         job.after = [id_ for (id_,) in (yield Statement(SELECT_PREDECESSORS, (job_id,)))]
     return job
 
 
+# `is_settlement` lets an operation use the write capacity that is reserved for settling messages,
+# so that a flood of sends cannot block it.
 @operation(is_settlement=True)
 def cancel_job(job_id: str, reason: str) -> OperationSteps[Job]:
     """Cancels a job, even a running one. Raises InvalidArgument, NotFound.
@@ -156,18 +159,24 @@ def cancel_job(job_id: str, reason: str) -> OperationSteps[Job]:
     failed, a retry of that predecessor will no longer restore it.
     """
     check_name(job_id, "id")
-    unfinished = yield Statement(SELECT_UNFINISHED, (job_id,))
-    for row in unfinished:
-        queue: Queue | None = yield GetQueueById(row[-1])
+    message_rows = yield Statement(SELECT_UNFINISHED, (job_id,))
+    had_ended = not message_rows
+    for row in message_rows:  # at most one
+        message = fifo.message_ref_from_row(row)
+        queue_id = row[-1]
+        queue: Queue | None = yield GetQueueById(queue_id)
         if queue is None:
-            yield from removal.purge_messages_of_deleted_queue([fifo.message_ref_from_row(row)])
+            yield from removal.purge_messages_of_deleted_queue([message])
         else:
-            yield from cancel_unfinished_message(queue, fifo.message_ref_from_row(row), reason)
+            yield from cancel_unfinished_message(queue, message, reason)
+    # `create_steps` runs that operation within the current transaction.
     job = yield from get_job(job_id).create_steps()
-    if job.step and job.state == "canceled" and not unfinished:
-        # Lock the job first, because a concurrent retry may be restoring it. If that has happened,
-        # start over.
-        if not (yield Statement(LOCK_CANCELED, (job.seq_number,))):
+    has_predecessors = job.step > 0
+    if had_ended and has_predecessors and job.state == "canceled":
+        # Delete the message that was kept for restoring the job. Lock the job first, because a
+        # concurrent retry may be restoring it. If that has happened, start over.
+        is_still_canceled = yield Statement(LOCK_CANCELED, (job.seq_number,))
+        if not is_still_canceled:
             return (yield from cancel_job(job_id, reason).create_steps())
         yield from canceled_steps.delete_kept_messages([job.seq_number])
     return job
@@ -204,10 +213,8 @@ def report_progress(
         raise InvalidArgument(f"note must be at most {MAX_NOTE_CHARS} characters, got {len(note)}")
     queue = yield from require_queue(queue_name)
     now: int = yield GET_TIME
-    if not (yield Statement(settle.SELECT_LEASED, (seq, queue.id, token, now))):
+    leased_rows = yield Statement(settle.SELECT_LEASED, (seq, queue.id, token, now))
+    if not leased_rows:
         raise settle.lock_lost_error(seq)
-    yield FinalStatement(
-        ExecuteMany(
-            SET_PROGRESS, [(float(progress), failure_history.truncate_for_storage(note), seq)]
-        )
-    )
+    stored_note = failure_history.truncate_for_storage(note)
+    yield FinalStatement(ExecuteMany(SET_PROGRESS, [(float(progress), stored_note, seq)]))

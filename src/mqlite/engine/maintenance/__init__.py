@@ -1,4 +1,4 @@
-"""Background passes that expire, retain and clean up."""
+"""Periodic background work: expiring leases and messages, and deleting old rows."""
 
 from typing import TYPE_CHECKING
 

@@ -1,10 +1,13 @@
-"""Finds when each kind of timed work is next due. A store polls this if it gets no notification of
-the deadlines that other processes set."""
+"""Builds a query for when each kind of timed maintenance work is next due.
+
+A store polls with this query if it gets no notification of the deadlines that other processes set.
+It sets its maintenance timers from the result.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from mqlite.engine.steps import (
     LEASE_EXPIRY_DUE,
@@ -15,38 +18,54 @@ from mqlite.engine.steps import (
     WorkDue,
 )
 
-_QUEUED_RUN_MS: Final = 1000
-"""How soon to check again if a cron run is queued behind its previous run."""
-_SOURCES: Final = (
-    (LEASE_EXPIRY_DUE, "locked_until", "mqlite_messages WHERE state = 'locked'"),
-    (SCHEDULED_MESSAGE_DUE, "visible_at", "mqlite_messages WHERE state = 'scheduled'"),
-    (
+_QUEUED_RUN_RECHECK_MS: Final = 1000
+"""How soon to check again if a run of a cron schedule is queued behind the previous run."""
+
+
+class _DeadlineSource(NamedTuple):
+    """Where the deadlines of one kind of work are stored."""
+
+    due_kind: str
+    """Names the maintenance timer to set."""
+    time_column: str
+    table_and_condition: str
+
+
+_DEADLINE_SOURCES: Final = (
+    _DeadlineSource(LEASE_EXPIRY_DUE, "locked_until", "mqlite_messages WHERE state = 'locked'"),
+    _DeadlineSource(
+        SCHEDULED_MESSAGE_DUE, "visible_at", "mqlite_messages WHERE state = 'scheduled'"
+    ),
+    _DeadlineSource(
         TTL_EXPIRY_DUE,
         "expires_at",
         "mqlite_messages WHERE expires_at > 0 AND state <> 'dead_lettered'",
     ),
-    (SCHEDULE_RUN_DUE, "next_run_at", "mqlite_schedules WHERE paused = 0 AND next_run_at > 0"),
-    (LIMIT_SLOT_DUE, "free_at", "mqlite_slots WHERE free_at IS NOT NULL"),
-    (LIMIT_SLOT_DUE, "due_at", "mqlite_follow_ups WHERE due_at >= 0"),
+    _DeadlineSource(
+        SCHEDULE_RUN_DUE, "next_run_at", "mqlite_schedules WHERE paused = 0 AND next_run_at > 0"
+    ),
+    # A slot is one job's share of a concurrency or rate limit.
+    _DeadlineSource(LIMIT_SLOT_DUE, "free_at", "mqlite_slots WHERE free_at IS NOT NULL"),
+    # A follow-up is work that a transaction left for after its commit. It shares the slots' timer.
+    _DeadlineSource(LIMIT_SLOT_DUE, "due_at", "mqlite_follow_ups WHERE due_at >= 0"),
 )
-"""For each source of timed work: its kind, the column with its time, and the table with a
-condition. The sources are leases, scheduled messages, times to live, cron schedules, the slots of
-job limits, and work recorded for after a commit."""
 NEXT_DUE_COLUMNS: Final = (
     "EXISTS (SELECT 1 FROM mqlite_runs WHERE status = 'queued'), "
     + ", ".join(
-        f"(SELECT {column} FROM {source} ORDER BY {column} LIMIT 1)"
-        for _, column, source in _SOURCES
+        f"(SELECT {source.time_column} FROM {source.table_and_condition}"
+        f" ORDER BY {source.time_column} LIMIT 1)"
+        for source in _DEADLINE_SOURCES
     )
 )
-"""A select list for a SELECT without FROM. Each column reads one index entry."""
+"""The columns for a SELECT without FROM: whether a cron run is queued, and then the earliest
+deadline of each source. Each column reads only one index entry."""
 
 
 def due_work_from_row(row: Sequence[int | None], now: int) -> Iterator[WorkDue]:
     """Yields a `WorkDue` for each kind of pending work in a row of `NEXT_DUE_COLUMNS`."""
-    queued_runs, *times = row
-    for (kind, _, _), due_at in zip(_SOURCES, times, strict=True):
+    has_queued_run, *deadlines = row
+    for source, due_at in zip(_DEADLINE_SOURCES, deadlines, strict=True):
         if due_at is not None:
-            yield WorkDue(kind, max(due_at, 1))  # 0 would mean "unknown"
-    if queued_runs:
-        yield WorkDue(SCHEDULE_RUN_DUE, now + _QUEUED_RUN_MS)
+            yield WorkDue(source.due_kind, max(due_at, 1))  # 0 would mean "unknown"
+    if has_queued_run:
+        yield WorkDue(SCHEDULE_RUN_DUE, now + _QUEUED_RUN_RECHECK_MS)

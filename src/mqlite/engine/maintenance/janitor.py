@@ -1,10 +1,10 @@
-"""Deletes expired and orphaned records.
+"""Deletes expired bookkeeping rows, the rows of deleted queues, and orphaned rows.
 
-Each transaction handles one *chunk* of rows. Chunks are small, so that other writers never wait
-long.
+Each operation is one transaction, and deletes only a small chunk of rows, so that other writers
+never wait long. `sweeps` runs them periodically.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. A `TransactionPlan` yields whole operations instead, each of which is one transaction.
+The operations yield SQL to the store, which runs it and sends back the rows; see `engine/steps.py`.
+A `TransactionPlan` yields whole operations instead.
 """
 
 from __future__ import annotations
@@ -28,6 +28,18 @@ from mqlite.engine.steps import (
 
 CHUNK_ROWS: Final = 1000
 
+
+def _select_and_delete(
+    select_keys: Sql, delete_by_key: Sql, *parameters: int
+) -> OperationSteps[int]:
+    """Selects primary keys, deletes the row of each, and returns how many. One DELETE with a list
+    of two-column keys would be slower, because it would use only the first column of the index."""
+    keys = yield Statement(select_keys, parameters)
+    if keys:
+        yield ExecuteMany(delete_by_key, keys)
+    return len(keys)
+
+
 SELECT_WIDEST_WINDOW: Final = Sql.no_lock("""
     SELECT coalesce(max(dedup_window_ms), 0) FROM mqlite_queues WHERE deleted_at IS NULL
 """)
@@ -35,10 +47,51 @@ SELECT_DEDUP: Final = Sql.skip_locked("""
     SELECT queue_id, key FROM mqlite_dedup WHERE seen_at <= ? ORDER BY seen_at LIMIT ?
 """)
 DELETE_DEDUP: Final = Sql.write("DELETE FROM mqlite_dedup WHERE queue_id = ? AND key = ?")
+
+
+@operation()
+def forget_duplicates(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
+    """Deletes the records by which duplicate sends are detected, once they are older than the
+    longest deduplication window of any queue. Returns how many."""
+    now: int = yield GET_TIME
+    [(widest_window_ms,)] = yield Statement(SELECT_WIDEST_WINDOW)
+    return (
+        yield from _select_and_delete(SELECT_DEDUP, DELETE_DEDUP, now - widest_window_ms, limit)
+    )
+
+
 SELECT_LOCKS: Final = Sql.skip_locked("SELECT hash FROM mqlite_locks ORDER BY hash LIMIT ?")
 DELETE_LOCKS: Final = Sql.write(
     "DELETE FROM mqlite_locks WHERE hash IN (SELECT value FROM json_each(?))"
 )
+
+
+@operation(try_without_write_lock=True)
+def forget_locks(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
+    """Deletes the rows of `mqlite_locks` that no transaction has locked, and returns how many. A
+    PostgreSQL transaction locks such a row to keep other writers away from a key."""
+    if rows := (yield Statement(SELECT_LOCKS, (limit,))):
+        yield ExecuteMany(DELETE_LOCKS, [(json.dumps([hash_ for (hash_,) in rows]),)])
+    return len(rows)
+
+
+SELECT_ATTEMPTS: Final = Sql.skip_locked("""
+    SELECT queue_id, attempt_id FROM mqlite_attempts
+     WHERE expires_at <= ? ORDER BY expires_at LIMIT ?
+""")
+DELETE_ATTEMPT: Final = Sql.write(
+    "DELETE FROM mqlite_attempts WHERE queue_id = ? AND attempt_id = ?"
+)
+
+
+@operation()
+def forget_attempts(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
+    """Deletes expired receive attempts, and returns how many. A receive attempt is the record by
+    which a retried receive gets its first batch again."""
+    now: int = yield GET_TIME
+    return (yield from _select_and_delete(SELECT_ATTEMPTS, DELETE_ATTEMPT, now, limit))
+
+
 SELECT_LAST_RECEIPT: Final = Sql.no_lock("""
     SELECT max(seq) FROM (
         SELECT seq FROM mqlite_receipts WHERE seq > ? ORDER BY seq LIMIT ?) AS chunk
@@ -49,21 +102,46 @@ SELECT_RECEIPTS: Final = Sql.skip_locked("""
     SELECT seq, digest FROM mqlite_receipts WHERE seq > ? AND seq <= ? AND expires_at <= ?
 """)
 DELETE_RECEIPT: Final = Sql.write("DELETE FROM mqlite_receipts WHERE seq = ? AND digest = ?")
-SELECT_ATTEMPTS: Final = Sql.skip_locked("""
-    SELECT queue_id, attempt_id FROM mqlite_attempts
-     WHERE expires_at <= ? ORDER BY expires_at LIMIT ?
-""")
-DELETE_ATTEMPT: Final = Sql.write(
-    "DELETE FROM mqlite_attempts WHERE queue_id = ? AND attempt_id = ?"
-)
+
+
+def delete_expired_receipts(*, full_scan: bool = False) -> TransactionPlan[None]:
+    """Deletes expired receipts. A receipt records that a message was settled (completed, for
+    example), so that a retry of that request is recognized.
+
+    Receipts are stored by sequence number, which is nearly the order of expiry. So this stops at
+    the first chunk without an expired receipt, unless `full_scan` is set.
+    """
+    after_seq = 0
+    while after_seq is not None:
+        after_seq, deleted_count = yield forget_receipts_of(after_seq)
+        if not deleted_count and not full_scan:
+            return
+
+
+@operation()
+def forget_receipts_of(
+    after_seq: int, limit: int = CHUNK_ROWS
+) -> OperationSteps[tuple[int | None, int]]:
+    """Deletes the expired receipts of the chunk that follows `after_seq`. Returns the chunk's last
+    sequence number (None if no receipts follow) and the number deleted."""
+    [(last_seq,)] = yield Statement(SELECT_LAST_RECEIPT, (after_seq, limit))
+    if last_seq is None:
+        return None, 0
+    now: int = yield GET_TIME
+    deleted_count = yield from _select_and_delete(
+        SELECT_RECEIPTS, DELETE_RECEIPT, after_seq, last_seq, now
+    )
+    return last_seq, deleted_count
+
+
 SELECT_DELETED_QUEUE: Final = Sql.no_lock("""
     SELECT id FROM mqlite_queues WHERE deleted_at IS NOT NULL ORDER BY id LIMIT 1
 """)
 _NOT_LOCKED_CONDITIONS: Final = [
     condition for state, condition in INDEX_RANGE_CONDITIONS.items() if state != "locked"
 ]
-"""The SQL conditions that together cover a queue's unlocked messages. A deleted queue has no locked
-messages: see `queues.mark_deleted`."""
+"""The SQL conditions that together cover the messages of a deleted queue, each through one index.
+Such a queue has no locked messages, because deleting it ended their leases."""
 SELECT_QUEUE_MESSAGES: Final = Sql.no_lock(
     " UNION ALL ".join(
         f"""SELECT * FROM (SELECT {MESSAGE_REF_COLUMNS} FROM mqlite_messages
@@ -82,145 +160,89 @@ DELETE_QUEUE_RECORDS: Final = (
 """These delete a chunk of a queue's deduplication records and receive attempts. They return one row
 for each deleted row, so that the rows can be counted."""
 DELETE_QUEUE: Final = Sql.write("DELETE FROM mqlite_queues WHERE id = ?")
-_OF_NO_SCHEDULE: Final = """
+
+
+@operation()
+def clear_deleted_queue(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
+    """Deletes a chunk of the rows of a queue that is marked as deleted: first its messages, then
+    its other rows, and finally the queue itself. Returns the number of rows deleted."""
+    queue_rows = yield Statement(SELECT_DELETED_QUEUE)
+    if not queue_rows:
+        return 0
+    [(queue_id,)] = queue_rows
+
+    limit_per_condition = max(limit // len(_NOT_LOCKED_CONDITIONS), 1)
+    message_rows = yield Statement(
+        SELECT_QUEUE_MESSAGES, (queue_id, limit_per_condition) * len(_NOT_LOCKED_CONDITIONS)
+    )
+    if messages := [MessageRef(*row) for row in message_rows]:
+        # Large messages can make the chunk too big for one transaction.
+        count = yield from chunks.count_fitting_in_chunk([message.seq for message in messages])
+        yield from removal.purge_messages_of_deleted_queue(messages[:count])
+        return count
+
+    deleted_count = yield from finished.delete_retained_of_queue(queue_id, limit)
+    for sql in DELETE_QUEUE_RECORDS:
+        deleted_rows = yield Statement(sql, (queue_id, queue_id, limit))
+        deleted_count += len(deleted_rows)
+    if deleted_count:
+        return deleted_count
+    yield Statement(DELETE_QUEUE, (queue_id,))
+    return 1  # counting the queue's own row makes the caller go on to the next deleted queue
+
+
+_RUN_HAS_NO_SCHEDULE: Final = """
     NOT EXISTS (SELECT 1 FROM mqlite_schedules AS s WHERE s.id = mqlite_runs.schedule_id)
 """
-_ORPHANS: Final = {
+_IS_ORPHAN_SQL_BY_TABLE: Final = {
     "mqlite_payloads": content.IS_UNREFERENCED_SQL,
     "mqlite_failures": failure_history.IS_ORPHANED_SQL,
-    "mqlite_runs": _OF_NO_SCHEDULE,
+    "mqlite_runs": _RUN_HAS_NO_SCHEDULE,
 }
-"""For each table, the SQL condition that a row's owner no longer exists."""
+"""For each table, the SQL condition that a row's message or schedule no longer exists."""
 DELETE_ORPHANS: Final = {
     table: Sql.write(f"""
-    DELETE FROM {table} WHERE id > ? AND id <= ? AND {orphaned}
+    DELETE FROM {table} WHERE id > ? AND id <= ? AND {is_orphan}
     """)
-    for table, orphaned in _ORPHANS.items()
+    for table, is_orphan in _IS_ORPHAN_SQL_BY_TABLE.items()
 }
 SELECT_ANY_ORPHAN: Final = {
-    table: Sql.no_lock(f"SELECT 1 FROM {table} WHERE id > ? AND id <= ? AND {orphaned} LIMIT 1")
-    for table, orphaned in _ORPHANS.items()
+    table: Sql.no_lock(f"SELECT 1 FROM {table} WHERE id > ? AND id <= ? AND {is_orphan} LIMIT 1")
+    for table, is_orphan in _IS_ORPHAN_SQL_BY_TABLE.items()
 }
 SELECT_LAST_ID_IN_CHUNK: Final = {
     table: Sql.no_lock(
         f"SELECT max(id) FROM (SELECT id FROM {table} WHERE id > ? ORDER BY id LIMIT ?) AS chunk"
     )
-    for table in _ORPHANS
+    for table in _IS_ORPHAN_SQL_BY_TABLE
 }
-
-
-@operation()
-def forget_duplicates(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
-    """Deletes deduplication records that are older than the longest window of any queue, or all
-    records if no queue has a window. Returns how many."""
-    now: int = yield GET_TIME
-    widest = (yield Statement(SELECT_WIDEST_WINDOW))[0][0]
-    return (yield from _prune(SELECT_DEDUP, DELETE_DEDUP, now - widest, limit))
-
-
-@operation(try_without_write_lock=True)
-def forget_locks(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
-    """Deletes the rows of `mqlite_locks` that no transaction has locked, and returns how many. A
-    PostgreSQL transaction locks such a row to keep other writers away from a key."""
-    if rows := (yield Statement(SELECT_LOCKS, (limit,))):
-        yield ExecuteMany(DELETE_LOCKS, [(json.dumps([hash_ for (hash_,) in rows]),)])
-    return len(rows)
-
-
-@operation()
-def forget_attempts(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
-    """Deletes expired receive attempts, and returns how many. A receive attempt is the record by
-    which a retried receive gets its first batch again."""
-    now: int = yield GET_TIME
-    return (yield from _prune(SELECT_ATTEMPTS, DELETE_ATTEMPT, now, limit))
-
-
-def delete_expired_receipts(*, full_scan: bool = False) -> TransactionPlan[None]:
-    """Deletes expired receipts. A receipt is the record of a settlement, by which a retry of the
-    same request is recognized.
-
-    Receipts are stored by sequence number, which is nearly the order of expiry. So this stops at
-    the first chunk without an expired receipt, unless `full_scan` is set.
-    """
-    after, removed = 0, 1  # `removed` starts above 0 only to enter the loop
-    while after is not None and (removed or full_scan):
-        after, removed = yield forget_receipts_of(after)
-
-
-@operation()
-def forget_receipts_of(
-    after: int, limit: int = CHUNK_ROWS
-) -> OperationSteps[tuple[int | None, int]]:
-    """Deletes the expired receipts in the chunk that follows the sequence number `after`. Returns
-    the `after` of the next chunk (None at the end) and the number deleted."""
-    last = (yield Statement(SELECT_LAST_RECEIPT, (after, limit)))[0][0]
-    if last is None:
-        return None, 0
-    now: int = yield GET_TIME
-    return last, (yield from _prune(SELECT_RECEIPTS, DELETE_RECEIPT, after, last, now))
-
-
-def _prune(select: Sql, delete: Sql, *parameters: int) -> OperationSteps[int]:
-    """Runs `select`, which returns primary keys, and runs `delete` for each. Returns how many rows
-    it deleted. One DELETE with a list of two-column keys would be slower, because it would use only
-    the first column of the index."""
-    rows = yield Statement(select, parameters)
-    if rows:
-        yield ExecuteMany(delete, rows)
-    return len(rows)
-
-
-@operation()
-def clear_deleted_queue(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
-    """Deletes a chunk of a deleted queue's rows, and finally the queue itself. Returns the number
-    of rows deleted."""
-    queue_rows = yield Statement(SELECT_DELETED_QUEUE)
-    if not queue_rows:
-        return 0
-    queue_id = queue_rows[0][0]
-    limit_per_state = max(limit // len(_NOT_LOCKED_CONDITIONS), 1)
-    messages = yield Statement(
-        SELECT_QUEUE_MESSAGES, (queue_id, limit_per_state) * len(_NOT_LOCKED_CONDITIONS)
-    )
-    # Messages go first. Take only as many as one transaction may handle, given their sizes.
-    if messages := messages[
-        : (yield from chunks.count_fitting_in_chunk([row[0] for row in messages]))
-    ]:
-        yield from removal.purge_messages_of_deleted_queue([MessageRef(*row) for row in messages])
-        return len(messages)
-    removed = yield from finished.delete_retained_of_queue(queue_id, limit)
-    for sql in DELETE_QUEUE_RECORDS:
-        removed += len((yield Statement(sql, (queue_id, queue_id, limit))))
-    if removed == 0:
-        yield Statement(DELETE_QUEUE, (queue_id,))
-        # The queue's own row counts too, so that the caller goes on to the next deleted queue.
-        removed = 1
-    return removed
 
 
 def delete_orphans() -> TransactionPlan[None]:
     """Deletes the rows whose message, job or schedule no longer exists, and the expired receipts
-    that the regular pass did not reach."""
-    for table in _ORPHANS:
-        after = 0
-        while after := (yield drop_orphans_of(table, after)):
+    that the shorter, more frequent scan did not reach."""
+    for table in _IS_ORPHAN_SQL_BY_TABLE:
+        after_id = 0
+        while after_id := (yield drop_orphans_of(table, after_id)):
             pass
+    # Delete the messages that were kept for canceled jobs which no longer exist.
     while (yield canceled_steps.drop_orphaned_steps()):
         pass
     yield from delete_expired_receipts(full_scan=True)
 
 
 @operation()
-def drop_orphans_of(table: str, after: int, limit: int = CHUNK_ROWS) -> OperationSteps[int]:
-    """Deletes the orphans in the chunk of a table that follows the id `after`. Returns the `after`
-    of the next chunk, or 0 at the end."""
-    last = (yield Statement(SELECT_LAST_ID_IN_CHUNK[table], (after, limit)))[0][0]
-    if last is None:
+def drop_orphans_of(table: str, after_id: int, limit: int = CHUNK_ROWS) -> OperationSteps[int]:
+    """Deletes the orphans in the chunk of a table that follows `after_id`. Returns the chunk's last
+    id, or 0 if no rows follow."""
+    [(last_id,)] = yield Statement(SELECT_LAST_ID_IN_CHUNK[table], (after_id, limit))
+    if last_id is None:
         return 0
-    # `RUNS_WITHOUT_WRITE_LOCK` is true while the store tries this operation without the database's write lock. In
-    # that case check first, so that the lock is taken only if there is an orphan.
-    if not (yield RUNS_WITHOUT_WRITE_LOCK) or (
-        yield Statement(SELECT_ANY_ORPHAN[table], (after, last))
-    ):
-        yield Statement(DELETE_ORPHANS[table], (after, last))
-    return int(last)
+    # The SQLite store first tries maintenance without the write lock. Look before deleting then, so
+    # that the lock is taken only if there is an orphan.
+    if (yield RUNS_WITHOUT_WRITE_LOCK):
+        orphan_rows = yield Statement(SELECT_ANY_ORPHAN[table], (after_id, last_id))
+        if not orphan_rows:
+            return int(last_id)
+    yield Statement(DELETE_ORPHANS[table], (after_id, last_id))
+    return int(last_id)

@@ -1,11 +1,9 @@
-"""Limits dead letters by age, count and size, deleting the oldest first.
+"""Limits each queue's dead letters by age, count and size, deleting the oldest first.
 
-Each transaction deletes one *chunk* of dead letters. Chunks are small, so that other writers never
-wait long.
+Each transaction deletes only a small chunk of dead letters, so that other writers never wait long.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. A `TransactionPlan` yields whole operations instead, each of which is one transaction. After
-the commit, `CountMessageEvent` updates a metric.
+The operations yield SQL to the store, which runs it and sends back the rows; see `engine/steps.py`.
+A `TransactionPlan` yields whole operations instead, each of which is one transaction.
 """
 
 from __future__ import annotations
@@ -27,9 +25,9 @@ from mqlite.engine.steps import (
 )
 from mqlite.types.integers import MAX_INT64
 
-CHUNK_SIZE: Final = 1000
-CHUNKS_PER_PASS: Final = 100
-"""One pass deletes at most about `CHUNKS_PER_PASS * CHUNK` dead letters from each queue."""
+CHUNK_ROWS: Final = 1000
+MAX_DELETIONS_PER_QUEUE: Final = 100 * CHUNK_ROWS
+"""After this many deletions, the rest of a queue's excess waits for the next maintenance run."""
 
 SELECT_FIRST_WITHIN_MAX_AGE: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages
@@ -70,10 +68,11 @@ class DeadLetterLimits(NamedTuple):
     max_bytes: int = 0
 
 
-def effective_limit(own: int, inherited: int) -> int:
-    """Returns a queue's limit: `own` if positive, 0 (unlimited) if negative, and `inherited` if
-    0."""
-    return max(own, 0) if own else inherited
+def effective_limit(queue_setting: int, default: int) -> int:
+    """Returns the limit that a queue's setting stands for, or 0 for unlimited."""
+    if queue_setting == 0:
+        return default
+    return max(queue_setting, 0)  # a negative setting means unlimited
 
 
 def delete_excess_dead_letters(defaults: DeadLetterLimits) -> TransactionPlan[None]:
@@ -82,56 +81,69 @@ def delete_excess_dead_letters(defaults: DeadLetterLimits) -> TransactionPlan[No
     queues: list[Queue] = yield all_queues()
     for queue in queues:
         config = queue.config
-        bounds = DeadLetterLimits(
-            effective_limit(config.dlq_max_age_ms, defaults.max_age_ms),
-            effective_limit(config.dlq_max_count, defaults.max_count),
-            effective_limit(config.dlq_max_bytes, defaults.max_bytes),
+        limits = DeadLetterLimits(
+            max_age_ms=effective_limit(config.dlq_max_age_ms, defaults.max_age_ms),
+            max_count=effective_limit(config.dlq_max_count, defaults.max_count),
+            max_bytes=effective_limit(config.dlq_max_bytes, defaults.max_bytes),
         )
-        if not any(bounds):
-            continue
-        last_excess_seq: int = yield find_excess(queue, bounds)
-        # `quota` is how many more dead letters this pass may delete from the queue, and is 0 if no
-        # excess is left. `size` is the chunk size, which shrinks if the disk is too full.
-        quota, size = CHUNKS_PER_PASS * CHUNK_SIZE if last_excess_seq else 0, CHUNK_SIZE
-        while quota > 0:
-            chunk = partial(delete_up_to, queue.id, last_excess_seq)
-            (deleted, more), size = yield from chunks.run_chunk_shrinking_on_full_disk(chunk, size)
-            quota = quota - deleted if more else 0
+        if any(limits):
+            yield from _delete_excess_of_queue(queue, limits)
+
+
+def _delete_excess_of_queue(queue: Queue, limits: DeadLetterLimits) -> TransactionPlan[None]:
+    last_excess_seq: int = yield find_excess(queue, limits)
+    if not last_excess_seq:
+        return
+    delete_chunk = partial(delete_up_to, queue.id, last_excess_seq)
+    chunk_rows = CHUNK_ROWS
+    total_deleted = 0
+    while total_deleted < MAX_DELETIONS_PER_QUEUE:
+        # If the chunk had to shrink, continue with the size that worked.
+        result, chunk_rows = yield from chunks.run_chunk_shrinking_on_full_disk(
+            delete_chunk, chunk_rows
+        )
+        deleted_count, may_have_more = result
+        if not may_have_more:
+            return
+        total_deleted += deleted_count
 
 
 @operation(read_only=True)
-def find_excess(queue: Queue, bounds: DeadLetterLimits) -> OperationSteps[int]:
+def find_excess(queue: Queue, limits: DeadLetterLimits) -> OperationSteps[int]:
     """Returns the sequence number of the newest dead letter that exceeds a limit, or 0 if none
     does. That dead letter and all older ones are to be deleted."""
-    candidates = [0]
-    if bounds.max_age_ms:
+    excess_seqs: list[int] = []
+    if limits.max_age_ms:
         now: int = yield GET_TIME
-        cutoff = now - bounds.max_age_ms
-        first_young = yield Statement(SELECT_FIRST_WITHIN_MAX_AGE, (queue.id, cutoff))
-        first_young_seq = first_young[0][0] if first_young else MAX_INT64
+        cutoff = now - limits.max_age_ms
+        rows = yield Statement(SELECT_FIRST_WITHIN_MAX_AGE, (queue.id, cutoff))
+        first_young_seq = rows[0][0] if rows else MAX_INT64
         # Look up the last dead letter that is too old, instead of using `first_young_seq - 1`. A
         # young message between the two could become a dead letter before the deletion runs, and
         # would then be deleted too.
         rows = yield Statement(LAST_DEAD_BEFORE, (queue.id, first_young_seq, cutoff))
-        candidates += [row[0] for row in rows]
-    if bounds.max_count:
-        rows = yield Statement(NTH_NEWEST_DEAD, (queue.id, bounds.max_count))
-        candidates += [row[0] for row in rows]
-    if bounds.max_bytes:
-        rows = yield Statement(FIRST_OVER_BYTES, (queue.id, bounds.max_bytes))
-        candidates += [row[0] for row in rows if row[0]]
-    return max(candidates)
+        excess_seqs += [seq for (seq,) in rows]
+    if limits.max_count:
+        rows = yield Statement(NTH_NEWEST_DEAD, (queue.id, limits.max_count))
+        excess_seqs += [seq for (seq,) in rows]
+    if limits.max_bytes:
+        rows = yield Statement(FIRST_OVER_BYTES, (queue.id, limits.max_bytes))
+        excess_seqs += [seq for (seq,) in rows if seq]
+    return max([0, *excess_seqs])
 
 
 @operation()
 def delete_up_to(
-    queue_id: int, last: int, limit: int = CHUNK_SIZE
+    queue_id: int, last_seq: int, limit: int = CHUNK_ROWS
 ) -> OperationSteps[tuple[int, bool]]:
-    """Deletes a chunk of the oldest dead letters, up to the sequence number `last`. Returns how
-    many it deleted, and whether more may be left."""
-    rows = yield Statement(SELECT_DEAD_UP_TO, (queue_id, last, limit))
-    count = yield from chunks.count_fitting_in_chunk([row[0] for row in rows])
+    """Deletes a chunk of the oldest dead letters, up to and including `last_seq`. Returns how many
+    it deleted, and whether more may be left."""
+    rows = yield Statement(SELECT_DEAD_UP_TO, (queue_id, last_seq, limit))
+    dead_letters = [MessageRef(*row) for row in rows]
+    # Large messages can make the chunk too big for one transaction.
+    count = yield from chunks.count_fitting_in_chunk([letter.seq for letter in dead_letters])
     if count:
-        yield from removal.delete_and_clean_up(queue_id, [MessageRef(*row) for row in rows[:count]])
+        yield from removal.delete_and_clean_up(queue_id, dead_letters[:count])
         yield CountMessageEvent("retention_deleted", queue_id, count)
-    return count, count < len(rows) or len(rows) == limit
+    may_have_more = count < len(rows) or len(rows) == limit
+    return count, may_have_more

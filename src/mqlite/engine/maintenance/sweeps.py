@@ -1,17 +1,14 @@
-"""The list of maintenance passes, in the order in which they run.
+"""Lists the maintenance passes, the periodic sweeps that a store runs in the background.
 
-A `MaintenancePass` has a name, an interval, and a function that returns its *plan*: a generator of operations,
-each of which is one transaction. Each operation handles a bounded chunk of rows, so that a backlog
-never blocks other writers for long.
-
-Some passes also name a kind of timed work, such as `LEASE_EXPIRY_DUE`. Such a pass runs as soon as work of
-that kind is due, and its interval is only a fallback.
+A pass is a generator of operations, each of which is one transaction. Each operation handles a
+bounded chunk of rows, so that a backlog never blocks other writers for long. A pass with a
+`due_kind` runs as soon as work of that kind is due, and its interval is only a fallback.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Final
 
 from mqlite.engine.activity import task_history, workers
 from mqlite.engine.maintenance import janitor, retention
@@ -42,77 +39,82 @@ from mqlite.engine.steps import (
 SECOND_MS: Final = 1000
 
 
-def build_passes(bounds: DeadLetterLimits, retain_runs_ms: int) -> Sequence[MaintenancePass]:
-    """Returns all passes. `bounds` are the default limits on dead letters, and `retain_runs_ms` is
-    how long the finished runs of schedules are kept."""
+def build_passes(
+    dead_letter_defaults: DeadLetterLimits, retain_runs_ms: int
+) -> Sequence[MaintenancePass]:
+    """Returns all passes, in the order in which they run. `retain_runs_ms` is how long the finished
+    runs of cron schedules are kept."""
+    # The lambdas also keep lazily imported modules from loading before their pass first runs.
     return (
         MaintenancePass(
             "locks",
             SECOND_MS,
             lambda: _run_until_done(lease_expiry.expire, lease_expiry.CHUNK_ROWS),
-            LEASE_EXPIRY_DUE,
+            due_kind=LEASE_EXPIRY_DUE,
         ),
         MaintenancePass(
             "scheduled",
             SECOND_MS,
             lambda: _run_until_done(delayed.activate, delayed.CHUNK_ROWS),
-            SCHEDULED_MESSAGE_DUE,
+            due_kind=SCHEDULED_MESSAGE_DUE,
         ),
         MaintenancePass(
             "ttl",
             10 * SECOND_MS,
             lambda: _run_until_done(ttl_expiry.expire, ttl_expiry.CHUNK_ROWS),
-            TTL_EXPIRY_DUE,
+            due_kind=TTL_EXPIRY_DUE,
         ),
-        MaintenancePass("schedules", 10 * SECOND_MS, _run_schedules, SCHEDULE_RUN_DUE),
-        MaintenancePass("limits", 10 * SECOND_MS, _run_follow_ups_and_free_slots, LIMIT_SLOT_DUE),
-        MaintenancePass("dedup", 60 * SECOND_MS, _forget_dedup_and_lock_rows),
-        MaintenancePass("receipts", 10 * SECOND_MS, _forget_receipts_and_attempts),
         MaintenancePass(
-            "retention", 60 * SECOND_MS, lambda: retention.delete_excess_dead_letters(bounds)
+            "schedules", 10 * SECOND_MS, lambda: runs.run_due_schedules(), due_kind=SCHEDULE_RUN_DUE
         ),
-        MaintenancePass("finished", 60 * SECOND_MS, _forget_finished),
+        MaintenancePass(
+            "limits", 10 * SECOND_MS, _run_follow_ups_and_free_slots, due_kind=LIMIT_SLOT_DUE
+        ),
+        MaintenancePass("dedup", 60 * SECOND_MS, _delete_dedup_and_lock_rows),
+        MaintenancePass("receipts", 10 * SECOND_MS, _delete_receipts_and_receive_attempts),
+        MaintenancePass(
+            "retention",
+            60 * SECOND_MS,
+            lambda: retention.delete_excess_dead_letters(dead_letter_defaults),
+        ),
+        MaintenancePass("finished", 60 * SECOND_MS, _delete_expired_history_and_values),
         MaintenancePass("runs", 60 * SECOND_MS, lambda: runs.maintain_runs(retain_runs_ms)),
         MaintenancePass("deleted", 60 * SECOND_MS, _clear_deleted_queues),
-        MaintenancePass("payloads", 3600 * SECOND_MS, _drop_orphans),
+        MaintenancePass("payloads", 3600 * SECOND_MS, lambda: janitor.delete_orphans()),
     )
 
 
 def reclaim_leases(holder: str = "") -> TransactionPlan[None]:
-    """Reclaims the leases of a process that has ended, or of all processes if `holder` is empty."""
+    """Ends the leases of a process that has died. `holder` identifies that process in its lease
+    tokens, or is empty for all processes."""
     return _run_until_done(
         lambda limit: lease_expiry.recover(holder, limit), lease_expiry.CHUNK_ROWS
     )
 
 
-def _run_schedules() -> TransactionPlan[Any]:
-    """Calls `runs.run_due_schedules`. The modules `runs` and `janitor` are imported lazily, and naming one of
-    their functions in `build_passes` would load them. This wrapper and `_drop_orphans` avoid that."""
-    return runs.run_due_schedules()
-
-
-def _drop_orphans() -> TransactionPlan[Any]:
-    return janitor.delete_orphans()
-
-
 def _run_follow_ups_and_free_slots() -> TransactionPlan[None]:
+    """Runs the work that transactions left for after their commit, and then frees the expired slots
+    of concurrency and rate limits."""
     yield from _run_until_done(
         follow_up_runner.run_due, follow_up_runner.MAX_FOLLOW_UPS_PER_TRANSACTION
     )
     yield from _run_until_done(job_limits.free_slots, job_limits.CHUNK_ROWS)
 
 
-def _forget_dedup_and_lock_rows() -> TransactionPlan[None]:
+def _delete_dedup_and_lock_rows() -> TransactionPlan[None]:
     yield from _run_until_done(janitor.forget_duplicates, janitor.CHUNK_ROWS)
     yield from _run_until_done(janitor.forget_locks, janitor.CHUNK_ROWS)
 
 
-def _forget_receipts_and_attempts() -> TransactionPlan[None]:
+def _delete_receipts_and_receive_attempts() -> TransactionPlan[None]:
+    """Deletes the expired records by which retried settlements and receives are recognized."""
     yield from janitor.delete_expired_receipts()
     yield from _run_until_done(janitor.forget_attempts, janitor.CHUNK_ROWS)
 
 
-def _forget_finished() -> TransactionPlan[None]:
+def _delete_expired_history_and_values() -> TransactionPlan[None]:
+    """Deletes finished messages, finished jobs, task statistics, worker records and stored values
+    that are past their retention."""
     yield from _run_until_done(finished.forget, finished.CHUNK_ROWS)
     yield from _run_until_done(job_retention.forget_jobs, job_retention.JOBS_PER_TRANSACTION)
     yield from _run_until_done(task_history.forget_history, task_history.MAX_PERIODS_PER_DELETE)
@@ -121,17 +123,24 @@ def _forget_finished() -> TransactionPlan[None]:
 
 
 def _clear_deleted_queues() -> TransactionPlan[None]:
-    removed, size = 1, janitor.CHUNK_ROWS
-    while removed:
-        removed, size = yield from chunks.run_chunk_shrinking_on_full_disk(
-            janitor.clear_deleted_queue, size
+    """Runs until a chunk deletes nothing, because a short chunk does not mean the end here."""
+    chunk_rows = janitor.CHUNK_ROWS
+    while True:
+        deleted_count, chunk_rows = yield from chunks.run_chunk_shrinking_on_full_disk(
+            janitor.clear_deleted_queue, chunk_rows
         )
+        if not deleted_count:
+            return
 
 
 def _run_until_done(
-    make_chunk: Callable[[int], Operation[int]], size: int
+    make_operation: Callable[[int], Operation[int]], chunk_rows: int
 ) -> TransactionPlan[None]:
-    """Runs one chunk after another, until a chunk handles fewer rows than its limit."""
-    handled = size
-    while handled >= size:
-        handled, size = yield from chunks.run_chunk_shrinking_on_full_disk(make_chunk, size)
+    """Repeats an operation that takes a row limit and returns how many rows it handled, until it
+    handles fewer than the limit. If a full disk lowers the limit, the lower one stays in use."""
+    while True:
+        handled_count, chunk_rows = yield from chunks.run_chunk_shrinking_on_full_disk(
+            make_operation, chunk_rows
+        )
+        if handled_count < chunk_rows:
+            return

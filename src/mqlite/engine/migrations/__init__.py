@@ -25,7 +25,7 @@ UNFINISHED_COPY_TABLE: Final = "mqlite_copy"
 """The name of a table that exists only while `mqlite copy` fills a database. It holds the name of
 the source database. Stores refuse to open a database that has this table."""
 
-_FILE: Final = re.compile(r"(\d{4})_(\w+)\.sql")
+_FILE_NAME_PATTERN: Final = re.compile(r"(\d{4})_(\w+)\.sql")
 
 
 class Migration(NamedTuple):
@@ -40,7 +40,7 @@ class Migration(NamedTuple):
 
     @property
     def checksum(self) -> str:
-        """The digest of the script. It is the same for every git checkout, because the function
+        """The digest of the script. It is the same for every git checkout, because
         `load_migrations` normalizes line endings."""
         return sha256_hex(self.script)
 
@@ -60,7 +60,7 @@ def load_migrations() -> tuple[Migration, ...]:
     """Returns all migrations of this version, in order."""
     loaded = []
     for file in _folder().iterdir():
-        if (match := _FILE.fullmatch(file.name)) is not None:
+        if (match := _FILE_NAME_PATTERN.fullmatch(file.name)) is not None:
             script = file.read_text(encoding="utf-8").replace("\r\n", "\n")
             loaded.append(Migration(int(match[1]), match[2], script))
     return tuple(sorted(loaded, key=lambda migration: migration.version))
@@ -75,23 +75,25 @@ def _folder() -> Traversable:
     return files(__name__)
 
 
-def pending_migrations(applied: Sequence[tuple[Any, ...]], where: object) -> tuple[Migration, ...]:
+def pending_migrations(
+    applied: Sequence[tuple[Any, ...]], database_name: object
+) -> tuple[Migration, ...]:
     """Returns the migrations that a database still needs. `applied` has the rows of its ledger:
     version, name and checksum. Raises SchemaMismatch if the ledger differs from this version's
-    migrations or has newer ones. `where` names the database in the error."""
+    migrations or has newer ones."""
     known = load_migrations()
     for (version, name, checksum), migration in zip(applied, known, strict=False):
         if (version, checksum) != (migration.version, migration.checksum):
             raise SchemaMismatch(
-                f"migration {name} of {where} does not match this version of mqlite"
+                f"migration {name} of {database_name} does not match this version of mqlite"
             )
     if len(applied) > len(known):
-        raise SchemaMismatch(f"the schema of {where} is newer than this version of mqlite")
+        raise SchemaMismatch(f"the schema of {database_name} is newer than this version of mqlite")
     return known[len(applied) :]
 
 
-def unfinished_copy_error(where: object) -> SchemaMismatch:
+def unfinished_copy_error(database_name: object) -> SchemaMismatch:
     """Returns the error for opening a database that is still being copied."""
     return SchemaMismatch(
-        f"{where} is an unfinished copy: run the same 'mqlite copy' again, or delete it"
+        f"{database_name} is an unfinished copy: run the same 'mqlite copy' again, or delete it"
     )

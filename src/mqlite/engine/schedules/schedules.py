@@ -1,12 +1,11 @@
-"""Creates, changes and lists cron schedules.
+"""Creates, changes and lists cron schedules. The module `runs` sends their messages when they are
+due.
 
-The module `runs` sends a schedule's message when the schedule is due.
+A schedule's target is the queue or topic that it sends to. The public `Schedule` has the target's
+name in its `queue` field, and its `id` is a UUID that encodes the row's id.
 
-A schedule's *target* is the name of the queue or topic that it sends to. The public
-`Schedule` has the target in its `queue` field, and its `id` is a UUID that encodes the row's id.
-
-The generators here yield SQL for the store to run; see `engine/steps.py`. After the commit, `WorkDue`
-sets a maintenance timer.
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. They yield `WorkDue` to set the timer for a schedule's next run.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ import msgspec
 from mqlite.cron import Cron
 from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.ids import decode_row_uuid, encode_row_uuid
-from mqlite.engine.jobs import job_enqueueing
+from mqlite.engine.jobs.job_validation import check_jobs
 from mqlite.engine.messages import send
 from mqlite.engine.names import check_choice, check_nonempty_text, queue_not_found_error
 from mqlite.engine.sizes import count_rows_fitting_response
@@ -53,6 +52,8 @@ _CONFIG_COLUMNS: Final = """
 """
 """The columns that both `create` and `update` write."""
 _COLUMNS: Final = f"id, target, version, paused, created_at, {_CONFIG_COLUMNS}"
+_TARGET_INDEX: Final = 1
+"""The position of `target` in `_COLUMNS`."""
 
 SELECT_SCHEDULE: Final = Sql.for_update(f"SELECT {_COLUMNS} FROM mqlite_schedules WHERE id = ?")
 SELECT_NAMED: Final = Sql.no_lock(
@@ -91,7 +92,7 @@ SET_PAUSED: Final = Sql.write("""
     UPDATE mqlite_schedules SET paused = ?, version = version + 1, updated_at = ? WHERE id = ?
 """)
 MAKE_TOPIC_PERMANENT: Final = Sql.write("UPDATE mqlite_topics SET lasting = 1 WHERE name = ?")
-"""Marks a topic as `lasting`, so that it is not deleted with its last subscription."""
+"""Keeps a topic from being deleted with its last subscription. It does nothing for a queue."""
 DELETE_QUEUED_RUNS: Final = Sql.write("""
     DELETE FROM mqlite_runs WHERE status = 'queued'
        AND schedule_id IN (SELECT id FROM mqlite_schedules WHERE target = ? AND name = coalesce(?, name))
@@ -119,38 +120,35 @@ def create(target: str, config: ScheduleConfig, max_bytes: int) -> OperationStep
     subscriptions. Raises InvalidArgument, MessageTooLarge, GroupRequired, NotFound,
     NameConflict."""
     now: int = yield GET_TIME
-    due = _validate_and_first_run(config, max_bytes, now)
+    first_run_at = _validate_and_get_first_run_time(config, max_bytes, now)
     yield from _check_target(target, config)
-    if (yield Statement(SELECT_NAMED, (target, config.name))):
-        raise _name_conflict(target, config.name)
-    yield Statement(INSERT_SCHEDULE, (target, now, *_config_values(config, due, now)))
+    yield from _check_name_is_free(target, config.name)
+    yield Statement(INSERT_SCHEDULE, (target, now, *_config_values(config, first_run_at, now)))
     yield Statement(MAKE_TOPIC_PERMANENT, (target,))
-    yield WorkDue(SCHEDULE_RUN_DUE, due)
+    yield WorkDue(SCHEDULE_RUN_DUE, first_run_at)
     return (yield from require_schedule(ScheduleRef(target, config.name)))
 
 
 @operation()
 def update(
-    ref: ScheduleRef, config: ScheduleConfig, version: int | None, max_bytes: int
+    ref: ScheduleRef, config: ScheduleConfig, expected_version: int | None, max_bytes: int
 ) -> OperationSteps[Schedule]:
-    """Replaces a schedule's whole configuration, and computes its next run from now. If `version`
-    is given, it must be the current one. Raises VersionConflict, and the errors of `create`."""
+    """Replaces a schedule's whole configuration, and computes its next run from now. Raises
+    VersionConflict unless `expected_version` is None or current, and the errors of `create`."""
     now: int = yield GET_TIME
-    due = _validate_and_first_run(config, max_bytes, now)
+    first_run_at = _validate_and_get_first_run_time(config, max_bytes, now)
     schedule = yield from require_schedule(ref)
     if not ref.id:  # only a lookup by id locks the row on PostgreSQL
         schedule = yield from require_schedule(ScheduleRef(id=schedule.id))
     yield from _check_target(schedule.queue, config)
-    if version is not None and version != schedule.version:
+    if expected_version is not None and expected_version != schedule.version:
         raise VersionConflict(
-            f"schedule {schedule.name!r} has version {schedule.version}, not {version}"
+            f"schedule {schedule.name!r} has version {schedule.version}, not {expected_version}"
         )
-    if config.name != schedule.name and (
-        yield Statement(SELECT_NAMED, (schedule.queue, config.name))
-    ):
-        raise _name_conflict(schedule.queue, config.name)
-    yield Statement(UPDATE_SCHEDULE, (*_config_values(config, due, now), row_id(schedule)))
-    yield WorkDue(SCHEDULE_RUN_DUE, due)
+    if config.name != schedule.name:
+        yield from _check_name_is_free(schedule.queue, config.name)
+    yield Statement(UPDATE_SCHEDULE, (*_config_values(config, first_run_at, now), row_id(schedule)))
+    yield WorkDue(SCHEDULE_RUN_DUE, first_run_at)
     return (yield from require_schedule(ScheduleRef(id=schedule.id)))
 
 
@@ -180,7 +178,7 @@ def delete_schedules_of_target(target: str, name: str | None = None) -> Operatio
 
 @operation(read_only=True)
 def get(ref: ScheduleRef) -> OperationSteps[Schedule]:
-    """Returns a schedule. Raises NotFound."""
+    """The operation for `require_schedule`, in a transaction of its own."""
     return (yield from require_schedule(ref))
 
 
@@ -191,34 +189,40 @@ def list_all() -> OperationSteps[list[Schedule]]:
 
 
 @operation(read_only=True)
-def list_after(target: str, name: str, limit: int) -> OperationSteps[list[Schedule]]:
-    """Returns the page of `list_all` that begins after the given schedule. A page ends at 32
+def list_after(after_target: str, after_name: str, limit: int) -> OperationSteps[list[Schedule]]:
+    """Returns a page of the schedules of all targets, in the order of `list_all`. A page ends at 32
     MiB."""
-    schedules, _ = yield from _page(SELECT_SIZES, target, name, limit)
+    schedules, _ = yield from _read_page(SELECT_SIZES, after_target, after_name, limit)
     return schedules
 
 
 @operation(read_only=True)
-def list_of(target: str, after: str, limit: int) -> OperationSteps[tuple[list[Schedule], bool]]:
-    """Returns a page of a queue's or topic's schedules whose names sort after `after`, and whether
-    there are more. A page ends at 32 MiB."""
-    return (yield from _page(SELECT_SIZES_OF_TARGET, target, after, limit))
-
-
-def _page(
-    select: Sql, target: str, after: str, limit: int
+def list_of(
+    target: str, after_name: str, limit: int
 ) -> OperationSteps[tuple[list[Schedule], bool]]:
-    """Returns a page of schedules, and whether there are more. `select` finds their ids and
-    sizes."""
-    # Reading one extra row shows whether there are more.
-    while sizes := (yield Statement(select, (target, after, limit + 1))):
-        count, _ = count_rows_fitting_response(sizes[:limit])  # how many fit into one response
-        ids = [id_ for id_, _ in sizes[:count]]
-        # If all these schedules were deleted in the meantime, try again, because the calling code
-        # takes an empty page for the end of the listing.
-        if rows := (yield Statement(SELECT_BY_IDS, (json.dumps(ids),))):
-            return [schedule_from_row(row) for row in rows], len(ids) < len(sizes)
-    return [], False
+    """Returns a page of one target's schedules, sorted by name, and whether there are more. A page
+    ends at 32 MiB."""
+    return (yield from _read_page(SELECT_SIZES_OF_TARGET, target, after_name, limit))
+
+
+def _read_page(
+    select_sizes: Sql, target: str, after_name: str, limit: int
+) -> OperationSteps[tuple[list[Schedule], bool]]:
+    """Returns a page of schedules, and whether there are more. It first reads only ids and message
+    sizes, with `select_sizes`, so that it loads no more than fits into one response."""
+    while True:
+        # Reading one extra row shows whether there are more.
+        size_rows = yield Statement(select_sizes, (target, after_name, limit + 1))
+        if not size_rows:
+            return [], False
+        fitting_count, _ = count_rows_fitting_response(size_rows[:limit])
+        page_ids = [id_ for id_, _ in size_rows[:fitting_count]]
+        rows = yield Statement(SELECT_BY_IDS, (json.dumps(page_ids),))
+        if rows:
+            has_more = len(page_ids) < len(size_rows)
+            return [schedule_from_row(row) for row in rows], has_more
+        # All these schedules were deleted in the meantime. Try again, because the caller would take
+        # an empty page for the end of the listing.
 
 
 def require_schedule(ref: ScheduleRef) -> OperationSteps[Schedule]:
@@ -226,7 +230,7 @@ def require_schedule(ref: ScheduleRef) -> OperationSteps[Schedule]:
     target, name, id_ = ref
     if id_:
         rows = yield Statement(SELECT_SCHEDULE, (decode_row_uuid("schedule", id_),))
-        rows = [row for row in rows if target in ("", row[1])]  # `row[1]` is the row's target
+        rows = [row for row in rows if target in ("", row[_TARGET_INDEX])]
     else:
         check_nonempty_text(name, "name")
         if target:
@@ -237,16 +241,34 @@ def require_schedule(ref: ScheduleRef) -> OperationSteps[Schedule]:
         where = f"{target!r} has" if target else "there is"
         raise NotFound(f"{where} no schedule {name or id_!r}")
     if len(rows) > 1:
+        first_target = rows[0][_TARGET_INDEX]
+        second_target = rows[1][_TARGET_INDEX]
         raise InvalidArgument(
-            f"queue must be given: {rows[0][1]!r} and {rows[1][1]!r} both have a schedule {name!r}"
+            f"queue must be given: {first_target!r} and {second_target!r} both have a schedule {name!r}"
         )
     return schedule_from_row(rows[0])
 
 
 def schedule_from_row(row: Row) -> Schedule:
     """Builds a schedule from a row of `_COLUMNS`."""
-    id_, target, version, paused, created_at, name, cron, timezone, message, *rest = row
-    misfire, grace, overlap, next_run_at, updated_at, clock_change, job = rest
+    (
+        id_,
+        target,
+        version,
+        paused,
+        created_at,
+        name,
+        cron,
+        timezone,
+        message,
+        misfire_policy,
+        misfire_grace_ms,
+        overlap_policy,
+        next_run_at,
+        updated_at,
+        clock_change,
+        job,
+    ) = row
     return Schedule(
         id=encode_row_uuid("schedule", id_),
         queue=target,
@@ -259,9 +281,9 @@ def schedule_from_row(row: Row) -> Schedule:
         cron=cron,
         timezone=timezone,
         message=_message_decoder.decode(message),
-        misfire_policy=misfire,
-        misfire_grace_ms=grace,
-        overlap_policy=overlap,
+        misfire_policy=misfire_policy,
+        misfire_grace_ms=misfire_grace_ms,
+        overlap_policy=overlap_policy,
         clock_change=clock_change,
         job=None if job is None else msgspec.msgpack.decode(job, type=RunJob),
     )
@@ -272,7 +294,7 @@ def row_id(schedule: Schedule) -> int:
     return decode_row_uuid("schedule", schedule.id)
 
 
-def _config_values(config: ScheduleConfig, due: int, now: int) -> Row:
+def _config_values(config: ScheduleConfig, next_run_at: int, now: int) -> Row:
     """Returns the values for the columns in `_CONFIG_COLUMNS`."""
     return (
         config.name,
@@ -282,30 +304,30 @@ def _config_values(config: ScheduleConfig, due: int, now: int) -> Row:
         config.misfire_policy,
         config.misfire_grace_ms,
         config.overlap_policy,
-        due,
+        next_run_at,
         now,
         config.clock_change,
         None if config.job is None else msgspec.msgpack.encode(config.job),
     )
 
 
-def next_run_after(config: ScheduleConfig, instant: int) -> int | None:
-    """Returns the schedule's first run time after `instant`, or None if it finds none. Raises
+def next_run_after(config: ScheduleConfig, time_ms: int) -> int | None:
+    """Returns the schedule's first run time after `time_ms`, or None if it finds none. Raises
     InvalidArgument."""
-    # With `once_at_dst_change`, a local time that daylight saving skips or repeats is due once; see `Cron.next_due_after`.
+    # With "once", a local time that daylight saving skips or repeats is due exactly once.
     return Cron.parse(config.cron, config.timezone).next_due_after(
-        instant, once_at_dst_change=config.clock_change == "once"
+        time_ms, once_at_dst_change=config.clock_change == "once"
     )
 
 
 def build_job_for_run(options: RunJob, queue: str, message: OutMessage) -> OutJob:
-    """Returns the job that a run enqueues."""
+    """Returns the job that a run enqueues, if the schedule has job `options`."""
     return OutJob(
         id=message.message_id, queue=queue, message=message, **msgspec.structs.asdict(options)
     )
 
 
-def _validate_and_first_run(config: ScheduleConfig, max_bytes: int, now: int) -> int:
+def _validate_and_get_first_run_time(config: ScheduleConfig, max_bytes: int, now: int) -> int:
     """Validates the configuration, and returns its first run time. Raises InvalidArgument,
     MessageTooLarge."""
     check_nonempty_text(config.name, "name")
@@ -318,21 +340,23 @@ def _validate_and_first_run(config: ScheduleConfig, max_bytes: int, now: int) ->
     check_choice("overlap_policy", config.overlap_policy, get_args(OverlapPolicy))
     check_choice("clock_change", config.clock_change, get_args(ClockChange))
     if config.job is not None:
-        job_enqueueing.check_jobs([build_job_for_run(config.job, "", config.message)], max_bytes)
+        check_jobs([build_job_for_run(config.job, queue="", message=config.message)], max_bytes)
     if (config.misfire_grace_ms > 0) != (config.misfire_policy == "within"):
         raise InvalidArgument("misfire_grace and misfire_policy 'within' must be used together")
-    due = next_run_after(config, now)
-    if due is None:
+    first_run_at = next_run_after(config, now)
+    if first_run_at is None:
         raise InvalidArgument(f"cron is not due within the next five years: {config.cron!r}")
-    return due
+    return first_run_at
 
 
 def next_runs(cron: str, timezone: str, now: int, limit: int) -> list[int]:
     """Returns the next `limit` times of a cron expression. Raises InvalidArgument."""
     expression = Cron.parse(cron, timezone)
     times: list[int] = []
-    while len(times) < limit and (due := expression.next_due_after(times[-1] if times else now)):
-        times.append(due)
+    previous = now
+    while len(times) < limit and (next_time := expression.next_due_after(previous)):
+        times.append(next_time)
+        previous = next_time
     return times
 
 
@@ -340,14 +364,15 @@ def _check_target(target: str, config: ScheduleConfig) -> OperationSteps[None]:
     """Checks that the queue or topic exists and can take the schedule's message. Raises
     InvalidArgument, NotFound, GroupRequired."""
     check_nonempty_text(target, "queue")
-    destination: Queue | Topic | None = yield ResolveName(target)
-    if destination is None:
+    queue_or_topic: Queue | Topic | None = yield ResolveName(target)
+    if queue_or_topic is None:
         raise queue_not_found_error(target)
-    if isinstance(destination, Queue):
-        send.check_group_ids(destination, [config.message])
+    if isinstance(queue_or_topic, Queue):
+        send.check_group_ids(queue_or_topic, [config.message])
     elif config.job is not None:
         raise InvalidArgument(f"a job goes to a queue, and {target!r} is a topic")
 
 
-def _name_conflict(target: str, name: str) -> NameConflict:
-    return NameConflict(f"{target!r} already has a schedule {name!r}")
+def _check_name_is_free(target: str, name: str) -> OperationSteps[None]:
+    if (yield Statement(SELECT_NAMED, (target, name))):
+        raise NameConflict(f"{target!r} already has a schedule {name!r}")

@@ -1,0 +1,183 @@
+"""Lists the steps that a job has saved, and the child jobs that it has waited for.
+
+A step here is any row of `mqlite_checkpoints`: a saved result or value, a signal, or a wait (for a
+time, a signal or child jobs). Values can be large, so each listing first reads only ids and sizes,
+and then loads the rows that fit on a page.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from mqlite.engine.jobs import job_tracking
+from mqlite.engine.names import check_name, check_range
+from mqlite.engine.state import waits
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    GET_TIME,
+    FinalStatement,
+    OperationSteps,
+    Row,
+    Statement,
+    operation,
+)
+from mqlite.types.job_steps import ChildPage, JobStep, StepPage
+from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE, MAX_JOBS_PER_PAGE
+
+_FULL_PAGE_BYTES: Final = 2 * 1024 * 1024
+"""A page ends once its values add up to this size."""
+
+SELECT_WAIT_AND_ANY_CHECKPOINT: Final = Sql.no_lock("""
+    SELECT CASE WHEN forget_at = 0 THEN parked_in ELSE 0 END,
+           (SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = j.job_id LIMIT 1)
+      FROM mqlite_jobs AS j WHERE job_id = ?
+""")
+"""Selects the id of the wait that a job last paused in, and the id of any one of its steps. The
+first is 0 if the job has finished, which a nonzero `forget_at` shows."""
+_SELECT_SIZES_TEMPLATE: Final = """
+    SELECT id, coalesce(length(value), 0) FROM mqlite_checkpoints
+     WHERE job_id = ? {} AND id + 0 > ? ORDER BY id + 0 LIMIT ?
+"""
+"""Selects the ids and value sizes of a job's steps. The `+ 0` keeps the planner from choosing a
+worse index."""
+SELECT_SIZES: Final = Sql.no_lock(_SELECT_SIZES_TEMPLATE.format(""))
+SELECT_NAMED_SIZES: Final = Sql.no_lock(_SELECT_SIZES_TEMPLATE.format("AND name = ?"))
+SELECT_STEPS: Final = Sql.no_lock(f"""
+    SELECT c.id, c.kind, c.name,
+           CASE WHEN c.state = 'waiting' AND {waits.WAIT_IS_OVER_SQL} THEN 'completed' ELSE c.state END,
+           c.saved_at, c.due_at, c.children, c.fatal, c.value
+      FROM mqlite_checkpoints AS c WHERE c.id IN (SELECT value FROM json_each(?))
+""")
+SELECT_GATHER: Final = Sql.no_lock(
+    "SELECT id, children FROM mqlite_checkpoints WHERE job_id = ? AND name = ? AND kind = 'gather'"
+)
+SELECT_CHILD_SIZES: Final = Sql.no_lock("""
+    SELECT a.seq, coalesce(length(a.result), 0), d.place
+      FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+     WHERE d.job_id = ? AND d.place >= ? AND d.place < ? ORDER BY d.place LIMIT ?
+""")
+"""Selects the sequence number, result size and `place` of a gather's children. A row of
+`mqlite_dependencies` links the parent to each child, and a gather numbers its children with
+consecutive `place` values."""
+SELECT_CHILDREN: Final = Sql.no_lock(f"""
+    SELECT j.seq, j.result, {job_tracking.JOB_COLUMNS} FROM {job_tracking.JOBS_WITH_MESSAGES}
+     WHERE j.seq IN (SELECT value FROM json_each(?))
+""")
+
+
+@operation(read_only=True)
+def list_steps(job_id: str, name: str, after_id: int, limit: int) -> OperationSteps[StepPage]:
+    """Returns a page of a job's steps, and the wait that the job is paused in. A nonempty `name`
+    selects only the steps of that name. Raises InvalidArgument, NotFound."""
+    check_name(job_id, "id")
+    if name:
+        check_name(name)
+    job_rows = yield FinalStatement(Statement(SELECT_WAIT_AND_ANY_CHECKPOINT, (job_id,)))
+    if not job_rows:
+        raise job_tracking.job_not_found_error(job_id)
+    [(last_wait_id, any_step_id)] = job_rows
+    now: int = yield GET_TIME
+    if any_step_id is None:
+        return StepPage(now_ms=now)
+
+    limit = _page_size(limit)
+    # Read one extra row, to find out whether another page follows.
+    if name:
+        size_rows = yield Statement(SELECT_NAMED_SIZES, (job_id, name, after_id, limit + 1))
+    else:
+        size_rows = yield Statement(SELECT_SIZES, (job_id, after_id, limit + 1))
+    page_ids = _ids_on_page(size_rows, limit)
+    has_more = len(page_ids) < len(size_rows)
+    rows = yield Statement(SELECT_STEPS, (json.dumps([*page_ids, last_wait_id]),))
+    steps = [_step_from_row(row, last_wait_id, now) for row in rows]
+    step_by_id = {step.number: step for step in steps}
+    last_wait = step_by_id.get(last_wait_id)
+    return StepPage(
+        steps=[step_by_id[id_] for id_ in page_ids if id_ in step_by_id],
+        next_after=page_ids[-1] if has_more else 0,
+        waiting=last_wait if last_wait and last_wait.state == "waiting" else None,
+        now_ms=now,
+    )
+
+
+def _step_from_row(row: Row, last_wait_id: int, now: int) -> JobStep:
+    """Builds a `JobStep` from a row of `SELECT_STEPS`."""
+    id_, kind, name, state, saved_at, due_at, child_count, fatal, value = row
+    # A wait's stored state remains "waiting" after its time has come or the job has moved on.
+    if state == "waiting" and kind == "sleep" and due_at <= now:
+        state = "completed"
+    elif state == "waiting" and id_ != last_wait_id:
+        state = "abandoned"
+    return JobStep(
+        number=id_,
+        kind=kind,
+        name=name,
+        state=state,
+        saved_at_ms=saved_at,
+        due_at_ms=due_at,
+        children=child_count,
+        fatal=bool(fatal),
+        value=None if value is None else msgspec.json.decode(value),
+    )
+
+
+@operation(read_only=True)
+def list_children(job_id: str, name: str, offset: int, limit: int) -> OperationSteps[ChildPage]:
+    """Returns a page of the children of a gather, which is a job's wait for child jobs. `name` is
+    the gather's name. Deleted children are left out. Raises InvalidArgument, NotFound."""
+    check_name(job_id, "id")
+    check_name(name)
+    check_range("offset", offset, 0, MAX_JOBS_PER_ENQUEUE)
+    gather_rows = yield Statement(SELECT_GATHER, (job_id, name))
+    if not gather_rows:
+        job_rows = yield Statement(SELECT_WAIT_AND_ANY_CHECKPOINT, (job_id,))
+        if not job_rows:
+            raise job_tracking.job_not_found_error(job_id)
+        return ChildPage()
+    [(gather_id, child_count)] = gather_rows
+
+    first_place = waits.first_child_place(gather_id)
+    limit = _page_size(limit)
+    size_rows = yield Statement(
+        SELECT_CHILD_SIZES, (job_id, first_place + offset, first_place + child_count, limit + 1)
+    )
+    page_seqs = _ids_on_page(size_rows, limit)
+    next_offset = 0
+    if len(page_seqs) < len(size_rows):
+        _, _, next_place = size_rows[len(page_seqs)]
+        next_offset = next_place - first_place
+
+    child_rows = yield Statement(SELECT_CHILDREN, (json.dumps(page_seqs),))
+    child_by_seq = {}
+    for seq, result, *job_columns in child_rows:
+        child = job_tracking.job_from_row(tuple(job_columns))
+        child.result = None if result is None else msgspec.json.decode(result)
+        child_by_seq[seq] = child
+    return ChildPage(
+        jobs=[child_by_seq[seq] for seq in page_seqs if seq in child_by_seq],
+        next_offset=next_offset,
+    )
+
+
+def _page_size(limit: int) -> int:
+    return min(limit, MAX_JOBS_PER_PAGE) if limit > 0 else MAX_JOBS_PER_PAGE
+
+
+def _ids_on_page(size_rows: Sequence[Row], limit: int) -> list[int]:
+    """Returns the ids of the first rows that fit on a page. Each row starts with an id and a
+    size."""
+    ids = []
+    total_bytes = 0
+    for id_, size, *_ in size_rows[:limit]:
+        ids.append(id_)
+        total_bytes += size
+        if total_bytes >= _FULL_PAGE_BYTES:
+            break
+    return ids

@@ -1,0 +1,254 @@
+"""Restores the jobs that a failure canceled, when the failed job is retried.
+
+A dependent is a job that runs after other jobs, its predecessors. When a predecessor fails, the
+dependent is canceled and gives up its unique key, but its message is kept in `mqlite_finished`.
+This module moves that message back and returns the key. A job and its message share one sequence
+number, `seq`.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final
+
+from mqlite.engine import columns
+from mqlite.engine.catalog import Queue
+from mqlite.engine.jobs import job_predecessors
+from mqlite.engine.jobs.unique_keys import DIGEST_SEPARATOR, UniqueKey, lock_keys_statement
+from mqlite.engine.messages import dependents
+from mqlite.engine.messages.dependents import CanceledDependent, RestoreOutcome
+from mqlite.engine.state import (
+    canceled_steps,
+    fifo,
+    job_state,
+    removal,
+)
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    GET_TIME,
+    SCHEDULED_MESSAGE_DUE,
+    CountMessageEvent,
+    ExecuteMany,
+    GetQueueById,
+    OperationSteps,
+    Statement,
+    WorkDue,
+)
+
+_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
+
+SELECT_FORMER_KEYS: Final = Sql.no_lock(f"""
+    SELECT seq, queue_id, former_key FROM mqlite_jobs
+     WHERE {_SEQ_IN_LIST} AND former_key <> '' AND debounce_key = ''
+""")
+"""Selects the unique keys that these jobs gave up when they ended, except for debounced jobs."""
+SELECT_UNIQUE_KEY_HOLDER: Final = Sql.no_lock(
+    "SELECT seq FROM mqlite_jobs WHERE queue_id = ?1 AND unique_key = ?2 AND unique_key <> ''"
+)
+RETAKE_KEYS: Final = Sql.write(
+    f"UPDATE mqlite_jobs SET unique_key = former_key WHERE {_SEQ_IN_LIST} AND forget_at + 0 = 0"
+)
+"""Gives jobs their unique keys back, if they are unfinished again (`forget_at` is 0). The `+ 0`
+keeps the planner from choosing a worse index."""
+_RESTORED_STATE_SQL: Final = "CASE WHEN visible_at > ? THEN 'scheduled' ELSE 'deferred' END"
+RESTORE_MESSAGES: Final = Sql.write(f"""
+    INSERT INTO mqlite_messages (
+        seq, queue_id, state, line, head, sort_at, visible_at, enqueued_at, ttl_ms, expires_at, job_id,
+        {columns.SENDER_COLUMN_LIST})
+    SELECT seq, ?, {_RESTORED_STATE_SQL}, CASE WHEN ? = 1 THEN '' ELSE group_id END,
+           CASE WHEN ? = 1 OR group_id IS NOT NULL THEN 0 ELSE 1 END,
+           visible_at, visible_at, enqueued_at, ttl_ms, 0,
+           (SELECT j.job_id FROM mqlite_jobs AS j WHERE j.seq = f.seq), {columns.SENDER_COLUMN_LIST}
+      FROM mqlite_finished AS f WHERE {_SEQ_IN_LIST}
+    RETURNING state, visible_at
+""")
+"""Copies kept messages back into their queue.
+
+`line` is the message's FIFO group; in a `strict_fifo` queue, all messages form the group ''. `head`
+is 1 if no earlier message of the group is in the way. A grouped message is inserted with 0, and
+`fifo.correct_heads` then marks the first of each group.
+"""
+RESTORE_JOBS: Final = Sql.write(f"""
+    UPDATE mqlite_jobs
+       SET phase = (SELECT CASE WHEN m.state = 'scheduled' THEN 'open' ELSE 'blocked' END
+                      FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq),
+           waiting_for = (
+                SELECT count(*) FROM mqlite_dependencies AS d WHERE d.job_id = mqlite_jobs.job_id),
+           finished_at = 0, forget_at = 0, error = '', arguments = NULL
+     WHERE {_SEQ_IN_LIST}
+""")
+"""Makes canceled dependents unfinished again, each waiting for all its predecessors.
+`_update_blocked_jobs` then subtracts the predecessors that have ended."""
+
+
+def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[RestoreOutcome]:
+    """Restores the canceled dependents among and after the retried jobs, if they can still run.
+    The retried and restored jobs get their unique keys back, unless other jobs have taken them."""
+    canceled = yield from dependents.find_canceled_dependents(retried_seq_by_id)
+    retried_seqs = {*retried_seq_by_id.values()}
+    # Lock unique keys and FIFO groups first. We might have to wait for them, and must not hold a
+    # predecessor's lock meanwhile.
+    free_key_by_seq = yield from _lock_former_keys(
+        [*{*retried_seq_by_id.values(), *(dependent.seq for dependent in canceled)}]
+    )
+    queues = yield from _lock_fifo_groups(canceled)
+    phase_by_id: dict[str, str] = {}
+    if any(dependent.message_is_kept for dependent in canceled):
+        phase_by_id = yield from _lock_with_predecessors(canceled)
+        # Read the dependents again, because they may have changed before they were locked.
+        canceled = yield from dependents.find_canceled_dependents(retried_seq_by_id)
+
+    # Each free key goes to one job. The failed jobs that are being retried come first.
+    owner_seq_by_key: dict[UniqueKey, int] = {}
+    for seq in sorted(retried_seqs - {dependent.seq for dependent in canceled}):
+        if key := free_key_by_seq.get(seq):
+            owner_seq_by_key.setdefault(key, seq)
+
+    # `canceled` lists each dependent after its predecessors, so their fate is known by its turn.
+    restorable = []
+    for dependent in canceled:
+        if not _can_run(dependent, queues.get(dependent.queue_id), phase_by_id):
+            continue
+        key = free_key_by_seq.get(dependent.seq)
+        if key is not None:
+            owner_seq_by_key.setdefault(key, dependent.seq)
+        gets_key_back = key is not None and owner_seq_by_key[key] == dependent.seq
+        if gets_key_back or not _key_identifies_its_work(dependent):
+            phase_by_id[dependent.id] = "blocked"
+            restorable.append(dependent)
+
+    yield from _restore_messages_and_jobs(restorable, queues)
+    if owner_seq_by_key:
+        yield ExecuteMany(RETAKE_KEYS, [(json.dumps([*owner_seq_by_key.values()]),)])
+    yield from _update_blocked_jobs(restorable)
+    return _summarize(canceled, restorable)
+
+
+def _lock_former_keys(seqs: Sequence[int]) -> OperationSteps[dict[int, UniqueKey]]:
+    """Locks the unique keys that these jobs used to hold. Returns those that no job holds now, by
+    the sequence number of their former holder."""
+    rows = yield Statement(SELECT_FORMER_KEYS, (json.dumps(seqs),))
+    key_by_seq = {seq: (queue_id, key_text) for seq, queue_id, key_text in rows}
+    if not key_by_seq:
+        return {}
+    yield lock_keys_statement(key_by_seq.values())
+    holders_per_key = yield tuple(
+        Statement(SELECT_UNIQUE_KEY_HOLDER, key) for key in key_by_seq.values()
+    )
+    return {
+        seq: key
+        for (seq, key), holders in zip(key_by_seq.items(), holders_per_key, strict=True)
+        if not holders
+    }
+
+
+def _lock_fifo_groups(canceled: Collection[CanceledDependent]) -> OperationSteps[dict[int, Queue]]:
+    """Locks the dependents' FIFO groups. Returns those of their queues that still exist, by id."""
+    group_ids_by_queue_id: dict[int, set[str]] = defaultdict(set)
+    for dependent in canceled:
+        group_ids_by_queue_id[dependent.queue_id].add(dependent.group_id)
+    queues: dict[int, Queue] = {}
+    for queue_id in sorted(group_ids_by_queue_id):
+        queue: Queue | None = yield GetQueueById(queue_id)
+        if queue is not None:
+            queues[queue_id] = queue
+            fifo_groups = [*map(queue.fifo_group_of, group_ids_by_queue_id[queue_id])]
+            # Only the locks that this takes are needed, not its result.
+            yield from fifo.compute_head_flags(queue_id, fifo_groups)
+    return queues
+
+
+def _lock_with_predecessors(
+    canceled: Collection[CanceledDependent],
+) -> OperationSteps[dict[str, str]]:
+    """Locks the dependents that have a kept message, and their predecessors. Returns their phases
+    (the state in a job's row, such as "failed") by job id."""
+    job_ids = {
+        job_id
+        for dependent in canceled
+        if dependent.message_is_kept
+        for job_id in (dependent.id, *dependent.predecessor_ids)
+    }
+    rows = yield Statement(job_predecessors.MARK_FOLLOWED, (json.dumps([*job_ids]),))
+    return {job_id: phase for job_id, phase, *_ in rows}
+
+
+def _can_run(
+    dependent: CanceledDependent, queue: Queue | None, phase_by_id: Mapping[str, str]
+) -> bool:
+    """Whether the dependent could run if it were restored. `phase_by_id` has the locked jobs."""
+    if queue is None or not dependent.message_is_kept or dependent.id not in phase_by_id:
+        return False
+    if dependent.is_replaced:  # the application has enqueued the same work again
+        return False
+    if dependent.limit_key and queue.is_strict_fifo:
+        # The queue has since become `strict_fifo`, which forbids concurrency and rate limits.
+        return False
+    predecessor_phases = {phase_by_id.get(id_, "deleted") for id_ in dependent.predecessor_ids}
+    if "deleted" in predecessor_phases:
+        return False
+    if dependent.is_failure_handler:
+        # It runs only after a failure, so it needs a predecessor that has failed or still can.
+        return bool(predecessor_phases - {"completed", "canceled"})
+    return predecessor_phases.isdisjoint(("failed", "canceled"))
+
+
+def _key_identifies_its_work(dependent: CanceledDependent) -> bool:
+    """Whether another job with the dependent's former key would do the same work, and so replace
+    it. That is so if the key includes a digest of the predecessors. Version 0.2 stored keys without
+    one, which an unrelated job may hold."""
+    return DIGEST_SEPARATOR in dependent.former_key
+
+
+def _restore_messages_and_jobs(
+    restorable: Sequence[CanceledDependent], queues: Mapping[int, Queue]
+) -> OperationSteps[None]:
+    """Reinserts the dependents' messages under their old sequence numbers, which preserves their
+    order in FIFO groups, and makes their jobs unfinished again."""
+    if not restorable:
+        return
+    now: int = yield GET_TIME
+    by_queue_id: dict[int, list[CanceledDependent]] = defaultdict(list)
+    for dependent in restorable:
+        by_queue_id[dependent.queue_id].append(dependent)
+    for queue_id, in_queue in by_queue_id.items():
+        queue = queues[queue_id]
+        is_strict_fifo = int(queue.is_strict_fifo)  # decides both `line` and `head`
+        seqs_json = json.dumps([dependent.seq for dependent in in_queue])
+        rows = yield Statement(
+            RESTORE_MESSAGES, (queue_id, now, is_strict_fifo, is_strict_fifo, seqs_json)
+        )
+        if due_times := [visible_at for state, visible_at in rows if state == "scheduled"]:
+            yield WorkDue(SCHEDULED_MESSAGE_DUE, min(due_times))
+        yield CountMessageEvent("restored", queue_id, len(in_queue))
+        groups = {queue.fifo_group_of(dependent.group_id) for dependent in in_queue}
+        yield from fifo.correct_heads(queue_id, {group for group in groups if group is not None})
+    seqs = [dependent.seq for dependent in restorable]
+    yield ExecuteMany(RESTORE_JOBS, [(json.dumps(seqs),)])
+    yield from canceled_steps.delete_kept_messages(seqs)
+
+
+def _update_blocked_jobs(restored: Sequence[CanceledDependent]) -> OperationSteps[None]:
+    """Recomputes how many predecessors the restored jobs wait for, and then does the same for the
+    blocked failure handlers after them. Either update cancels a job that it finds cannot run."""
+    canceled_messages, _ = yield from job_state.recount_predecessors([job.seq for job in restored])
+    yield from removal.delete_canceled_job_messages(canceled_messages)
+    canceled_messages = yield from job_state.update_dependents([job.id for job in restored])
+    yield from removal.delete_canceled_job_messages(canceled_messages)
+
+
+def _summarize(
+    canceled: Sequence[CanceledDependent], restored: Sequence[CanceledDependent]
+) -> RestoreOutcome:
+    restored_ids = dict.fromkeys(dependent.id for dependent in restored)  # an ordered set
+    still_canceled_ids = [
+        dependent.id
+        for dependent in canceled
+        if dependent.leaves_work_undone and dependent.id not in restored_ids
+    ]
+    return RestoreOutcome([*restored_ids], still_canceled_ids)

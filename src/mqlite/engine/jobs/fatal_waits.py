@@ -1,0 +1,79 @@
+"""Resets the waits that made jobs fail, so that a retried job waits again.
+
+A job can wait for a signal, or for its child jobs (a gather). Each such wait is a row of
+`mqlite_checkpoints`, of the kind 'wait' or 'gather'. The row is marked `fatal` if a timeout or a
+failed child made the job fail. Without the reset, the retried job would fail again immediately.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Collection
+from typing import Final
+
+from mqlite.engine.jobs import checkpoints
+from mqlite.engine.state import waits
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    OperationSteps,
+    Statement,
+)
+
+_IS_FATAL_WAIT_OF_JOBS: Final = "job_id IN (SELECT value FROM json_each(?)) AND fatal = 1"
+DELETE_FATAL_TIMEOUTS: Final = Sql.write(
+    f"DELETE FROM mqlite_checkpoints WHERE {_IS_FATAL_WAIT_OF_JOBS} AND kind = 'wait' RETURNING job_id, name, saved_at, value"
+)
+RESTART_FATAL_GATHERS: Final = Sql.write(f"""
+    UPDATE mqlite_checkpoints SET state = 'waiting', fatal = 0, value = NULL
+     WHERE {_IS_FATAL_WAIT_OF_JOBS} AND kind = 'gather' RETURNING job_id, id, children
+""")
+SELECT_FAILED_CHILDREN: Final = Sql.no_lock("""
+    SELECT a.queue_id, a.job_id, a.seq
+      FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+     WHERE d.job_id = ?1 AND d.place >= ?2 AND d.place < ?3 AND a.phase || '' = 'failed'
+""")
+"""Selects the failed children of one gather. A row of `mqlite_dependencies` links the parent to
+each child, and each gather has its own range of `place` values. The `|| ''` keeps the planner from
+choosing a worse index."""
+
+
+def reset_fatal_waits(job_ids: Collection[str]) -> OperationSteps[dict[int, dict[str, int]]]:
+    """Resets the fatal waits of these jobs. Returns the failed children that must be retried too,
+    as `{queue id: {job id: sequence number}}`."""
+    job_ids_json = json.dumps([*job_ids])
+    yield from _undo_fatal_timeouts(job_ids_json)
+    gathers = yield Statement(RESTART_FATAL_GATHERS, (job_ids_json,))
+    failed_children: dict[int, dict[str, int]] = defaultdict(dict)
+    for parent_id, gather_id, child_count in gathers:
+        first_place = waits.first_child_place(gather_id)
+        end_place = first_place + child_count
+        children = yield Statement(SELECT_FAILED_CHILDREN, (parent_id, first_place, end_place))
+        for queue_id, child_id, seq in children:
+            failed_children[queue_id][child_id] = seq
+    return failed_children
+
+
+def _undo_fatal_timeouts(job_ids_json: str) -> OperationSteps[None]:
+    """Removes the last timeout of each fatal wait for a signal. A wait can time out several times.
+    The task handled the earlier timeouts, so their number is saved again."""
+    deleted_waits = yield Statement(DELETE_FATAL_TIMEOUTS, (job_ids_json,))
+    for job_id, name, saved_at, stored_count in deleted_waits:
+        if not stored_count:
+            continue
+        handled_timeouts = _parse_timeout_count(stored_count) - 1
+        if handled_timeouts > 0:
+            fatal = 0
+            value = b"%d" % handled_timeouts
+            yield Statement(
+                checkpoints.SAVE, ("wait", name, "timed_out", saved_at, fatal, value, job_id)
+            )
+
+
+def _parse_timeout_count(stored_count: bytes) -> int:
+    """Parses the `value` column of a timed-out wait. Any JSON but an integer counts as one."""
+    count = json.loads(stored_count)
+    return count if isinstance(count, int) else 1

@@ -1,0 +1,187 @@
+"""Writes a batch of new jobs, after `job_enqueueing` has validated it and removed the duplicates.
+
+Each job is a message and a row of `mqlite_jobs`, which share one sequence number, `seq`. A job's
+predecessors are the jobs that it must run after (`OutJob.after`).
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from mqlite.engine import content
+from mqlite.engine.catalog import Queue
+from mqlite.engine.jobs import job_predecessors
+from mqlite.engine.jobs.debouncing import debounce_delay_ms
+from mqlite.engine.jobs.job_predecessors import WorkflowPosition
+from mqlite.engine.jobs.unique_keys import key_without_job_id
+from mqlite.engine.messages import send
+from mqlite.engine.state import job_state, removal
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    ExecuteMany,
+    OperationSteps,
+    Row,
+)
+from mqlite.errors import InvalidArgument
+from mqlite.types.jobs import (
+    DEFAULT_RETAIN_MS,
+    Limit,
+    OutJob,
+)
+
+MAX_SUBJECT_CHARS: Final = 255
+"""How much of the message's subject is copied to the job's row."""
+
+INSERT_JOB: Final = Sql.write("""
+    INSERT INTO mqlite_jobs (
+        seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key, concurrency,
+        rate, per_ms, workflow, step, waiting_for, followed, enqueued_at, retain_ms, if_failed,
+        expire_running, debounce_key, call_id, keep_arguments)
+    VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
+""")
+SUSPEND_EXPIRY: Final = Sql.write("""
+    UPDATE mqlite_messages SET expires_at = 0
+     WHERE seq IN (SELECT value FROM json_each(?)) AND expires_at > 0
+""")
+"""Suspends the expiry of jobs that wait for other jobs. Their time to live starts when they are
+unblocked."""
+
+
+def insert_jobs(
+    new_jobs: Sequence[OutJob], queues: Mapping[str, Queue], now: int, call_id: int
+) -> OperationSteps[None]:
+    """Writes new jobs, with a few statements for the whole batch. `call_id` identifies the request,
+    so that its retry can be recognized."""
+    if not new_jobs:
+        return
+    # Insert the messages first. That can wait for a FIFO group's lock, and we must not hold a
+    # predecessor's lock while we wait.
+    seqs = yield from _insert_messages(new_jobs, queues, now)
+    stored_predecessors = yield from job_predecessors.lock_stored_predecessors(new_jobs)
+    positions = yield from job_predecessors.place_in_workflows(new_jobs, seqs, stored_predecessors)
+    jobs_by_seq = dict(zip(seqs, new_jobs, strict=True))
+    yield ExecuteMany(INSERT_JOB, _job_rows(jobs_by_seq, positions, queues, now, call_id))
+
+    if blocked_seqs := [seq for seq, job in jobs_by_seq.items() if positions[job.id].blocker_count]:
+        yield ExecuteMany(SUSPEND_EXPIRY, [(json.dumps(blocked_seqs),)])
+    dependency_rows = [
+        (job.id, place, predecessor_id)
+        for job in new_jobs
+        if job.after
+        for place, predecessor_id in enumerate(job.after)
+    ]
+    if dependency_rows:
+        yield ExecuteMany(job_predecessors.INSERT_DEPENDENCY, dependency_rows)
+
+    # The message of a job that is due now was inserted as claimable. Hold such a job back if it
+    # must wait for a predecessor, or for room under its concurrency or rate limit.
+    due_seqs_to_check = [
+        seq
+        for seq, job in jobs_by_seq.items()
+        if (positions[job.id].blocker_count or job.limit)
+        and job_send_times(job, now).visible_at == now
+    ]
+    yield from job_state.set_phases_of_due_jobs(due_seqs_to_check)
+    yield from _cancel_jobs_that_cannot_run(jobs_by_seq, positions, stored_predecessors)
+
+
+def job_send_times(job: OutJob, now: int) -> send.SendTimes:
+    """Returns when the job's message is enqueued and becomes visible, and its time to live."""
+    visible_at = max(job.scheduled_at_ms, now + job.delay_ms + debounce_delay_ms(job))
+    return send.SendTimes(now, visible_at, job.ttl_ms)
+
+
+def _insert_messages(
+    new_jobs: Sequence[OutJob], queues: Mapping[str, Queue], now: int
+) -> OperationSteps[list[int]]:
+    """Writes the jobs' messages in order, and returns their sequence numbers."""
+    for job in new_jobs:
+        queue = queues[job.queue]
+        send.check_group_ids(queue, [job.message])
+        if job.limit and queue.fifo_group_of(job.message.group_id) is not None:
+            raise InvalidArgument(
+                "limit cannot be combined with a group_id or a strict_fifo queue, which already "
+                "run one job at a time"
+            )
+    messages = [
+        send.JobMessage(queues[job.queue], job.message, job_send_times(job, now), job.id)
+        for job in new_jobs
+    ]
+    contents = yield from content.store_contents([job.message for job in new_jobs])
+    return (yield from send.insert_job_messages(messages, contents))
+
+
+def _job_rows(
+    jobs_by_seq: Mapping[int, OutJob],
+    positions: Mapping[str, WorkflowPosition],
+    queues: Mapping[str, Queue],
+    now: int,
+    call_id: int,
+) -> list[Row]:
+    """Returns the parameters of `INSERT_JOB` for each job."""
+    predecessor_ids = {id_ for job in jobs_by_seq.values() for id_ in job.after}
+    rows: list[Row] = []
+    for seq, job in jobs_by_seq.items():
+        position = positions[job.id]
+        limit = job.limit or Limit()
+        rows.append(
+            (
+                seq,
+                job.id,
+                queues[job.queue].id,
+                job.queue,
+                job.message.subject[:MAX_SUBJECT_CHARS],
+                job.message.priority,
+                job.unique,
+                limit.key,
+                limit.concurrency,
+                limit.rate,
+                limit.per_ms,
+                position.workflow,
+                position.depth,  # step
+                position.blocker_count,  # waiting_for
+                int(job.id in predecessor_ids),  # followed
+                now,  # enqueued_at
+                job.retain_ms or DEFAULT_RETAIN_MS,
+                int(job.if_failed),
+                int(job.expire_running),
+                key_without_job_id(job.unique) if job.debounce_ms else "",  # debounce_key
+                call_id,
+                int(job.keep_arguments),
+            )
+        )
+    return rows
+
+
+def _cancel_jobs_that_cannot_run(
+    jobs_by_seq: Mapping[int, OutJob],
+    positions: Mapping[str, WorkflowPosition],
+    stored_predecessors: Mapping[str, WorkflowPosition],
+) -> OperationSteps[None]:
+    """Cancels the new jobs whose predecessors have already ended in a way that rules them out."""
+    # A failure handler (`if_failed`) is not needed if its predecessors all ended without failing.
+    unblocked_handler_seqs = [
+        seq
+        for seq, job in jobs_by_seq.items()
+        if job.if_failed and not positions[job.id].blocker_count
+    ]
+    canceled_messages = yield from job_state.cancel_unneeded_failure_handlers(
+        unblocked_handler_seqs
+    )
+    yield from removal.delete_canceled_job_messages(canceled_messages)
+
+    # Any other job cannot run after a failed or canceled predecessor. Recounting cancels it.
+    unsuccessful_ids = {
+        id_
+        for id_, position in stored_predecessors.items()
+        if position.phase in ("failed", "canceled")
+    }
+    canceled_messages, _ = yield from job_state.recount_predecessors(
+        [seq for seq, job in jobs_by_seq.items() if not unsuccessful_ids.isdisjoint(job.after)]
+    )
+    yield from removal.delete_canceled_job_messages(canceled_messages)

@@ -1,0 +1,133 @@
+"""Connects new jobs to their predecessors, the jobs that they must run after (`OutJob.after`).
+
+Jobs that are connected in this way form a workflow. This module locks the stored predecessors of a
+batch, and computes each new job's position in its workflow, which `job_insertion` then writes.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
+
+from mqlite.engine.jobs import job_tracking
+from mqlite.engine.state import follow_ups, job_state, workflows
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    IN_APP_TRANSACTION,
+    OperationSteps,
+    Statement,
+)
+from mqlite.types.jobs import (
+    OutJob,
+)
+
+MARK_FOLLOWED: Final = Sql.write("""
+    UPDATE mqlite_jobs SET followed = 1 WHERE job_id IN (SELECT value FROM json_each(?))
+    RETURNING job_id, phase, workflow, step
+""")
+"""Locks predecessors, and sets their `followed` flag, so that their end starts or cancels the jobs
+after them. Returns each id with the fields of its `WorkflowPosition`; `step` is the depth."""
+PROTECT_PREDECESSORS: Final = Sql.for_key_share("""
+    SELECT job_id, phase, workflow, step FROM mqlite_jobs
+     WHERE job_id IN (SELECT value FROM json_each(?))
+""")
+"""Returns the same rows as `MARK_FOLLOWED`, but only protects the jobs from deletion."""
+INSERT_DEPENDENCY: Final = Sql.write("""
+    INSERT INTO mqlite_dependencies (job_id, place, after_id) VALUES (?, ?, ?)
+""")
+"""Records that the job `job_id` waits for the job `after_id`. `place` orders a job's rows."""
+
+
+class WorkflowPosition(NamedTuple):
+    """Where a job stands in its workflow."""
+
+    phase: str
+    """The state in the job's row, such as "completed" or "failed". A new job is "open"."""
+    workflow: int
+    """The number that all jobs of the workflow share. A job on its own uses its sequence number."""
+    depth: int
+    """0 without predecessors, otherwise one more than the depth of the deepest predecessor."""
+    blocker_count: int = 0
+    """How many predecessors still block a new job."""
+
+
+def lock_stored_predecessors(
+    new_jobs: Sequence[OutJob],
+) -> OperationSteps[dict[str, WorkflowPosition]]:
+    """Locks the predecessors that are not earlier jobs of this batch, and returns their positions
+    by job id. Raises NotFound."""
+    earlier_ids: set[str] = set()
+    predecessor_ids: dict[str, None] = {}  # an ordered set
+    for job in new_jobs:
+        predecessor_ids.update((id_, None) for id_ in job.after if id_ not in earlier_ids)
+        earlier_ids.add(job.id)
+    if not predecessor_ids:
+        return {}
+    # An application's own PostgreSQL transaction may stay open for long, and must not stop the
+    # predecessors from ending. It leaves the marking until after its commit.
+    in_app_transaction = yield IN_APP_TRANSACTION
+    sql = PROTECT_PREDECESSORS if in_app_transaction else MARK_FOLLOWED
+    rows = yield Statement(sql, (json.dumps([*predecessor_ids]),))
+    positions = {
+        id_: WorkflowPosition(phase, workflow, depth) for id_, phase, workflow, depth in rows
+    }
+    if missing_ids := [id_ for id_ in predecessor_ids if id_ not in positions]:
+        raise job_tracking.job_not_found_error(missing_ids[0])
+    return {id_: positions[id_] for id_ in predecessor_ids}
+
+
+def place_in_workflows(
+    new_jobs: Sequence[OutJob],
+    seqs: Sequence[int],
+    stored_predecessors: Mapping[str, WorkflowPosition],
+) -> OperationSteps[dict[str, WorkflowPosition]]:
+    """Merges the workflows that the new jobs connect, and returns the positions of the new jobs and
+    their predecessors by job id. `seqs` has the new jobs' sequence numbers."""
+    if not any(job.after for job in new_jobs):
+        return {
+            job.id: WorkflowPosition("open", workflow=seq, depth=0)
+            for seq, job in zip(seqs, new_jobs, strict=True)
+        }
+    positions = {**stored_predecessors}
+    merged_workflows = workflows.WorkflowUnion()
+    for seq, job in zip(seqs, new_jobs, strict=True):
+        depth = blocker_count = 0
+        if predecessors := [positions[id_] for id_ in job.after]:
+            merged_workflows.merge(seq, *(each.workflow for each in predecessors))
+            depth = 1 + max(each.depth for each in predecessors)
+            # A failure handler (`if_failed`) waits only for its predecessors to end, in any way.
+            unblocking_phases = job_state.FINAL_PHASES if job.if_failed else ("completed",)
+            blocker_count = sum(each.phase not in unblocking_phases for each in predecessors)
+        positions[job.id] = WorkflowPosition(
+            "open", workflow=seq, depth=depth, blocker_count=blocker_count
+        )
+    yield from _store_merge(merged_workflows, new_jobs, stored_predecessors)
+    return {
+        id_: position._replace(workflow=merged_workflows.find(position.workflow))
+        for id_, position in positions.items()
+    }
+
+
+def _store_merge(
+    merged_workflows: workflows.WorkflowUnion,
+    new_jobs: Sequence[OutJob],
+    stored_predecessors: Mapping[str, WorkflowPosition],
+) -> OperationSteps[None]:
+    """Gives the stored jobs of merged workflows their new workflow number, which locks them.
+
+    An application's transaction must not take those locks, and another transaction may hold one. In
+    both cases this records a follow-up instead, which links the jobs after the commit.
+    """
+    in_app_transaction = yield IN_APP_TRANSACTION
+    if not in_app_transaction:
+        stored_workflows = {each.workflow for each in stored_predecessors.values()}
+        if (yield from merged_workflows.try_renumber(stored_workflows)):
+            return
+    ids_to_link = [
+        job.id for job in new_jobs if not stored_predecessors.keys().isdisjoint(job.after)
+    ]
+    yield from follow_ups.record(kind="link", names=ids_to_link)

@@ -1,0 +1,100 @@
+"""Sends a signal to a job: a named value from outside, for which the job's task can wait.
+
+A signal is stored as a row of `mqlite_checkpoints`, so it may arrive before the job waits for it.
+The first signal of each name is final, unless the task could not decode its value.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from mqlite.engine.jobs import job_tracking
+from mqlite.engine.names import check_name
+from mqlite.engine.state import job_state
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    GET_TIME,
+    MARK_SAFE_TO_RETRY,
+    OperationSteps,
+    Statement,
+    operation,
+)
+from mqlite.errors import MessageTooLarge
+from mqlite.types.job_steps import MAX_STEPS
+from mqlite.types.jobs import Job
+
+INSERT_SIGNAL: Final = Sql.write("""
+    INSERT INTO mqlite_checkpoints (job_id, kind, name, state, saved_at, call_id, value)
+    VALUES (?, 'signal', ?, 'completed', ?, ?, ?)
+    ON CONFLICT (job_id, name, kind) DO NOTHING RETURNING id
+""")
+REPLACE_SIGNAL: Final = Sql.write("""
+    UPDATE mqlite_checkpoints SET saved_at = ?3, call_id = ?4, value = ?5, fatal = 0
+     WHERE job_id = ?1 AND name = ?2 AND kind = 'signal' AND fatal = 1 RETURNING id
+""")
+"""Replaces a signal that is marked `fatal` because the task could not decode it. It takes the same
+parameters as `INSERT_SIGNAL`. An upsert could do both, but on PostgreSQL it would lock the row for
+every duplicate."""
+SELECT_SIGNAL: Final = Sql.no_lock(
+    "SELECT call_id FROM mqlite_checkpoints WHERE job_id = ? AND name = ? AND kind = 'signal'"
+)
+COUNT_SIGNALS: Final = Sql.no_lock(
+    "SELECT count(*) FROM mqlite_checkpoints WHERE job_id = ? AND kind = 'signal'"
+)
+
+
+@operation()
+def signal(job_id: str, name: str, value: bytes | None, call_id: int) -> OperationSteps[Job]:
+    """Stores a signal, wakes the job if it is waiting for it, and returns the job. The signal is
+    also stored for a failed or canceled job, because a retry may run that job again.
+
+    The job's `duplicate` is set if another request has already sent this signal. `call_id`
+    identifies this request, or is 0 if unknown. Raises InvalidArgument, NotFound, MessageTooLarge.
+    """
+    check_name(job_id, "id")
+    check_name(name)
+    yield MARK_SAFE_TO_RETRY
+    job = (yield from job_tracking.find_jobs([job_id])).get(job_id)
+    if job is None:
+        raise job_tracking.job_not_found_error(job_id)
+    now: int = yield GET_TIME
+
+    was_stored = False
+    if job.state != "completed":
+        was_stored = yield from _try_store_signal(job_id, name, value, call_id, now)
+    if not was_stored:
+        job.duplicate = yield from _was_sent_by_another_request(job_id, name, call_id)
+        return job
+
+    # Signals have the same limit as a job's steps. The error rolls the new signal back.
+    [(signal_count,)] = yield Statement(COUNT_SIGNALS, (job_id,))
+    if signal_count > MAX_STEPS:
+        raise MessageTooLarge(f"job {job_id!r} already has {MAX_STEPS} signals, which is the limit")
+    was_woken = yield from job_state.resume_parked_jobs([job_id])
+    if was_woken:
+        job = (yield from job_tracking.find_jobs([job_id]))[job_id]
+    return job
+
+
+def _try_store_signal(
+    job_id: str, name: str, value: bytes | None, call_id: int, now: int
+) -> OperationSteps[bool]:
+    """Stores the signal. Returns False if the job already has a final signal of this name."""
+    params = (job_id, name, now, call_id, value)
+    inserted_rows = yield Statement(INSERT_SIGNAL, params)
+    if inserted_rows:
+        return True
+    replaced_rows = yield Statement(REPLACE_SIGNAL, params)
+    return bool(replaced_rows)
+
+
+def _was_sent_by_another_request(job_id: str, name: str, call_id: int) -> OperationSteps[bool]:
+    rows = yield Statement(SELECT_SIGNAL, (job_id, name))
+    if not rows:
+        return False
+    [(stored_call_id,)] = rows
+    is_retry = call_id and call_id == stored_call_id
+    return not is_retry

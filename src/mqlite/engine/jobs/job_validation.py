@@ -1,0 +1,78 @@
+"""Validates the jobs of an enqueue request, without reading the database."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from operator import attrgetter
+from typing import Final
+
+from mqlite.engine.messages import send
+from mqlite.engine.names import check_name, check_range
+from mqlite.errors import InvalidArgument, MessageTooLarge
+from mqlite.types.jobs import (
+    MAX_CONCURRENCY_OR_RATE,
+    MAX_DEPENDENCIES,
+    MAX_JOBS_PER_ENQUEUE,
+    OutJob,
+)
+
+_MAX_TIME_MS: Final = 2**60
+"""The limit on a job's times and durations. A sum of several of them still fits into 64 bits."""
+_TIME_FIELDS: Final = [name for name in OutJob.__struct_fields__ if name.endswith("_ms")]
+_get_time_fields: Final = attrgetter(*_TIME_FIELDS)
+
+
+def check_jobs(jobs: Sequence[OutJob], max_bytes: int) -> None:
+    """Validates the jobs of one request. `max_bytes` limits the size of each job's message. Raises
+    InvalidArgument, MessageTooLarge."""
+    if len(jobs) > MAX_JOBS_PER_ENQUEUE:
+        raise MessageTooLarge(
+            f"{len(jobs)} jobs in one request, the limit is {MAX_JOBS_PER_ENQUEUE}"
+        )
+    dependency_count = sum([len(job.after) for job in jobs])
+    if dependency_count > MAX_DEPENDENCIES:
+        raise MessageTooLarge(
+            f"after names {dependency_count} jobs in one request, the limit is {MAX_DEPENDENCIES}; put a"
+            " single job between two large groups"
+        )
+    # In a batch, an error names the index of its job.
+    error_prefix_template = "jobs[{}]." if len(jobs) > 1 else ""
+    send.check_messages([job.message for job in jobs], max_bytes, error_prefix_template)
+    seen_ids: set[str] = set()
+    for index, job in enumerate(jobs):
+        try:
+            _check_job(job)
+            if job.id and job.id in seen_ids:
+                raise InvalidArgument(f"id {job.id!r} is given twice")
+        except InvalidArgument as error:
+            raise InvalidArgument(f"{error_prefix_template.format(index)}{error}") from None
+        seen_ids.add(job.id)
+
+
+def _check_job(job: OutJob) -> None:
+    if job.id:
+        check_name(job.id, "id")
+    if job.unique:
+        check_name(job.unique, "unique")
+    for id_ in job.after:
+        check_name(id_, "after")
+    if any(times := _get_time_fields(job)):
+        for field, value in zip(_TIME_FIELDS, times, strict=True):
+            check_range(field, value, 0, _MAX_TIME_MS)
+    if job.scheduled_at_ms and job.delay_ms:
+        raise InvalidArgument("delay_ms cannot be combined with scheduled_at_ms")
+    if job.debounce_ms and (job.scheduled_at_ms or job.delay_ms or job.after):
+        raise InvalidArgument("debounce cannot be combined with a time, a delay or after")
+    if job.if_failed and not job.after:
+        raise InvalidArgument("if_failed needs after, the jobs whose failure it handles")
+    if job.debounce_ms and not job.unique:
+        raise InvalidArgument("debounce needs unique, the key that identifies duplicates")
+    if job.max_debounce_ms and not job.debounce_ms:
+        raise InvalidArgument("max_debounce needs debounce")
+    if limit := job.limit:
+        check_name(limit.key, "limit.key")
+        check_range("limit.concurrency", limit.concurrency, 0, MAX_CONCURRENCY_OR_RATE)
+        check_range("limit.rate", limit.rate, 0, MAX_CONCURRENCY_OR_RATE)
+        check_range("limit.per_ms", limit.per_ms, 0, _MAX_TIME_MS)
+        if not (limit.concurrency or limit.rate) or bool(limit.rate) != bool(limit.per_ms):
+            raise InvalidArgument("limit needs a concurrency, or a rate and its period, or both")

@@ -1,0 +1,199 @@
+"""Finds the stored jobs that hold the unique keys of a batch of new jobs.
+
+A job holds its key until it ends. A new job with the same key is usually a duplicate of that
+holder, which is then called its original. `unique_jobs` uses this to filter out duplicates, and
+`unique_keys` explains the suffixes that a stored key can have.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from mqlite.engine.catalog import Queue
+from mqlite.engine.jobs.debouncing import debounce_delay_ms
+from mqlite.engine.jobs.unique_keys import (
+    CHAR_AFTER_SEPARATORS,
+    DIGEST_SEPARATOR,
+    KeyHolder,
+    UniqueKey,
+    key_with_predecessor_digest,
+    lock_keys_statement,
+)
+from mqlite.engine.state import waits
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    OperationSteps,
+    Statement,
+)
+from mqlite.types.jobs import OutJob
+
+_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
+_SELECT_HOLDERS_IN_RANGE: Final = """
+    SELECT seq, job_id, unique_key, enqueued_at, waiting_for = 0 AND (
+            SELECT n.seq FROM mqlite_jobs AS n
+             WHERE n.debounce_key = ?2 AND n.debounce_key <> '' AND n.queue_id = ?1 AND n.seq > j.seq
+             ORDER BY n.seq LIMIT 1) IS NULL
+      FROM mqlite_jobs AS j
+     WHERE queue_id = ?1 AND unique_key >= ?2 AND unique_key < ?3 AND unique_key <> ''
+"""
+"""Selects the fields of `KeyHolder` for each job of the queue `?1` whose stored key is at least
+`?2` and less than `?3`. The subquery looks for a later debounced job `n` with the same key."""
+SELECT_HOLDERS: Final = Sql.no_lock(_SELECT_HOLDERS_IN_RANGE)
+SELECT_READY_DEPENDENT: Final = Sql.no_lock(
+    f"{_SELECT_HOLDERS_IN_RANGE} AND waiting_for = 0 LIMIT 1"
+)
+SELECT_LAST_DEBOUNCED: Final = Sql.no_lock("""
+    SELECT job_id FROM mqlite_jobs WHERE queue_id = ?1 AND debounce_key = ?2 AND debounce_key <> ''
+     ORDER BY seq DESC LIMIT 1
+""")
+LOCK_UNSTARTED: Final = Sql.for_update(f"""
+    SELECT seq, payload_id FROM mqlite_messages
+     WHERE {_SEQ_IN_LIST} AND delivery_count = 0 AND state <> 'dead_lettered' AND NOT {waits.HAS_CHECKPOINTS_SQL}
+""")
+"""Locks each given message whose job has never run. A job that has saved a checkpoint has run, even
+if its delivery count is 0."""
+
+
+class KeyHolderLookup:
+    """The holders of one batch's keys. Run `load` before `original_of`."""
+
+    def __init__(self, queues: Mapping[str, Queue], now: int) -> None:
+        self.taken_keys: set[UniqueKey] = set()
+        """The keys that a stored job holds exactly, with no further suffix."""
+        self.payload_id_by_unstarted_seq: dict[int, int | None] = {}
+        """The holders that a debounced duplicate can still change; their messages are locked. A
+        payload is the separate row that holds a large body."""
+        self._queues = queues
+        self._now = now
+        self._holders: dict[UniqueKey, list[KeyHolder]] = {}
+        self._ready_dependents: dict[UniqueKey, KeyHolder] = {}
+        """The fallback for a key without holders: a job that has this key with a digest of its
+        predecessors, and no longer waits for them."""
+
+    def key_of(self, job: OutJob, predecessor_ids: Sequence[str]) -> UniqueKey:
+        """Returns the job's queue id and key text."""
+        queue_id = self._queues[job.queue].id
+        if predecessor_ids and job.unique:
+            return queue_id, key_with_predecessor_digest(job, predecessor_ids)
+        return queue_id, job.unique
+
+    def original_of(self, job: OutJob, key: UniqueKey) -> KeyHolder | None:
+        """Returns the stored job that this job duplicates, or None."""
+        if job.debounce_ms:
+            holder = self._holder_to_postpone(job, key)
+            return holder if holder and holder.seq in self.payload_id_by_unstarted_seq else None
+        return max(self._holders.get(key, ()), default=None) or self._ready_dependents.get(key)
+
+    def _holder_to_postpone(self, job: OutJob, key: UniqueKey) -> KeyHolder | None:
+        """Returns the newest holder of a debounced job's key, unless that holder has reached its
+        maximum wait.
+
+        Such an overdue holder must not even be locked. Overlapping transactions could keep it
+        locked forever, and no worker could claim it.
+        """
+        holder = max(self._holders.get(key, ()), default=None)
+        if holder and debounce_delay_ms(job, waited_ms=self._now - holder.enqueued_at):
+            return holder
+        return None
+
+    def load(self, jobs: Sequence[OutJob]) -> OperationSteps[None]:
+        """Reads the holders of the jobs' keys.
+
+        A job's key depends on the ids of its predecessors, and a predecessor that is a duplicate is
+        replaced by its original. So this works in rounds, each of which looks up the jobs whose
+        predecessors are all known to be stored. A job with a new predecessor is never looked up,
+        because no stored job can have that predecessor.
+        """
+        pending = [job for job in jobs if job.unique]
+        batch_ids = {job.id for job in jobs}
+        original_ids: dict[str, str] = {}  # by the id of the duplicate
+        while True:
+            this_round: dict[str, tuple[OutJob, UniqueKey]] = {}
+            for job in pending:
+                if all(id_ in original_ids or id_ not in batch_ids for id_ in job.after):
+                    predecessor_ids = [original_ids.get(id_, id_) for id_ in job.after]
+                    this_round[job.id] = job, self.key_of(job, predecessor_ids)
+            if not this_round:
+                return
+            yield from self._read_and_lock([*this_round.values()])
+            for job, key in this_round.values():
+                if original := self.original_of(job, key):
+                    original_ids[job.id] = original.id
+            pending = [job for job in pending if job.id not in this_round]
+
+    def _read_and_lock(
+        self, jobs_with_keys: Sequence[tuple[OutJob, UniqueKey]]
+    ) -> OperationSteps[None]:
+        """Reads the holders of these keys, and locks only the keys that will be written. A
+        duplicate that is not debounced writes nothing, so it blocks no other transaction."""
+        yield from self._read_holders([key for job, key in jobs_with_keys if not job.debounce_ms])
+        keys_to_write = [
+            key for job, key in jobs_with_keys if job.debounce_ms or not self.original_of(job, key)
+        ]
+        if not keys_to_write:
+            return
+        # Read the holders after taking the locks, even those that were read above: another
+        # transaction may have inserted a holder in between.
+        yield lock_keys_statement(keys_to_write)
+        yield from self._read_holders(keys_to_write)
+        to_postpone = [
+            self._holder_to_postpone(job, key) for job, key in jobs_with_keys if job.debounce_ms
+        ]
+        if seqs := [holder.seq for holder in to_postpone if holder]:
+            unstarted_rows = yield Statement(LOCK_UNSTARTED, (json.dumps(seqs),))
+            self.payload_id_by_unstarted_seq |= dict(unstarted_rows)
+
+    def _read_holders(self, keys: Sequence[UniqueKey]) -> OperationSteps[None]:
+        distinct_keys = [*dict.fromkeys(keys)]
+        if not distinct_keys:
+            return
+        # This range covers the key itself, and the key with a job id as its suffix.
+        rows_per_key = yield tuple(
+            Statement(SELECT_HOLDERS, (queue_id, key_text, key_text + DIGEST_SEPARATOR))
+            for queue_id, key_text in distinct_keys
+        )
+        unheld_keys = []
+        for key, rows in zip(distinct_keys, rows_per_key, strict=True):
+            _, key_text = key
+            holders = [KeyHolder(*row) for row in rows]
+            if any(holder.unique_key == key_text for holder in holders):
+                self.taken_keys.add(key)
+            # A job without predecessors does not duplicate one that still waits for predecessors.
+            # Such a holder can appear here because version 0.2 stored no digests.
+            if DIGEST_SEPARATOR not in key_text:
+                holders = [holder for holder in holders if holder.is_ready_and_current]
+                if not holders:
+                    unheld_keys.append(key)
+            self._holders[key] = holders
+        if unheld_keys:
+            yield from self._read_ready_dependents(unheld_keys)
+
+    def _read_ready_dependents(self, keys: Sequence[UniqueKey]) -> OperationSteps[None]:
+        # This range covers the key with any digest as its suffix.
+        rows_per_key = yield tuple(
+            Statement(
+                SELECT_READY_DEPENDENT,
+                (queue_id, key_text + DIGEST_SEPARATOR, key_text + CHAR_AFTER_SEPARATORS),
+            )
+            for queue_id, key_text in keys
+        )
+        for key, rows in zip(keys, rows_per_key, strict=True):
+            if rows:
+                self._ready_dependents[key] = KeyHolder(*rows[0])
+
+    def find_supersedable_ids(self, keys: Sequence[UniqueKey]) -> OperationSteps[set[str]]:
+        """Returns the ids of the stored jobs whose place new debounced jobs with these keys take.
+
+        These are the keys' holders, and the latest debounced job with each key. That job may have
+        given up its key when it failed, and have been made to run again since.
+        """
+        if not keys:
+            return set()
+        rows_per_key = yield tuple(Statement(SELECT_LAST_DEBOUNCED, key) for key in keys)
+        holder_ids = {holder.id for key in keys for holder in self._holders[key]}
+        return holder_ids | {job_id for rows in rows_per_key for (job_id,) in rows}

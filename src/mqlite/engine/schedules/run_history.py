@@ -1,0 +1,203 @@
+"""Stores, lists and deletes the runs of cron schedules.
+
+A run is one firing of a schedule, identified by the schedule and the time that it was scheduled
+for. Finishing a run's message does not update the run. The run keeps the status "running" until a
+listing or maintenance notices that the message has finished or become a dead letter.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final
+
+from mqlite.durations import MAX_MS
+from mqlite.engine import catalog
+from mqlite.engine.ids import encode_row_uuid
+from mqlite.engine.schedules import schedules
+from mqlite.engine.schedules.schedules import ScheduleRef
+from mqlite.engine.state import failure_history
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    GET_TIME,
+    RUNS_WITHOUT_WRITE_LOCK,
+    OperationSteps,
+    Row,
+    Statement,
+    TransactionPlan,
+    operation,
+)
+from mqlite.types.schedules import RunStatus, Schedule, ScheduleRun
+
+RUNS_PER_TRANSACTION: Final = 1000
+
+_RUN_COLUMNS: Final = "id, scheduled_for, status, message_id, started_at, finished_at, error"
+_MESSAGE_IS_UNFINISHED: Final = f"""
+    EXISTS (SELECT 1 FROM mqlite_messages AS m
+             WHERE m.message_id = r.message_id AND m.message_id <> ''
+               AND m.state <> 'dead_lettered' AND {catalog.queue_exists_sql("m")})
+"""
+"""The SQL condition that the message of run `r` is neither finished nor a dead letter."""
+_MESSAGE_FINISHED_AT: Final = """
+    (SELECT coalesce(max(at), 0) FROM (
+        SELECT f.finished_at AS at FROM mqlite_finished AS f
+         WHERE f.message_id = r.message_id AND f.message_id <> ''
+        UNION ALL SELECT m.dead_lettered_at FROM mqlite_messages AS m
+         WHERE m.message_id = r.message_id AND m.message_id <> '') AS ends)
+"""
+"""SQL for when the message of run `r` was finished or dead-lettered, or 0 if that is unknown."""
+
+SELECT_RUN: Final = Sql.no_lock(f"""
+    SELECT {_RUN_COLUMNS} FROM mqlite_runs WHERE schedule_id = ? AND scheduled_for = ?
+""")
+SELECT_RUNS: Final = Sql.no_lock(f"""
+    SELECT {_RUN_COLUMNS} FROM mqlite_runs WHERE schedule_id = ? AND scheduled_for < ?
+     ORDER BY scheduled_for DESC LIMIT ?
+""")
+UPSERT_RUN: Final = Sql.write(
+    f"""
+    INSERT INTO mqlite_runs (
+        schedule_id, scheduled_for, status, message_id, started_at, finished_at, error)
+    VALUES (?, ?, ?, ?, ?, ?, ?)
+        ON CONFLICT (schedule_id, scheduled_for) DO UPDATE SET
+        status = excluded.status, message_id = excluded.message_id, error = excluded.error,
+        started_at = excluded.started_at, finished_at = excluded.finished_at
+        WHERE mqlite_runs.status = 'queued'
+    RETURNING {_RUN_COLUMNS}
+    """,
+    stores_error_text=True,
+)
+"""Inserts a run, or updates a queued one. It returns no row if the run exists in another status."""
+SELECT_ANY_UNFINISHED_RUN: Final = Sql.no_lock(f"""
+    SELECT 1 FROM mqlite_runs AS r WHERE schedule_id = ? AND status = 'running' AND {_MESSAGE_IS_UNFINISHED} LIMIT 1
+""")
+SELECT_RUNNING: Final = Sql.no_lock("""
+    SELECT id, schedule_id, scheduled_for FROM mqlite_runs
+     WHERE status = 'running' AND (schedule_id, scheduled_for) > (?, ?)
+     ORDER BY schedule_id, scheduled_for LIMIT ?
+""")
+COMPLETE_ENDED_RUNS: Final = Sql.write(f"""
+    UPDATE mqlite_runs AS r
+       SET status = 'completed', finished_at = coalesce(nullif({_MESSAGE_FINISHED_AT}, 0), ?)
+     WHERE id IN (SELECT value FROM json_each(?)) AND NOT {_MESSAGE_IS_UNFINISHED}
+""")
+"""Marks each given run as completed if its message has finished. Parameters: the time to record if
+the message's finish time is unknown, and the ids of the runs."""
+SELECT_ANY_OLD_RUN: Final = Sql.no_lock(
+    "SELECT 1 FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= ? LIMIT 1"
+)
+DELETE_OLD_RUNS: Final = Sql.write("""
+    DELETE FROM mqlite_runs WHERE id IN (
+        SELECT id FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= ? LIMIT ?)
+    RETURNING 1
+""")
+
+
+def find_run(schedule: Schedule, scheduled_for: int) -> OperationSteps[ScheduleRun | None]:
+    rows = yield Statement(SELECT_RUN, (schedules.row_id(schedule), scheduled_for))
+    return _run_from_row(schedule, rows[0]) if rows else None
+
+
+def has_unfinished_run(schedule_row_id: int) -> OperationSteps[bool]:
+    """Whether the schedule has a run whose message is still unfinished."""
+    rows = yield Statement(SELECT_ANY_UNFINISHED_RUN, (schedule_row_id,))
+    return bool(rows)
+
+
+def record_run(
+    schedule: Schedule,
+    scheduled_for: int,
+    now: int,
+    status: RunStatus,
+    *,
+    message_id: str = "",
+    error: str = "",
+) -> OperationSteps[ScheduleRun]:
+    """Inserts a run, or updates one that was queued to start later. Returns the stored run."""
+    schedule_row_id = schedules.row_id(schedule)
+    finished_at = 0 if status in ("queued", "running") else now
+    error = failure_history.truncate_for_storage(error)
+    rows = yield Statement(
+        UPSERT_RUN, (schedule_row_id, scheduled_for, status, message_id, now, finished_at, error)
+    )
+    if not rows:
+        # This time already has a run that is not queued, for example because the clock was set
+        # back. That run is kept.
+        rows = yield Statement(SELECT_RUN, (schedule_row_id, scheduled_for))
+    return _run_from_row(schedule, rows[0])
+
+
+def _run_from_row(schedule: Schedule, row: Row) -> ScheduleRun:
+    id_, scheduled_for, status, message_id, started_at, finished_at, error = row
+    return ScheduleRun(
+        id=encode_row_uuid("run", id_),
+        schedule_id=schedule.id,
+        scheduled_for_ms=scheduled_for,
+        status=status,
+        message_id=message_id,
+        started_at_ms=started_at,
+        finished_at_ms=finished_at,
+        error=error,
+    )
+
+
+@operation()
+def list_runs(ref: ScheduleRef, before_ms: int, limit: int) -> OperationSteps[list[ScheduleRun]]:
+    """Returns a schedule's runs that were scheduled before `before_ms` (0 for all), newest first.
+    It first brings their statuses up to date. Raises NotFound."""
+    schedule = yield from schedules.require_schedule(ref)
+    select_page = Statement(SELECT_RUNS, (schedules.row_id(schedule), before_ms or MAX_MS, limit))
+    rows = yield select_page
+    if running_ids := [run_id for run_id, _, status, *_ in rows if status == "running"]:
+        yield from _complete_finished_runs(running_ids)
+        rows = yield select_page
+    return [_run_from_row(schedule, row) for row in rows]
+
+
+def _complete_finished_runs(run_ids: Sequence[int]) -> OperationSteps[None]:
+    now: int = yield GET_TIME
+    yield Statement(COMPLETE_ENDED_RUNS, (now, json.dumps(run_ids)))
+
+
+def clean_up_history(retention_ms: int) -> TransactionPlan[None]:
+    """Completes all runs whose messages have finished, and deletes the runs that finished more than
+    `retention_ms` ago. Each operation that this yields is a separate transaction."""
+    cursor: tuple[int, int] | None = (0, 0)
+    while cursor is not None:
+        cursor = yield complete_after(*cursor)
+    while (yield forget(retention_ms)) >= RUNS_PER_TRANSACTION:
+        pass
+
+
+@operation()
+def complete_after(
+    schedule_id: int, scheduled_for: int, limit: int = RUNS_PER_TRANSACTION
+) -> OperationSteps[tuple[int, int] | None]:
+    """Checks the next `limit` running runs after the cursor (`schedule_id`, `scheduled_for`), and
+    completes those whose messages have finished. Returns the next cursor, or None at the end."""
+    rows = yield Statement(SELECT_RUNNING, (schedule_id, scheduled_for, limit))
+    if rows:
+        yield from _complete_finished_runs([run_id for run_id, _, _ in rows])
+    if len(rows) != limit:
+        return None
+    _, last_schedule_id, last_scheduled_for = rows[-1]
+    return last_schedule_id, last_scheduled_for
+
+
+@operation()
+def forget(retention_ms: int, limit: int = RUNS_PER_TRANSACTION) -> OperationSteps[int]:
+    """Deletes up to `limit` runs that finished more than `retention_ms` ago, and returns how
+    many."""
+    now: int = yield GET_TIME
+    cutoff = now - retention_ms
+    # The SQLite store first tries maintenance without the write lock. Look before deleting then, so
+    # that the lock is taken only if there is something to delete.
+    if (yield RUNS_WITHOUT_WRITE_LOCK):
+        old_rows = yield Statement(SELECT_ANY_OLD_RUN, (cutoff,))
+        if not old_rows:
+            return 0
+    deleted_rows = yield Statement(DELETE_OLD_RUNS, (cutoff, limit))
+    return len(deleted_rows)
