@@ -1,10 +1,11 @@
-"""Acquires shared or exclusive access to a database file.
+"""Acquires shared or exclusive access to a database file, or explains why it cannot.
 
-Every process locks `<database>.lock`. Earlier versions of mqlite always lock it exclusively, so
-they never have the database open together with this version, which could migrate it under them.
+A process takes three locks:
 
-The `SharedMemoryState` is memory that the database's processes share. The *announcement* is a file that tells
-earlier versions and other machines that the database is open.
+- `<database>.lock` is shared or exclusive, as the caller requests. Earlier versions of mqlite
+  always lock it exclusively, so this version never migrates a database that they have open.
+- The process registry (`registry.py`) tells a process whether it is the first or the last.
+- A lock on the database's inode keeps others from opening it under another name, as by a hard link.
 """
 
 from __future__ import annotations
@@ -24,86 +25,86 @@ from mqlite.stores.sqlite.companion_files import CompanionFile, open_descriptor,
 from mqlite.stores.sqlite.inode import InodeLock, is_same_file, lock_database_under_one_name
 from mqlite.stores.sqlite.location import wal_path_of
 from mqlite.stores.sqlite.processes import announcement
-from mqlite.stores.sqlite.processes.board import INODE_INDEX, STATE_FILE_SUFFIX, SharedMemoryState
+from mqlite.stores.sqlite.processes.board import (
+    DATABASE_INODE,
+    STATE_FILE_SUFFIX,
+    SharedMemoryState,
+)
 from mqlite.stores.sqlite.processes.registry import ProcessRegistration
 
-_LOCK: Final = ".lock"
-"""The suffix of the lock file. That file is not deleted on release: one process could then lock the
-deleted file, while another locks a new file of the same name."""
-_NAME_ATTRIBUTE: Final = "user.mqlite.name"
+_LOCK_FILE_SUFFIX: Final = ".lock"
+"""The lock file is never deleted on release: one process could then lock the deleted file, while
+another locks a new file of the same name."""
+_LAST_PATH_XATTR: Final = "user.mqlite.name"
 """An extended attribute that records the path by which the file was last opened."""
-_BUSY_S: Final = 1.0
+_EXCLUSIVE_HOLDER_WAIT_S: Final = 1.0
 """How long to wait for an exclusive holder, which may be a short command or a dying process."""
-_RETRY_S: Final = 0.02
+_RETRY_PAUSE_S: Final = 0.02
 
 
 class FileAccess:
-    """Holds the locks on a database, and creates an empty file if there is none.
+    """Holds the locks on a database, and creates an empty file if there is none."""
 
-    `alone` means that no other process had the file open. This process may then migrate it and
-    reclaim all leases, while others wait for `registry.admit_others`. `inode_lock` is the lock on the
-    database file itself, or None if the system has no such lock.
-    """
+    registry: ProcessRegistration
+    _lock_file: CompanionFile
+    _inode_number: int
 
-    def __init__(self, database: Path, board: SharedMemoryState, *, share: bool) -> None:
-        """Raises DatabaseLocked, Unavailable."""
+    def __init__(self, database: Path, shared_state: SharedMemoryState, *, share: bool) -> None:
+        """Without `share`, access is exclusive. Raises DatabaseLocked, Unavailable."""
         self._database = database
+        self._shared_state = shared_state
         self._share = share
         self._is_last: bool | None = None
-        """Whether this is the last process to close the file. It is None until closing starts."""
+        """Whether this is the last process to close the database, or None until closing starts."""
         self.is_only_process = False
+        """Whether no other process, registered or not, had the database open. This process may then
+        migrate it and end all leases, while others wait for `registry.admit_others`."""
         self.inode_lock: InodeLock | None = None
-        with ExitStack() as resources:
+        """The lock on the database file itself, or None if the system has no such lock."""
+        with ExitStack() as cleanup:
             try:
-                self._acquire(resources, board)
+                self._acquire_locks(cleanup)
             except OSError as error:
                 reraise_if_interrupt(error)
                 raise Unavailable(
                     f"{database} and the files next to it cannot be written or locked ({error})",
                     reason="read_only",
                 ) from error
-            self._resources = resources.pop_all()
+            self._cleanup = cleanup.pop_all()
 
-    def _acquire(self, resources: ExitStack, board: SharedMemoryState) -> None:
-        """Creates the file if needed, and takes three locks: on `<database>.lock`, on the registry
-        of processes, and on the database's inode. `resources` receives their cleanup."""
+    def _acquire_locks(self, cleanup: ExitStack) -> None:
         database = self._database
-        created = False
-        with suppress(FileExistsError):
-            os.close(open_descriptor(database, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o644))
-            created = True
-        if not os.access(database, os.W_OK, effective_ids=os.access in os.supports_effective_ids):
-            raise PermissionError(errno.EACCES, "this user may not write it", str(database))
-        self._lock = _lock_companion(database, share=self._share)
-        resources.callback(lambda: self._lock.close())
-        self.registry = ProcessRegistration(database, board)
-        resources.callback(self._leave)
-        self._inode = database.stat().st_ino % 2**63  # the board holds signed 64-bit integers
-        if not self.registry.is_first_process and board.attach(database):
-            self._refuse_replaced(board.numbers[INODE_INDEX], created)
+        was_created = _create_if_missing(database)
+        _check_writable(database)
+
+        self._lock_file = _acquire_lock_file(database, share=self._share)
+        cleanup.callback(lambda: self._lock_file.close())  # the file may be replaced later
+
+        self.registry = ProcessRegistration(database, self._shared_state)
+        cleanup.callback(self._unregister)
+        self._inode_number = database.stat().st_ino % 2**63  # to fit a signed 64-bit integer
+        if not self.registry.is_first_process and self._shared_state.attach(database):
+            self._check_same_file_as_other_processes(delete_if_not=was_created)
+
         try:
             self.inode_lock = _lock_inode(database, share=self._share)
-            resources.callback(self.inode_lock.release)
+            cleanup.callback(self.inode_lock.release)
         except NotImplementedError:
-            _refuse_other_names(database)
+            _check_no_hard_links(database)
         check_no_wal_under_other_name(database)
+
         self.is_only_process = self.registry.is_first_process and not (
             self.inode_lock and self.inode_lock.has_other_holders()
         )
         announcement.check_not_open_on_other_machine(database, is_locked=not self.is_only_process)
-        if sys.platform == "linux":
-            with suppress(OSError):
-                os.setxattr(database, _NAME_ATTRIBUTE, os.fsencode(database))
+        _record_opened_path(database)
 
-    def _refuse_replaced(self, inode: int, created: bool) -> None:
-        """Refuses a file that has replaced an open one. SQLite would apply the old log to it.
-
-        `inode` identifies the file that the other processes have open, and is 0 if they have not
-        recorded it. `created` means that this process has just created the file, and so must delete
-        it again.
-        """
-        if inode not in (0, self._inode):
-            if created:
+    def _check_same_file_as_other_processes(self, *, delete_if_not: bool) -> None:
+        """Raises Unavailable if the file has replaced the one that other processes have open.
+        SQLite would apply the old file's write-ahead log to it."""
+        their_inode_number = self._shared_state.numbers[DATABASE_INODE]  # 0 if not recorded
+        if their_inode_number not in (0, self._inode_number):
+            if delete_if_not:
                 self._database.unlink()
             raise Unavailable(
                 f"{self._database} was deleted or replaced while other processes have it open: stop "
@@ -112,27 +113,32 @@ class FileAccess:
             )
 
     def register_process(self, now: int) -> None:
-        """Registers this process. Raises Unavailable."""
+        """Registers this process, at `now` (epoch milliseconds). Raises Unavailable.
+
+        If it is the only one, it also writes the owner file, from which earlier versions and other
+        machines learn that the database is open.
+        """
         try:
-            self.registry.register(now, alone=self.is_only_process)
+            self.registry.register(now, is_only_process=self.is_only_process)
         except OSError as error:
             reraise_if_interrupt(error)
             raise Unavailable(
                 f"no file can be created next to {self._database} ({error})", reason="read_only"
             ) from error
-        self.registry.board.numbers[INODE_INDEX] = self._inode
+        self._shared_state.numbers[DATABASE_INODE] = self._inode_number
         if self.is_only_process:
             announcement.write(self._database, share=self._share)
 
-    def recreate_missing_files(self, now: int) -> bool:
-        """Recreates those of our files next to the database that were deleted or replaced. Returns
+    def recreate_missing_files(self, now_ms: int) -> bool:
+        """Recreates the lock, owner and registry files if they were deleted or replaced. Returns
         whether this process had to register again."""
         with suppress(OSError, DatabaseLocked):
-            if not self._lock.is_still_at_path:
-                lost, self._lock = self._lock, _lock_companion(self._database, share=self._share)
-                lost.close()
+            if not self._lock_file.is_still_at_path:
+                old_lock_file = self._lock_file
+                self._lock_file = _acquire_lock_file(self._database, share=self._share)
+                old_lock_file.close()
             announcement.rewrite_if_missing_or_challenged(self._database, share=self._share)
-            return self.registry.reregister_if_files_replaced(now)
+            return self.registry.reregister_if_files_replaced(now_ms)
         return False
 
     def begin_close_and_check_last(self) -> bool:
@@ -141,64 +147,87 @@ class FileAccess:
         if self._is_last is None:
             self._is_last = False
             with suppress(OSError):
-                others = self.inode_lock is not None and self.inode_lock.has_other_holders()
-                self._is_last = not others and self.registry.try_lock_as_last_process()
+                has_others = self.inode_lock is not None and self.inode_lock.has_other_holders()
+                self._is_last = not has_others and self.registry.try_lock_as_last_process()
         return self._is_last
 
     def release(self) -> None:
         self.begin_close_and_check_last()
-        self._resources.close()
+        self._cleanup.close()
 
-    def _leave(self) -> None:
+    def _unregister(self) -> None:
         if self._is_last:
             remove_companion(self._database, announcement.OWNER_FILE_SUFFIX)
-        # `_is_last` is still None if opening has failed. This process is then the last one if it
-        # was also the first.
-        self.registry.unregister(
-            last=self.registry.is_first_process if self._is_last is None else self._is_last
-        )
+        # If opening has failed, closing never started. This process is then the last one if it was
+        # also the first.
+        is_last = self.registry.is_first_process if self._is_last is None else self._is_last
+        self.registry.unregister(is_last_process=is_last)
 
 
-def _lock_companion(database: Path, *, share: bool) -> CompanionFile:
-    """Opens and locks `<database>.lock`. Raises DatabaseLocked after `_BUSY_S`."""
-    until = monotonic() + _BUSY_S
+def _create_if_missing(database: Path) -> bool:
+    """Creates an empty file unless one exists. Returns whether it did."""
+    with suppress(FileExistsError):
+        os.close(open_descriptor(database, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o644))
+        return True
+    return False
+
+
+def _check_writable(database: Path) -> None:
+    if not os.access(database, os.W_OK, effective_ids=os.access in os.supports_effective_ids):
+        raise PermissionError(errno.EACCES, "this user may not write it", str(database))
+
+
+def _acquire_lock_file(database: Path, *, share: bool) -> CompanionFile:
+    """Opens and locks `<database>.lock`. Raises DatabaseLocked if it stays locked."""
+    deadline = monotonic() + _EXCLUSIVE_HOLDER_WAIT_S
     while True:
-        timed_out = monotonic() >= until
+        timed_out = monotonic() >= deadline
         try:
-            lock = CompanionFile(database, _LOCK)
+            lock_file = CompanionFile(database, _LOCK_FILE_SUFFIX)
         except PermissionError:
-            # Earlier versions created this file for their own user only. After the timeout, delete
-            # it and retry, unless a write-ahead log shows that the database might be open.
-            if timed_out and (
-                wal_path_of(database).exists() or not remove_companion(database, _LOCK)
-            ):
-                if wal_path_of(database).exists():
-                    raise _permission_error(database) from None
+            # Earlier versions created this file for their own user only.
+            if timed_out and not _remove_unreadable_lock_file(database):
                 raise
         else:
-            with ExitStack() as undo:
-                undo.callback(lock.close)
-                if lock.try_lock(shared=share):
-                    undo.pop_all()
-                    return lock
-                # Find out who holds the lock, for the error. Only this version takes it in shared
-                # mode, or registers itself.
-                by_this_version = (not share and lock.try_lock(shared=True)) or _is_registered(
-                    database
-                )
-                # A request for exclusive access does not wait for a process of this version.
-                if timed_out or (by_this_version and not share):
-                    refusal = (
-                        _in_use_error(database, share=share)
-                        if by_this_version
-                        else _older_version_error(database)
-                    )
-                    refusal.by_same_name = True
-                    raise refusal
-        time.sleep(_RETRY_S)
+            with ExitStack() as cleanup:
+                cleanup.callback(lock_file.close)
+                if lock_file.try_lock(shared=share):
+                    cleanup.pop_all()
+                    return lock_file
+                _raise_unless_worth_waiting(database, lock_file, share=share, timed_out=timed_out)
+        time.sleep(_RETRY_PAUSE_S)
 
 
-def _is_registered(database: Path) -> bool:
+def _remove_unreadable_lock_file(database: Path) -> bool:
+    """Tries to delete another user's lock file, and returns whether it did. Raises DatabaseLocked
+    if a write-ahead log shows that the database might be open."""
+    wal_path = wal_path_of(database)
+    if not wal_path.exists() and remove_companion(database, _LOCK_FILE_SUFFIX):
+        return True
+    if wal_path.exists():
+        raise _permission_error(database) from None
+    return False
+
+
+def _raise_unless_worth_waiting(
+    database: Path, lock_file: CompanionFile, *, share: bool, timed_out: bool
+) -> None:
+    """Raises DatabaseLocked after a failed attempt to lock `lock_file`, unless the caller should
+    retry. A request for exclusive access does not wait for a process of this version."""
+    wants_exclusive = not share
+    # Only this version of mqlite takes the lock in shared mode, or registers its processes.
+    is_held_shared = wants_exclusive and lock_file.try_lock(shared=True)
+    held_by_this_version = is_held_shared or _has_registered_process(database)
+    if timed_out or (held_by_this_version and wants_exclusive):
+        if held_by_this_version:
+            error = _in_use_error(database, share=share)
+        else:
+            error = _older_version_error(database)
+        error.by_same_name = True  # the holder has opened this path, not another name of the file
+        raise error
+
+
+def _has_registered_process(database: Path) -> bool:
     """Whether a process of this version has the file open."""
     with suppress(OSError), CompanionFile(database, STATE_FILE_SUFFIX, create=False) as state:
         return not state.try_lock()
@@ -218,8 +247,9 @@ def _in_use_error(database: Path, *, share: bool) -> DatabaseLocked:
 
 
 def _older_version_error(database: Path) -> DatabaseLocked:
-    found = announcement.read(database)
-    where = f", in {found}" if found and not found.alone else ""
+    owner = announcement.read(database)
+    # This version always sets `alone`, so a record with that flag may not be the older process's.
+    where = f", in {owner}" if owner and not owner.alone else ""
     return DatabaseLocked(
         f"an older version of mqlite has {database} open{where}: stop all of its processes before "
         "you start this version"
@@ -228,9 +258,9 @@ def _older_version_error(database: Path) -> DatabaseLocked:
 
 def _permission_error(database: Path) -> DatabaseLocked:
     return DatabaseLocked(
-        f"this user cannot open {database}{_LOCK}, and another user's process may have the "
-        f"database open: stop it, or give all files {database.name}* the mode and group of "
-        "the database"
+        f"this user cannot open {database}{_LOCK_FILE_SUFFIX}, and another user's process may "
+        f"have the database open: stop it, or give all files {database.name}* the mode and group "
+        "of the database"
     )
 
 
@@ -246,13 +276,20 @@ def _lock_inode(database: Path, *, share: bool) -> InodeLock:
         ) from None
 
 
-def _refuse_other_names(database: Path) -> None:
-    """Refuses a file with hard links. Without a lock on the file itself, there is no way to detect
-    that it is open under another name."""
+def _check_no_hard_links(database: Path) -> None:
+    """Raises DatabaseLocked if the file has hard links. Without a lock on its inode, there is no
+    way to detect that it is open under another name."""
     if database.stat().st_nlink > 1:
         raise DatabaseLocked(
             f"{database} has other names (hard links), by which it could be open too: remove them"
         )
+
+
+def _record_opened_path(database: Path) -> None:
+    """Stores the path in an extended attribute, for `check_no_wal_under_other_name`."""
+    if sys.platform == "linux":
+        with suppress(OSError):
+            os.setxattr(database, _LAST_PATH_XATTR, os.fsencode(database))
 
 
 def check_no_wal_under_other_name(database: Path) -> None:
@@ -264,16 +301,16 @@ def check_no_wal_under_other_name(database: Path) -> None:
     if sys.platform != "linux":
         return
     try:
-        name = Path(os.fsdecode(os.getxattr(database, _NAME_ATTRIBUTE)))
-        log = wal_path_of(name)
+        last_path = Path(os.fsdecode(os.getxattr(database, _LAST_PATH_XATTR)))
+        last_wal_path = wal_path_of(last_path)
         if (
-            log.exists()
-            and is_same_file(name, database)
-            and not is_same_file(log, wal_path_of(database))
+            last_wal_path.exists()
+            and is_same_file(last_path, database)
+            and not is_same_file(last_wal_path, wal_path_of(database))
         ):
             raise DatabaseLocked(
-                f"{database} is open as {name}, or was not closed cleanly there; open {name}, "
-                "which has the write-ahead log"
+                f"{database} is open as {last_path}, or was not closed cleanly there; open "
+                f"{last_path}, which has the write-ahead log"
             )
     except OSError as error:
         reraise_if_interrupt(error)

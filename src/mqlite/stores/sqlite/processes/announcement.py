@@ -1,8 +1,10 @@
-"""`<database>.owner`: a file that tells processes that cannot share the database that it is open.
+"""The owner file, `<database>.owner`, which names a process that has the database open.
 
-Earlier versions of mqlite send their requests to the process that has the database open. This
-version does not serve them, and the file makes them fail immediately instead of waiting for that.
-Processes on another kernel, which share neither our locks nor our memory, also check the file.
+Two kinds of process read it, because neither can share the database with us:
+
+- A process on another machine, which sees neither our shared memory nor, perhaps, our locks.
+- A process of an earlier mqlite version. It would wait for the owner to serve its requests, which
+  this version does not do. The file makes it fail immediately instead.
 """
 
 from __future__ import annotations
@@ -22,40 +24,39 @@ from mqlite.stores.sqlite.companion_files import CompanionFile, companion_path
 
 OWNER_FILE_SUFFIX: Final = ".owner"
 
-_NEWER: Final = ", with a newer version of mqlite"
+_NEWER_VERSION_SUFFIX: Final = ", with a newer version of mqlite"
 """Appended to the program's name, which earlier versions print when they cannot open the file."""
 _CHALLENGE: Final = b"\n"
+"""Appended to the owner file to test whether its owner is alive. A live owner rewrites the file."""
 _CHALLENGE_S: Final = 3.0
-"""How long a running process gets to answer a challenge: see `check_not_open_on_other_machine`."""
-_POLL_S: Final = 0.05
+"""How long the owner gets to rewrite the file."""
+_POLL_INTERVAL_S: Final = 0.05
 
 
-class Announcement(msgspec.Struct, frozen=True):
-    """A process that has the database open. `kernel` identifies the system that it runs on.
-
-    Two fields exist for earlier versions. They require `secret`, which this version does not read.
-    This version always writes `alone` as true, which tells them that the process serves no
-    requests.
-    """
+class OwnerRecord(msgspec.Struct, frozen=True):
+    """The JSON content of the owner file. Earlier versions read it too, so its fields are fixed."""
 
     pid: int
     program: str
     since_ms: int
     secret: str
+    """Required by earlier versions. This version does not read it."""
     alone: bool = False
+    """Tells earlier versions that the owner serves no requests. This version always sets it."""
     kernel: str = ""
+    """Identifies the owner's running system, or is empty if that is unknown: see `_kernel`."""
 
     def __str__(self) -> str:
         since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(self.since_ms / 1000))
-        return f"process {self.pid} ({self.program.removesuffix(_NEWER)}), since {since}"
+        program = self.program.removesuffix(_NEWER_VERSION_SUFFIX)
+        return f"process {self.pid} ({program}), since {since}"
 
 
-def read(database: Path) -> Announcement | None:
-    """Returns the announcement, if any. It may be stale, because a killed process leaves it
-    behind."""
+def read(database: Path) -> OwnerRecord | None:
+    """Returns the owner record, if any. It may be stale: a killed process leaves it behind."""
     try:
         return msgspec.json.decode(
-            companion_path(database, OWNER_FILE_SUFFIX).read_bytes(), type=Announcement
+            companion_path(database, OWNER_FILE_SUFFIX).read_bytes(), type=OwnerRecord
         )
     except msgspec.DecodeError:
         return None
@@ -65,55 +66,72 @@ def read(database: Path) -> Announcement | None:
 
 
 def write(database: Path, *, share: bool) -> None:
-    """Announces this process. Errors, such as a full disk, are ignored."""
-    now = time.time_ns() // 1_000_000
-    program = _program() + _NEWER * share  # the suffix is added only if `share` is true
-    text = msgspec.json.encode(
-        Announcement(os.getpid(), program, now, os.urandom(8).hex(), True, _kernel())
+    """Records this process as the owner. Errors, such as a full disk, are ignored."""
+    record = OwnerRecord(
+        pid=os.getpid(),
+        # With `share`, only its version keeps an earlier mqlite out, so the name mentions that.
+        program=_program_name() + (_NEWER_VERSION_SUFFIX if share else ""),
+        since_ms=time.time_ns() // 1_000_000,
+        secret=os.urandom(8).hex(),
+        alone=True,
+        kernel=_kernel(),
     )
+    text = msgspec.json.encode(record)
     with suppress(OSError), CompanionFile(database, OWNER_FILE_SUFFIX) as file:
         file.write(text)
         os.ftruncate(file.descriptor, len(text))
 
 
 def rewrite_if_missing_or_challenged(database: Path, *, share: bool) -> None:
-    """Rewrites the announcement if it was deleted or challenged (see `check_not_open_on_other_machine`)."""
+    """Rewrites the owner file if it was deleted, or if another process has changed it to test
+    whether the owner is alive."""
     path = companion_path(database, OWNER_FILE_SUFFIX)
     with suppress(FileNotFoundError, PermissionError):
-        # An unchallenged announcement ends with the JSON's closing brace, since a challenge appends
-        # a newline. Earlier versions challenge by setting the modification time to 0 instead.
-        if path.read_bytes().endswith(b"}") and path.stat().st_mtime_ns:
+        # A challenge appends a newline after the JSON's closing brace. Earlier versions challenge
+        # by setting the modification time to 0 instead.
+        is_unchallenged = path.read_bytes().endswith(b"}") and path.stat().st_mtime_ns != 0
+        if is_unchallenged:
             return
     write(database, share=share)
 
 
 def check_not_open_on_other_machine(database: Path, *, is_locked: bool) -> None:
-    """Raises DatabaseLocked if the file is open on another machine or virtual machine.
+    """Raises DatabaseLocked if the database is open on another machine or virtual machine.
 
-    A power failure leaves the same kind of announcement behind. So unless locks show that the file
-    is `is_locked`, this *challenges* the announcement: it appends a newline, and waits to see whether
-    a running process rewrites it.
+    `is_locked` means that file locks show that some other process has the database open.
     """
-    original = latest = read(database)
-    if original is None or not _kernel() or original.kernel in ("", _kernel()):
+    owner = read(database)
+    if owner is None or not _kernel() or owner.kernel in ("", _kernel()):
         return
     if not is_locked:
-        with suppress(OSError), CompanionFile(database, OWNER_FILE_SUFFIX, create=False) as file:
-            file.write(_CHALLENGE, file.size)
-        until = time.monotonic() + _CHALLENGE_S
-        while latest in (original, None) and time.monotonic() < until:
-            time.sleep(_POLL_S)
-            latest = read(database)
-        if latest is None or latest == original or latest.kernel == _kernel():
+        # The kernel's id changes at every boot, so the record may instead be a leftover from before
+        # a power failure of this machine.
+        owner = _challenge_owner(database, owner)
+        if owner is None or owner.kernel == _kernel():
             return
     raise DatabaseLocked(
-        f"{database} is open on another machine or virtual machine, in {latest}: only processes of "
+        f"{database} is open on another machine or virtual machine, in {owner}: only processes of "
         "one kernel can share a file; run `mqlite serve` there, and connect to it"
     )
 
 
+def _challenge_owner(database: Path, original: OwnerRecord) -> OwnerRecord | None:
+    """Changes the owner file, and waits for a live owner to rewrite it. Returns the new record, or
+    None if no process writes one in time."""
+    with suppress(OSError), CompanionFile(database, OWNER_FILE_SUFFIX, create=False) as file:
+        file.write(_CHALLENGE, file.size)
+    deadline = time.monotonic() + _CHALLENGE_S
+    while time.monotonic() < deadline:
+        time.sleep(_POLL_INTERVAL_S)
+        latest = read(database)
+        if latest is not None and latest != original:
+            return latest
+    return None
+
+
 def _kernel() -> str:
-    """Returns an identifier of the running kernel, or "" if this process cannot read it."""
+    """Identifies the running system: by its boot id on Linux, and elsewhere only by the platform's
+    name. Returns "" if the boot id cannot be read."""
     if sys.platform != "linux":
         return sys.platform  # not the host name, which on a laptop changes with the network
     try:
@@ -122,9 +140,9 @@ def _kernel() -> str:
         return ""
 
 
-def _program() -> str:
+def _program_name() -> str:
     path = Path(sys.argv[0] if sys.argv else "")
     name = (path.parent.name if path.name == "__main__.py" else path.name) or "python"
-    # The arguments of other programs may be secret.
+    # Add only mqlite's own subcommand, because the arguments of other programs may be secret.
     words = [name, *sys.argv[1:2]] if name == "mqlite" else [name]
     return " ".join(words).encode(errors="replace").decode()

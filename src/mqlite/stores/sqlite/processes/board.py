@@ -1,6 +1,8 @@
-"""The *board*: shared memory (`<database>-state`) for hints that must cost no system call.
+"""Memory that all processes using one database share, through the mapped file `<database>-state`.
 
-Each process that has the file open has a number, its *slot*: see `registry.py`.
+Processes exchange hints here, because reading them needs no system call. The memory holds an array
+of 64-bit integers (`SharedMemoryState.numbers`), followed by one-byte wake-up flags. Per-process
+entries are indexed by *slot*, the number that a process gets when it opens the database.
 """
 
 from __future__ import annotations
@@ -14,50 +16,53 @@ from mqlite.stores.sqlite.companion_files import CompanionFile
 
 STATE_FILE_SUFFIX: Final = "-state"
 MAX_PROCESS_SLOTS: Final = 256
-"""Processes with a higher slot number get no wake-ups, and poll."""
+"""Only this many slots have entries. Further processes get no wake-ups, and poll instead."""
 WAKEUP_FLAGS_PER_PROCESS: Final = 128
-"""The number of wake-up flags for each process. Queues and signals are hashed to them."""
+"""Everything that a process can wait on, such as a queue, is hashed to one of this many flags."""
 
-# Indexes into `SharedMemoryState.numbers`. Times are epoch milliseconds.
+# Indexes into `SharedMemoryState.numbers`; 10 to 13 are unused. Times are epoch milliseconds.
 OPENED_AT: Final = 0
-"""When the first of the current processes opened the file."""
+"""When the first of the current processes opened the database."""
 OTHER_PROCESS_JOINED: Final = 1
-"""1 once a second process has opened the file, or if that cannot be determined."""
+"""1 once a second process has opened the database, or if that cannot be determined."""
 CATALOG_CHANGE_MARK: Final = 2
-"""Changes after each commit that changes queues or topics."""
+"""A value that changes whenever a commit changes queues or topics."""
 BROKER_SEEN_AT: Final = 3
-"""When a broker was last seen running."""
+"""When a broker (mqlite's server) last recorded a heartbeat."""
 CHECKPOINT_STARTED_AT: Final = 4
-"""When a process began a checkpoint that it has not finished."""
+"""When the running checkpoint began, or 0 if there is none."""
 CHECKPOINT_COUNT: Final = 5
-"""The number of complete checkpoints."""
+"""The number of checkpoints that have copied the whole write-ahead log."""
 WAITING_SINCE: Final = 6
+"""When the process that has requested priority for SQLite's write lock began to wait."""
 WRITER_PRIORITY_UNTIL: Final = 7
-"""When the longest-waiting writer began to wait, and when its priority expires: see `LockWait`."""
+"""When that request for priority expires, or 0 if there is none."""
 MAINTENANCE_HEARTBEAT_AT: Final = 8
-"""When any process was last seen running its maintenance threads."""
-INODE_INDEX: Final = 9
+"""When the maintenance threads of any process last recorded a heartbeat."""
+DATABASE_INODE: Final = 9
 """The inode number of the database file that the processes have open."""
 CLOCK_OFFSET: Final = 14
-"""Wall time minus monotonic time, which grows while the machine sleeps."""
+"""Wall time minus monotonic time. A rise shows that the machine has slept."""
 LEASE_EXPIRY_POSTPONED_UNTIL: Final = 15
-"""No lease of a worker expires before this: see `embedded.renewals`."""
+"""No worker's lease on a message expires before this time."""
+
+# Two arrays follow in `numbers`, each with one entry per slot.
 WAKEUP_ADDRESSES_START: Final = 16
-"""The first of `MAX_PROCESS_SLOTS` numbers: the address at which each process receives wake-ups."""
+"""Each entry is the socket address at which the process receives wake-ups."""
 LEASE_HOLDER_FLAGS_START: Final = WAKEUP_ADDRESSES_START + MAX_PROCESS_SLOTS
-"""The first of `MAX_PROCESS_SLOTS` numbers: 1 for each process that may hold leases on messages."""
+"""An entry is 1 if the process may hold leases on messages."""
 
 WAKEUP_FLAGS_OFFSET: Final = 8 * (LEASE_HOLDER_FLAGS_START + MAX_PROCESS_SLOTS)
-"""The offset in `SharedMemoryState.memory` of the wake-up flags, one byte per bucket and slot: see
-`wakeups`."""
-BOARD_SIZE_BYTES: Final = WAKEUP_FLAGS_OFFSET + WAKEUP_FLAGS_PER_PROCESS * MAX_PROCESS_SLOTS
+"""The byte offset at which the integers end and the wake-up flags begin."""
+SHARED_MEMORY_BYTES: Final = WAKEUP_FLAGS_OFFSET + WAKEUP_FLAGS_PER_PROCESS * MAX_PROCESS_SLOTS
 
 
 class SharedMemoryState:
-    """The mapped file. Until `attach` succeeds, and for a database in memory, it is private
-    memory."""
+    """The mapped state file. Until `attach` succeeds, private zeroed memory stands in for it."""
 
     memory: mmap.mmap | bytearray
+    numbers: memoryview
+    """A view of the first part of `memory` as 64-bit integers."""
 
     def __init__(self) -> None:
         self.detach()
@@ -70,19 +75,18 @@ class SharedMemoryState:
             suppress(OSError, ValueError),
             CompanionFile(database, STATE_FILE_SUFFIX, create=False) as file,
         ):
-            if file.size >= BOARD_SIZE_BYTES:
-                self._use(mmap.mmap(file.descriptor, BOARD_SIZE_BYTES))
+            if file.size >= SHARED_MEMORY_BYTES:
+                self._set_memory(mmap.mmap(file.descriptor, SHARED_MEMORY_BYTES))
                 return True
         self.detach()
         return False
 
     def detach(self) -> None:
-        self._use(bytearray(BOARD_SIZE_BYTES))
+        self._set_memory(bytearray(SHARED_MEMORY_BYTES))
 
     @property
     def attached(self) -> bool:
         return isinstance(self.memory, mmap.mmap)
 
-    def _use(self, memory: mmap.mmap | bytearray) -> None:
-        """Sets `memory`, and `numbers`, which views its first part as 64-bit integers."""
+    def _set_memory(self, memory: mmap.mmap | bytearray) -> None:
         self.memory, self.numbers = memory, memoryview(memory)[:WAKEUP_FLAGS_OFFSET].cast("q")

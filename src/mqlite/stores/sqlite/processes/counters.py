@@ -1,8 +1,9 @@
-"""Metrics counters that cover all processes of a file.
+"""Metrics counters that cover all processes that use one database file.
 
-Each process increments records in its own memory-mapped *slot* file (see `registry.py`), which
-outlives the process. To report metrics, a process reads the other slot files and adds their
-increases to its own meters.
+Each process has a number, its *slot*, and counts in a memory-mapped file of that slot. The file
+outlives the process. It is an array of fixed-size records: one for each queue, and one for each
+kind of storage operation. To report metrics, a process reads the other slots' files, and adds their
+increases to its own in-memory metrics (`StoreMeters`).
 """
 
 from __future__ import annotations
@@ -23,43 +24,42 @@ from mqlite.stores.sqlite.companion_files import CompanionFile
 from mqlite.stores.sqlite.processes.registry import iter_slot_files, slot_suffix
 
 _RECORD_INTEGERS: Final = 32
-"""The number of integers in a record.
-
-The first integer is the record's key, which says what it counts. A positive key is a queue's id. A
-negative key is `~kind`, for a kind of storage operation. A key of 0 marks an unused record. The
-file's first record holds no counts, because the registry uses that space.
-"""
+"""The number of 64-bit integers in a record."""
 _RECORD_BYTES: Final = 8 * _RECORD_INTEGERS
 _INITIAL_RECORDS: Final = 16
 _MAX_RECORDS: Final = 16_384
 """Beyond this the oldest records are reused, since a program may keep creating and deleting
 queues."""
-_EVENTS: Final = (*MESSAGE_EVENTS, *FILTER_EVENTS)
-_COLUMNS: Final = {event: column for column, event in enumerate(_EVENTS, 1)}
+
+# The layout of a record. The file's record 0 holds no counts, because `registry.py` writes there.
+_KEY_INDEX: Final = 0
+"""The key says what the record counts. A positive key is a queue's id, a negative key is `~kind`
+for a kind of storage operation, and 0 marks an unused record."""
+_EVENT_NAMES: Final = (*MESSAGE_EVENTS, *FILTER_EVENTS)
+_INDEX_BY_EVENT: Final = {name: index for index, name in enumerate(_EVENT_NAMES, start=1)}
 """In a queue's record, the index of each event's count."""
 _TOTAL_NS_INDEX: Final = 1
 """In a storage operation's record, the index of the total time."""
 _HISTOGRAM_INDEX: Final = 2
-"""The index at which that record's histogram starts."""
+"""In a storage operation's record, the index at which the histogram of durations starts."""
 
 
 class SharedCounters:
     """Writes this process's counts, and reads those of the others. Safe to share between threads.
     On a full disk, other processes miss this one's counts."""
 
-    def __init__(self, database: Path, recorder: StoreMeters) -> None:
+    def __init__(self, database: Path, meters: StoreMeters) -> None:
         self._database = database
-        self._recorder = recorder
+        self._meters = meters
         self._lock = new_lock()
         self._slot = -1
         """This process's slot, or -1 while it has none."""
-        self._records: dict[int, memoryview] = {}
-        """This process's records, by key."""
-        self._numbers: memoryview = memoryview(b"").cast("q")
-        """The mapped slot file, as 64-bit integers."""
+        self._records_by_key: dict[int, memoryview] = {}
+        self._mapped_integers: memoryview = memoryview(b"").cast("q")
+        """This process's mapped slot file."""
         self._next_free_record = 1
         self._last_merged: dict[tuple[int, int], array[int]] = {}
-        """The values at the last merge, by the file's inode and the record's number."""
+        """The values at the last merge, by the file's inode and the record's position."""
 
     def attach(self, slot: int) -> None:
         """Starts counting in this slot, on top of the counts that earlier processes left in it."""
@@ -67,34 +67,40 @@ class SharedCounters:
             self.detach()
             self._slot = slot
             with CompanionFile(self._database, slot_suffix(slot), create=False) as file:
-                self._merge(file)
-                if (records := file.size // _RECORD_BYTES) > 1:
-                    self._map(file, records)
-            keys = self._numbers[_RECORD_INTEGERS::_RECORD_INTEGERS]
-            self._records = {key: self._record(at) for at, key in enumerate(keys, 1) if key}
-            self._next_free_record = len(self._records) + 1
+                self._merge_slot_file(file)
+                record_count = file.size // _RECORD_BYTES
+                if record_count > 1:
+                    self._map(file, record_count)
+            keys = self._mapped_integers[_RECORD_INTEGERS::_RECORD_INTEGERS]  # from record 1 on
+            self._records_by_key = {
+                key: self._record_at(position) for position, key in enumerate(keys, start=1) if key
+            }
+            self._next_free_record = len(self._records_by_key) + 1
 
     def detach(self) -> None:
         self._slot = -1
-        self._records = {}
-        self._numbers = memoryview(b"").cast("q")
+        self._records_by_key = {}
+        self._mapped_integers = memoryview(b"").cast("q")
         self._next_free_record = 1
 
-    def count_event(self, event: CountMessageEvent) -> None:
-        if column := _COLUMNS.get(event.event):
-            record = self._records.get(event.queue_id) or self._allocate(event.queue_id)
-            record[column] += event.count
+    def count_event(self, counted: CountMessageEvent) -> None:
+        """Adds to a queue's count of one event, such as sent messages."""
+        if index := _INDEX_BY_EVENT.get(counted.event):
+            key = counted.queue_id
+            record = self._records_by_key.get(key) or self._allocate_record(key)
+            record[index] += counted.count
 
     def record_duration(self, kind: int, seconds: float) -> None:
-        record = self._records.get(~kind) or self._allocate(~kind)
+        """Records how long a storage operation took. `kind` is the number of its kind, from 0."""
+        record = self._records_by_key.get(~kind) or self._allocate_record(~kind)
         record[_HISTOGRAM_INDEX + bisect_left(STORAGE_BUCKET_BOUNDS_S, seconds)] += 1
         record[_TOTAL_NS_INDEX] += int(seconds * 1e9)
 
-    def _allocate(self, key: int) -> memoryview:
+    def _allocate_record(self, key: int) -> memoryview:
         """Returns the record for this key, taking a new one if needed. If the file cannot grow, the
         record is in private memory."""
         with self._lock:
-            if (record := self._records.get(key)) is None:
+            if (record := self._records_by_key.get(key)) is None:
                 try:
                     record = self._next_record()
                 except (OSError, ValueError):
@@ -102,68 +108,72 @@ class SharedCounters:
                 # `detach` takes no lock, so a concurrent `close` can leave the record empty.
                 if not record:
                     record = memoryview(bytearray(_RECORD_BYTES)).cast("q")
-                self._records.pop(record[0], None)
+                self._records_by_key.pop(record[_KEY_INDEX], None)  # if the record is being reused
                 # Clear the key first and set it last, so that no reader sees old counts under the
                 # new key.
-                record[0] = 0
+                record[_KEY_INDEX] = 0
                 record[:] = memoryview(bytes(_RECORD_BYTES)).cast("q")
-                record[0] = key
-                self._records[key] = record
+                record[_KEY_INDEX] = key
+                self._records_by_key[key] = record
             return record
 
     def _next_record(self) -> memoryview:
+        """Takes the next record of the slot file, and grows the file if needed."""
         if self._next_free_record >= _MAX_RECORDS:
             self._next_free_record = 1
-        if self._next_free_record * _RECORD_INTEGERS >= len(self._numbers):
-            records = min(max(2 * self._next_free_record, _INITIAL_RECORDS), _MAX_RECORDS)
+        if self._next_free_record * _RECORD_INTEGERS >= len(self._mapped_integers):
+            record_count = min(max(2 * self._next_free_record, _INITIAL_RECORDS), _MAX_RECORDS)
             with CompanionFile(self._database, slot_suffix(self._slot), create=False) as file:
                 # Write real zeros: on a full disk, touching a sparse mapped page kills the process.
                 start = max(file.size, _RECORD_BYTES)
-                file.write(bytes(max(records * _RECORD_BYTES - start, 0)), start)
-                self._map(file, records)
+                file.write(bytes(max(record_count * _RECORD_BYTES - start, 0)), start)
+                self._map(file, record_count)
         self._next_free_record += 1
-        return self._record(self._next_free_record - 1)
+        return self._record_at(self._next_free_record - 1)
 
-    def _map(self, file: CompanionFile, records: int) -> None:
-        self._numbers = memoryview(mmap.mmap(file.descriptor, records * _RECORD_BYTES)).cast("q")
+    def _map(self, file: CompanionFile, record_count: int) -> None:
+        self._mapped_integers = memoryview(
+            mmap.mmap(file.descriptor, record_count * _RECORD_BYTES)
+        ).cast("q")
 
-    def _record(self, number: int) -> memoryview:
-        return self._numbers[number * _RECORD_INTEGERS : (number + 1) * _RECORD_INTEGERS]
+    def _record_at(self, position: int) -> memoryview:
+        start = position * _RECORD_INTEGERS
+        return self._mapped_integers[start : start + _RECORD_INTEGERS]
 
     def merge_other_processes(self) -> None:
         """Adds to the meters what other processes have counted since the last call."""
         with self._lock, suppress(OSError):
             for slot, file in iter_slot_files(self._database):
                 if slot != self._slot and self._slot >= 0:
-                    self._merge(file)
+                    self._merge_slot_file(file)
 
-    def _merge(self, file: CompanionFile) -> None:
+    def _merge_slot_file(self, file: CompanionFile) -> None:
         """Adds the increases in one slot file to the meters."""
         data, inode = file.read(), os.fstat(file.descriptor).st_ino
-        for number in range(1, len(data) // _RECORD_BYTES):
-            record = array("q", data[number * _RECORD_BYTES : (number + 1) * _RECORD_BYTES])
-            seen = self._last_merged.get((inode, number))
-            if not record[0] or record == seen:
+        for position in range(1, len(data) // _RECORD_BYTES):
+            record = array("q", data[position * _RECORD_BYTES : (position + 1) * _RECORD_BYTES])
+            previous = self._last_merged.get((inode, position))
+            if not record[_KEY_INDEX] or record == previous:
                 continue
             # If the record is new, or was reused for another key, all of its counts are new.
-            if seen is None or seen[0] != record[0]:
-                seen = array("q", bytes(_RECORD_BYTES))
-            self._add_to_meters(
-                record[0], [max(new - old, 0) for new, old in zip(record, seen, strict=True)]
-            )
-            self._last_merged[inode, number] = record
+            if previous is None or previous[_KEY_INDEX] != record[_KEY_INDEX]:
+                previous = array("q", bytes(_RECORD_BYTES))
+            increases = [max(new - old, 0) for new, old in zip(record, previous, strict=True)]
+            key = record[_KEY_INDEX]
+            if key < 0:
+                self._add_durations(kind=~key, increases=increases)
+            else:
+                self._add_event_counts(queue_id=key, increases=increases)
+            self._last_merged[inode, position] = record
 
-    def _add_to_meters(self, key: int, increases: list[int]) -> None:
-        if key < 0:
-            buckets = increases[
-                _HISTOGRAM_INDEX : _HISTOGRAM_INDEX + len(STORAGE_BUCKET_BOUNDS_S) + 1
-            ]
-            self._recorder.storage.merge_from_process(
-                ~key, buckets, increases[_TOTAL_NS_INDEX] / 1e9
-            )
-            return
-        for event, column in _COLUMNS.items():
-            if increases[column]:
-                self._recorder.message_events.count_event(
-                    CountMessageEvent(event, key, increases[column])
+    def _add_durations(self, kind: int, increases: list[int]) -> None:
+        bucket_count = len(STORAGE_BUCKET_BOUNDS_S) + 1
+        histogram = increases[_HISTOGRAM_INDEX : _HISTOGRAM_INDEX + bucket_count]
+        self._meters.storage.merge_from_process(kind, histogram, increases[_TOTAL_NS_INDEX] / 1e9)
+
+    def _add_event_counts(self, queue_id: int, increases: list[int]) -> None:
+        for event, index in _INDEX_BY_EVENT.items():
+            if increases[index]:
+                self._meters.message_events.count_event(
+                    CountMessageEvent(event, queue_id, increases[index])
                 )

@@ -1,8 +1,7 @@
-"""A store's interface to the other processes that have its file open.
+"""A store's single interface to the other processes that have its database file open.
 
-Each process has a numbered *slot* (`registry.py`). The processes share hints through the *board*, a
-memory-mapped file (`board.py`). The `WakeupSender` sends wake-ups to other processes, and the `WakeupListener`
-receives theirs (`wakeups.py`).
+`ProcessCoordinator` locks the database, and registers this process under a number, its *slot*. It
+then exchanges wake-ups, heartbeats and metrics with the other processes.
 """
 
 from __future__ import annotations
@@ -15,49 +14,50 @@ from typing import Final
 from mqlite.clock import Clock
 from mqlite.engine.steps import Effect, QueueDeleted, QueuePaused, WakeWaiters, WorkDue
 from mqlite.observation.recorder import StoreMeters
-from mqlite.sleep_watch import SuspendDetector
-from mqlite.stores.sqlite.processes import board, wakeups
+from mqlite.stores.sqlite.processes import wakeups
 from mqlite.stores.sqlite.processes.access import FileAccess
-from mqlite.stores.sqlite.processes.board import SharedMemoryState
+from mqlite.stores.sqlite.processes.board import (
+    BROKER_SEEN_AT,
+    MAINTENANCE_HEARTBEAT_AT,
+    MAX_PROCESS_SLOTS,
+    OPENED_AT,
+    SharedMemoryState,
+)
 from mqlite.stores.sqlite.processes.counters import SharedCounters
+from mqlite.stores.sqlite.processes.expiry_postponement import ExpiryPostponement
 from mqlite.stores.sqlite.processes.wakeups import WakeupListener, WakeupSender
 
-_SOON_MS: Final = 2_000
+_WAKE_IF_DUE_WITHIN_MS: Final = 2_000
 """Maintenance that is due later than this wakes no other process. They find it by polling."""
 _HEARTBEAT_VALID_MS: Final = 1_000
 """A process counts as running for this long after its last heartbeat."""
-_MAX_POSTPONED_MS: Final = 10_000
-"""`postpone_expiry` ignores a time that is further in the future than this."""
-_AFTER_SLEEP_MS: Final = 8_000
-"""The time that workers get to renew their leases after the machine has slept."""
 
 
 class ProcessCoordinator:
-    """Combines the file locks, wake-ups and shared counters. For a database in memory `lock_database` is
-    never called, and there are no other processes."""
+    """Combines the file locks, shared memory, wake-ups and shared counters of one store."""
 
-    def __init__(self, database: Path | None, clock: Clock, recorder: StoreMeters) -> None:
+    def __init__(self, database: Path | None, clock: Clock, meters: StoreMeters) -> None:
         self.shared_state = SharedMemoryState()
         self.is_broker = False
-        """Whether this process is a broker (mqlite's server), which has priority for
-        maintenance."""
+        """Whether this process is a broker (mqlite's server). Others leave maintenance to it."""
         self.access: FileAccess | None = None
+        """The locks on the database. It stays None for a database in memory."""
         self._database = database = database or Path()
-        self.bell = WakeupSender(database, self.shared_state)
+        self.wakeup_sender = WakeupSender(database, self.shared_state)
         self.listener = WakeupListener(database, self.shared_state)
-        self.counters = SharedCounters(database, recorder)
+        self.counters = SharedCounters(database, meters)
+        self.expiry_postponement = ExpiryPostponement(self.shared_state, clock)
         self._clock = clock
-        self._sleep_watch = SuspendDetector(clock)
-        self._recorder = recorder
-        self._listening = False
+        self._meters = meters
+        self._is_listening = False
 
-    def lock_database(self, undo: ExitStack, *, share: bool) -> FileAccess:
+    def lock_database(self, cleanup: ExitStack, *, share: bool) -> FileAccess:
         """Takes the locks on the database. Raises DatabaseLocked, Unavailable."""
         access = self.access = FileAccess(self._database, self.shared_state, share=share)
-        undo.callback(access.release)
-        undo.callback(self.counters.detach)
-        undo.callback(self.bell.close)
-        undo.callback(self.listener.close, tidy=True)
+        cleanup.callback(access.release)
+        cleanup.callback(self.counters.detach)
+        cleanup.callback(self.wakeup_sender.close)
+        cleanup.callback(self.listener.close, remove_address=True)
         return access
 
     def register_process(self) -> None:
@@ -66,24 +66,25 @@ class ProcessCoordinator:
         self.access.register_process(self._clock.now())
         self._use_slot(self.access.registry.slot)
         if self.access.is_only_process:
-            self.shared_state.numbers[board.CLOCK_OFFSET] = self._sleep_watch.clock_offset_ms
-        self._recorder.started_at_ms = self.shared_state.numbers[board.OPENED_AT]
-        self._recorder.merge_other_processes = self.counters.merge_other_processes
-        self._recorder.storage.on_measurement = self.counters.record_duration
+            self.expiry_postponement.share_clock_offset()
+        self._meters.started_at_ms = self.shared_state.numbers[OPENED_AT]
+        self._meters.merge_other_processes = self.counters.merge_other_processes
+        self._meters.storage.on_measurement = self.counters.record_duration
 
     def _use_slot(self, slot: int) -> None:
-        self.bell.own_slot = slot
+        self.wakeup_sender.own_slot = slot
         self.counters.attach(slot)
 
     def listen(self) -> None:
+        """Opens the socket on which this process receives wake-ups."""
         if self.access is not None:
-            self._listening = True
+            self._is_listening = True
             self.listener.listen(self.access.registry.slot)
 
     def interrupt_listener(self) -> None:
         """Wakes this process's own listening thread, by sending it a datagram."""
-        if self.listener.slot < board.MAX_PROCESS_SLOTS:
-            self.bell.wake_process(self.listener.slot)
+        if self.listener.slot < MAX_PROCESS_SLOTS:
+            self.wakeup_sender.wake_process(self.listener.slot)
 
     def restore_companion_files(self) -> None:
         """Recreates mqlite's files next to the database, if they were deleted."""
@@ -91,84 +92,60 @@ class ProcessCoordinator:
             has_new_slot = self.access.recreate_missing_files(self._clock.now())
             if has_new_slot:
                 self._use_slot(self.access.registry.slot)
-            if self._listening and (has_new_slot or not self.listener.socket_file_exists):
+            if self._is_listening and (has_new_slot or not self.listener.socket_file_exists):
                 self.listen()
 
-    def postpone_expiry(self, until: int = 0) -> int:
-        """Keeps all processes from ending workers' leases on messages before `until`. Returns the
-        time until which expiry is now postponed, or 0. Pass 0 to only ask for that time.
-
-        Expiry is also postponed after the machine has slept. A time far in the future is ignored,
-        because the clock must have been set back.
-        """
-        numbers = self.shared_state.numbers
-        # The offset is wall time minus monotonic time. It grows while the machine sleeps, and
-        # shrinks when the clock is set back. `detect_suspension` measures it anew.
-        previous_offset = self._sleep_watch.clock_offset_ms
-        if slept := self._sleep_watch.detect_suspension(numbers[board.CLOCK_OFFSET]):
-            numbers[board.LEASE_EXPIRY_POSTPONED_UNTIL] = self._clock.now() + _AFTER_SLEEP_MS
-        # Write the offset only when this process sees it change, because a process in a container
-        # may have a different monotonic clock.
-        if slept or self._sleep_watch.clock_offset_ms < previous_offset - _HEARTBEAT_VALID_MS:
-            numbers[board.CLOCK_OFFSET] = self._sleep_watch.clock_offset_ms
-        if until and not slept:
-            numbers[board.LEASE_EXPIRY_POSTPONED_UNTIL] = until
-        until = numbers[board.LEASE_EXPIRY_POSTPONED_UNTIL]
-        return until if until < self._clock.now() + _MAX_POSTPONED_MS else 0
-
     def register_lease_holder(self) -> str:
-        """Registers this process as a lease holder. Returns the text that identifies it in its
-        lease tokens."""
+        """Records that this process may lease messages, so that others end those leases if it dies.
+        Returns the id that the process must put into its lease tokens."""
         return "" if self.access is None else self.access.registry.register_as_lease_holder()
 
-    def close(self) -> None:
-        """Lets this process's leases outlive it, unless it was the first to open the file. One CLI
-        command can then receive a message, and a later one complete it."""
+    def find_dead_lease_holders(self, *, read_slot_files: bool) -> Iterable[str]:
+        """Yields the id of each lease holder that has died. With `read_slot_files`, it reads every
+        process's registration file instead of trusting shared memory."""
+        if self.access is None:
+            return ()
+        return self.access.registry.iter_dead_lease_holders(read_slot_files=read_slot_files)
+
+    def let_leases_outlive_process(self) -> None:
+        """Keeps other processes from ending this one's leases after it has closed the database. One
+        CLI command can then receive a message, and a later one complete it.
+
+        Does nothing if this process was the only one when it opened the database.
+        """
         if self.access is not None and not self.access.is_only_process:
             self.access.registry.let_leases_outlive_process()
 
     def begin_close_and_check_last(self) -> bool:
-        """Starts closing, and returns whether no other process has the file open."""
+        """Starts closing, and returns whether no other process has the database open."""
         return self.access is None or self.access.begin_close_and_check_last()
 
-    def find_dead_lease_holders(self, *, read_slot_files: bool) -> Iterable[str]:
-        """Yields the `hold_leases` text of each lease holder that has died."""
-        return (
-            ()
-            if self.access is None
-            else self.access.registry.iter_dead_lease_marks(scan_files=read_slot_files)
-        )
-
     def record_heartbeat(self, running: bool = True) -> None:
-        """Records a heartbeat of this process's maintenance threads. Pass False when they stop."""
-        now = self._clock.now() * running  # 0 if not running
-        self.shared_state.numbers[board.MAINTENANCE_HEARTBEAT_AT] = now
+        """Records that this process's maintenance threads are `running`, or else have stopped."""
+        heartbeat_at = self._clock.now() if running else 0
+        self.shared_state.numbers[MAINTENANCE_HEARTBEAT_AT] = heartbeat_at
         if self.is_broker:
-            self.shared_state.numbers[board.BROKER_SEEN_AT] = now
+            self.shared_state.numbers[BROKER_SEEN_AT] = heartbeat_at
 
-    def is_maintained(self) -> bool:
-        """Whether some process runs its maintenance threads, and is not suspended."""
-        return (
-            abs(self._clock.now() - self.shared_state.numbers[board.MAINTENANCE_HEARTBEAT_AT])
-            < _HEARTBEAT_VALID_MS
-        )
+    def any_process_runs_maintenance(self) -> bool:
+        """Whether the maintenance threads of some process have a recent heartbeat."""
+        age_ms = self._clock.now() - self.shared_state.numbers[MAINTENANCE_HEARTBEAT_AT]
+        return abs(age_ms) < _HEARTBEAT_VALID_MS
 
-    def defers_to_broker(self) -> bool:
-        """Whether another process is a broker for this file, and is not suspended."""
-        seen_at = self.shared_state.numbers[board.BROKER_SEEN_AT]
+    def other_process_is_broker(self) -> bool:
+        """Whether this process is no broker, and one that is has a recent heartbeat."""
+        seen_at = self.shared_state.numbers[BROKER_SEEN_AT]
         return not self.is_broker and abs(self._clock.now() - seen_at) < _HEARTBEAT_VALID_MS
 
     def wake_other_processes(self, effects: Sequence[Effect]) -> None:
-        """Wakes the processes that a commit's *effects* (its notifications) concern. New messages
-        are left out, because `Waiters` announces those."""
+        """Wakes the processes that wait for one of `effects`, the notifications of a commit. New
+        messages are left out, because the store's `Waiters` sends those wake-ups."""
         for effect in effects:
             if isinstance(effect, WorkDue):
-                if (
-                    effect.at < self._clock.now() + _SOON_MS
-                    and effect.kind in wakeups.BUCKET_BY_DUE_KIND
-                ):
-                    self.bell.wake_bucket(wakeups.BUCKET_BY_DUE_KIND[effect.kind])
+                is_due_soon = effect.at < self._clock.now() + _WAKE_IF_DUE_WITHIN_MS
+                if is_due_soon and effect.kind in wakeups.BUCKET_BY_DUE_KIND:
+                    self.wakeup_sender.wake_bucket(wakeups.BUCKET_BY_DUE_KIND[effect.kind])
             elif isinstance(effect, WakeWaiters):
-                self.bell.wake_channel(effect.channel)
-            elif isinstance(effect, QueueDeleted | QueuePaused):  # the queue was deleted or paused
-                self.bell.wake_channel(effect.queue_id)
+                self.wakeup_sender.wake_channel(effect.channel)
+            elif isinstance(effect, QueueDeleted | QueuePaused):
+                self.wakeup_sender.wake_channel(effect.queue_id)

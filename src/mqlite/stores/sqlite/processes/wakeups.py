@@ -1,13 +1,13 @@
-"""Wake-ups between processes.
+"""Wakes other processes that wait for a commit, for example a receiver that waits for messages.
 
-A *channel* is what a receiver or other waiter waits on, such as a queue's id. Channels are hashed
-into *buckets*. Shared memory (the `SharedMemoryState`) has one flag for each bucket and *slot*, which is a
-process's number.
+A process waits on a *channel*, an integer such as a queue's id. Channels are hashed into buckets.
+Shared memory has a table of flags, with a row for each bucket and a column for each process's
+number (its *slot*).
 
-A process that waits on a channel *arms* its flag. After a commit, the writer marks the armed flags
-as *rung*, and sends each of those processes a datagram without blocking. So no system call is
-needed while no process waits, and a suspended process gets only one datagram per bucket. If a
-datagram is lost, the process still finds the flag at its next check.
+A waiting process sets its flag to `_ARMED`. After a commit, the writer sets the bucket's armed
+flags to `_SIGNALED`, and sends each of those processes a datagram without blocking. So no system
+call is needed while no process waits, and a suspended process gets only one datagram per bucket. If
+a datagram is lost, the process still finds the flag at its next check.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import sys
 import time
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from mqlite.engine.steps import DUE_KINDS
 from mqlite.runtime.interrupts import reraise_if_interrupt
@@ -28,6 +28,7 @@ from mqlite.stores.sqlite.processes.board import (
     LEASE_HOLDER_FLAGS_START,
     MAX_PROCESS_SLOTS,
     OTHER_PROCESS_JOINED,
+    SHARED_MEMORY_BYTES,
     STATE_FILE_SUFFIX,
     WAKEUP_ADDRESSES_START,
     WAKEUP_FLAGS_OFFSET,
@@ -37,124 +38,134 @@ from mqlite.stores.sqlite.processes.board import (
 from mqlite.stores.sqlite.processes.registry import socket_suffix
 
 OUTBOX_BUCKET: Final = 0
-"""The bucket that announces an application's transaction that is about to commit."""
-BUCKET_BY_DUE_KIND: Final = {kind: bucket for bucket, kind in enumerate(DUE_KINDS, 1)}
-"""The buckets that announce maintenance work that will soon be due, by kind."""
+"""Signaled when an application's own transaction has sent messages and is about to commit."""
+BUCKET_BY_DUE_KIND: Final = {kind: bucket for bucket, kind in enumerate(DUE_KINDS, start=1)}
+"""Signaled when maintenance work of that kind will soon be due."""
+_FIXED_BUCKET_COUNT: Final = 1 + len(BUCKET_BY_DUE_KIND)
+"""The number of buckets above, which a listener always keeps armed. Channels share the others."""
 
-_FIXED_BUCKETS: Final = 1 + len(BUCKET_BY_DUE_KIND)
-"""The number of buckets with a fixed meaning. Channels share the remaining ones."""
-_IDLE, _ARMED, _RUNG = range(3)
-_FIND_ARMED: Final = bytes([_ARMED])
+_IDLE, _ARMED, _SIGNALED = range(3)
+_ARMED_BYTE: Final = bytes([_ARMED])
+_ROW_OFFSETS: Final = tuple(range(WAKEUP_FLAGS_OFFSET, SHARED_MEMORY_BYTES, MAX_PROCESS_SLOTS))
+"""Where each bucket's flags start in shared memory. A flag is at `_ROW_OFFSETS[bucket] + slot`."""
+
+# Each listener stores its address in shared memory: one of these, or a UDP port on `_LOOPBACK`.
+_NO_ADDRESS: Final = 0
 _UNIX_ADDRESS: Final = -1
-"""The address that stands for a Unix socket next to the database. A positive address is a UDP port
-on the loopback interface, and 0 means that the process has no socket."""
+"""Stands for the slot's Unix socket next to the database."""
 _LOOPBACK: Final = "127.0.0.1"
-_MAX_BELLS: Final = 16
+
+_MAX_CACHED_SENDERS: Final = 16
 
 
 def bucket_of(channel: int) -> int:
-    return _FIXED_BUCKETS + channel % (WAKEUP_FLAGS_PER_PROCESS - _FIXED_BUCKETS)
+    return _FIXED_BUCKET_COUNT + channel % (WAKEUP_FLAGS_PER_PROCESS - _FIXED_BUCKET_COUNT)
 
 
 class WakeupSender:
-    """Sends wake-ups to other processes. `own_slot` is this process's slot, or -1 if it has none. That
-    slot is skipped, except for the `OUTBOX_BUCKET` bucket."""
+    """Sends wake-ups to other processes."""
 
-    def __init__(self, database: Path, board: SharedMemoryState) -> None:
-        self.own_slot = -1
+    def __init__(self, database: Path, shared_state: SharedMemoryState) -> None:
+        self.own_slot: int | None = None
+        """This process's slot, if it has one."""
         self._database = database
-        self._board = board
-        self._sockets: dict[int, _socket.socket] = {}
+        self._shared_state = shared_state
+        self._sockets_by_family: dict[int, _socket.socket] = {}
 
     def wake_channel(self, channel: int) -> None:
-        """Rings the channel's bucket, unless no other process has opened the file."""
-        if self._board.numbers[OTHER_PROCESS_JOINED]:
+        """Wakes the other processes that wait on this channel."""
+        if self._shared_state.numbers[OTHER_PROCESS_JOINED]:
             self.wake_bucket(bucket_of(channel))
 
     def wake_bucket(self, bucket: int) -> None:
-        """Marks the bucket's armed flags as rung, and wakes their processes."""
-        memory, start = self._board.memory, WAKEUP_FLAGS_OFFSET + bucket * MAX_PROCESS_SLOTS
-        offset = memory.find(_FIND_ARMED, start, start + MAX_PROCESS_SLOTS)
+        """Signals the bucket's armed flags, and wakes their processes. This process is skipped,
+        except for `OUTBOX_BUCKET`."""
+        memory = self._shared_state.memory
+        row_start = _ROW_OFFSETS[bucket]
+        row_end = row_start + MAX_PROCESS_SLOTS
+        offset = memory.find(_ARMED_BYTE, row_start, row_end)
         while offset >= 0:
-            if offset - start != self.own_slot or bucket == OUTBOX_BUCKET:
-                memory[offset] = _RUNG
-                self.wake_process(offset - start)
-            offset = memory.find(_FIND_ARMED, offset + 1, start + MAX_PROCESS_SLOTS)
+            slot = offset - row_start
+            if slot != self.own_slot or bucket == OUTBOX_BUCKET:
+                memory[offset] = _SIGNALED
+                self.wake_process(slot)
+            offset = memory.find(_ARMED_BYTE, offset + 1, row_end)
 
     def wake_process(self, slot: int) -> None:
         """Sends a datagram to the process in this slot."""
-        address = self._board.numbers[WAKEUP_ADDRESSES_START + slot]
+        address = self._shared_state.numbers[WAKEUP_ADDRESSES_START + slot]
         try:
             if sys.platform != "win32" and address == _UNIX_ADDRESS:
                 path = f"{self._database}{socket_suffix(slot)}"
-                self._socket(_socket.AF_UNIX).sendto(b"!", path)
+                self._get_socket(_socket.AF_UNIX).sendto(b"!", path)
             elif 0 < address < 2**16:
-                self._socket(_socket.AF_INET).sendto(b"!", (_LOOPBACK, address))
+                self._get_socket(_socket.AF_INET).sendto(b"!", (_LOOPBACK, address))
         except OSError as error:  # the process has ended or is busy
-            # Re-raise only a signal handler's error, which is recognized by having no `errno`.
-            # Python's error for a path that is too long has none either, so exclude it.
-            if not error.args or "too long" not in str(error):
+            # `reraise_if_interrupt` takes an OSError without `errno` for a signal handler's error.
+            # Python's error for an overlong socket path has no `errno` either, and must be ignored.
+            path_is_too_long = error.args and "too long" in str(error)
+            if not path_is_too_long:
                 reraise_if_interrupt(error)
 
-    def _socket(self, family: int) -> _socket.socket:
-        if family not in self._sockets:
+    def _get_socket(self, family: int) -> _socket.socket:
+        if family not in self._sockets_by_family:
             sock = _socket.socket(family, _socket.SOCK_DGRAM)
             sock.setblocking(False)
-            if self._sockets.setdefault(family, sock) is not sock:
+            if self._sockets_by_family.setdefault(family, sock) is not sock:  # another thread won
                 sock.close()
-        return self._sockets[family]
+        return self._sockets_by_family[family]
 
     def close(self) -> None:
-        while self._sockets:
-            self._sockets.popitem()[1].close()
+        while self._sockets_by_family:
+            self._sockets_by_family.popitem()[1].close()
 
 
 class WakeupListener:
-    """Receives one slot's wake-ups. There are none before `listen`, or for a slot of `MAX_PROCESS_SLOTS` or
-    more."""
+    """Receives this process's wake-ups."""
 
-    def __init__(self, database: Path, board: SharedMemoryState) -> None:
+    def __init__(self, database: Path, shared_state: SharedMemoryState) -> None:
         self.slot = MAX_PROCESS_SLOTS
+        """Slots from `MAX_PROCESS_SLOTS` up have no flags, and so receive nothing. The listener has
+        such a slot until `listen` is called."""
         self._database = database
-        self._board = board
+        self._shared_state = shared_state
         self._socket: _socket.socket | None = None
         self._socket_path: Path | None = None
 
     @property
     def is_listening(self) -> bool:
-        return self.slot < MAX_PROCESS_SLOTS and self._board.attached
+        return self.slot < MAX_PROCESS_SLOTS and self._shared_state.attached
 
     @property
     def socket_file_exists(self) -> bool:
-        """Whether the socket file still exists."""
+        """False only if this listener's Unix socket file has been deleted."""
         return self._socket_path is None or self._socket_path.exists()
 
     def listen(self, slot: int) -> None:
+        """Opens a socket, publishes its address, and resets the slot's flags."""
         self.close()
         self.slot = slot
         if slot < MAX_PROCESS_SLOTS:
-            self._board.numbers[WAKEUP_ADDRESSES_START + slot] = (
+            self._shared_state.numbers[WAKEUP_ADDRESSES_START + slot] = (
                 self._bind_unix() or self._bind_loopback()
             )
-            for bucket in range(WAKEUP_FLAGS_PER_PROCESS):
-                # Arm the fixed buckets (True is `_ARMED`), and make the others `_IDLE`.
-                self._board.memory[WAKEUP_FLAGS_OFFSET + bucket * MAX_PROCESS_SLOTS + slot] = (
-                    bucket < _FIXED_BUCKETS
-                )
+            for bucket, row_start in enumerate(_ROW_OFFSETS):
+                flag = _ARMED if bucket < _FIXED_BUCKET_COUNT else _IDLE
+                self._shared_state.memory[row_start + slot] = flag
 
     def _bind_unix(self) -> int:
         suffix = socket_suffix(self.slot)
         path = companion_path(self._database, suffix)
         remove_companion(self._database, suffix)
         if not hasattr(_socket, "AF_UNIX") or not self._bind(_socket.AF_UNIX, str(path)):
-            return 0  # the path is too long, or the file system has no sockets
+            return _NO_ADDRESS  # the path is too long, or the file system has no sockets
         copy_permissions(self._database, path)
         self._socket_path = path
         return _UNIX_ADDRESS
 
     def _bind_loopback(self) -> int:
         sock = self._bind(_socket.AF_INET, (_LOOPBACK, 0))
-        return 0 if sock is None else int(sock.getsockname()[1])
+        return _NO_ADDRESS if sock is None else int(sock.getsockname()[1])
 
     def _bind(self, family: int, address: str | tuple[str, int]) -> _socket.socket | None:
         # Only listeners import `socket`. Unlike `_socket`, it lets gevent run during a wait.
@@ -172,23 +183,22 @@ class WakeupListener:
     def arm(self, channel: int) -> None:
         """Requests a wake-up at the next commit that concerns this channel."""
         if self.slot < MAX_PROCESS_SLOTS:
-            memory, offset = (
-                self._board.memory,
-                WAKEUP_FLAGS_OFFSET + bucket_of(channel) * MAX_PROCESS_SLOTS + self.slot,
-            )
+            memory = self._shared_state.memory
+            offset = _ROW_OFFSETS[bucket_of(channel)] + self.slot
             if memory[offset] == _IDLE:
                 memory[offset] = _ARMED
 
     def is_only_waiter(self, channel: int) -> bool:
-        """Whether no other process waits on this channel's bucket. A dead process leaves its flags
-        set, so only processes with a `LEASE_HOLDER_FLAGS_START` entry count, which is cleared after their death."""
-        start = WAKEUP_FLAGS_OFFSET + bucket_of(channel) * MAX_PROCESS_SLOTS
-        flags, numbers = (
-            self._board.memory[start : start + MAX_PROCESS_SLOTS].rstrip(b"\0"),
-            self._board.numbers,
-        )
+        """Whether no other process waits on this channel's bucket.
+
+        A dead process leaves its wake-up flags set. So only processes that are flagged as lease
+        holders count, because that flag is cleared after their death.
+        """
+        row_start = _ROW_OFFSETS[bucket_of(channel)]
+        flags = self._shared_state.memory[row_start : row_start + MAX_PROCESS_SLOTS].rstrip(b"\0")
+        numbers = self._shared_state.numbers
         return not any(
-            flag and slot != self.slot and numbers[LEASE_HOLDER_FLAGS_START + slot]
+            flag != _IDLE and slot != self.slot and numbers[LEASE_HOLDER_FLAGS_START + slot]
             for slot, flag in enumerate(flags)
         )
 
@@ -202,64 +212,71 @@ class WakeupListener:
             self._socket.recv(1)
 
     def take_signaled_buckets(self) -> list[int]:
-        """Returns and resets the buckets that have rung. A channel's bucket must then be armed
-        again."""
+        """Returns the signaled buckets, and resets their flags. The caller must `arm` a channel
+        again to get its next wake-up."""
         if self.slot >= MAX_PROCESS_SLOTS:
             return []
-        memory = self._board.memory
-        # This slot's flag in every bucket.
-        flags = memory[WAKEUP_FLAGS_OFFSET + self.slot :: MAX_PROCESS_SLOTS]
-        rung, bucket = [], flags.find(_RUNG)
+        memory = self._shared_state.memory
+        own_flags = memory[WAKEUP_FLAGS_OFFSET + self.slot :: MAX_PROCESS_SLOTS]  # one per bucket
+        signaled = []
+        bucket = own_flags.find(_SIGNALED)
         while bucket >= 0:
-            memory[WAKEUP_FLAGS_OFFSET + bucket * MAX_PROCESS_SLOTS + self.slot] = (
-                _ARMED if bucket < _FIXED_BUCKETS else _IDLE
-            )
-            rung.append(bucket)
-            bucket = flags.find(_RUNG, bucket + 1)
-        return rung
+            flag = _ARMED if bucket < _FIXED_BUCKET_COUNT else _IDLE
+            memory[_ROW_OFFSETS[bucket] + self.slot] = flag
+            signaled.append(bucket)
+            bucket = own_flags.find(_SIGNALED, bucket + 1)
+        return signaled
 
-    def close(self, *, tidy: bool = False) -> None:
-        """Closes the socket. `tidy` also removes the slot's address and socket file, which is safe
-        only while this process still holds the slot."""
+    def close(self, *, remove_address: bool = False) -> None:
+        """Closes the socket. `remove_address` also removes the slot's address and socket file,
+        which is safe only while this process still holds the slot."""
         if self._socket is not None:
             self._socket.close()
-            if tidy:
-                self._board.numbers[WAKEUP_ADDRESSES_START + self.slot] = 0
+            if remove_address:
+                self._shared_state.numbers[WAKEUP_ADDRESSES_START + self.slot] = _NO_ADDRESS
                 remove_companion(self._database, socket_suffix(self.slot))
         self._socket = self._socket_path = None
 
 
-_bells: Final[dict[Path, tuple[FileIdentity, WakeupSender]]] = {}
-"""A `WakeupSender` for each database that applications send to, with the identity of its shared memory's
-file."""
+class _CachedSender(NamedTuple):
+    state_file_id: FileIdentity
+    """The identity of the shared memory's file. The sender is stale once that file is replaced."""
+    sender: WakeupSender
+
+
+_outbox_senders: Final[dict[Path, _CachedSender]] = {}
+"""The senders of `announce_outbox`, by database."""
 
 
 def announce_outbox(database: Path) -> None:
-    """Notifies any processes that have the file open that an application is about to commit."""
+    """Tells the processes that have the database open that the application's own transaction has
+    sent messages, and is about to commit. The calling process needs no open store."""
     try:
-        state = file_identity(companion_path(database, STATE_FILE_SUFFIX))
+        state_file_id = file_identity(companion_path(database, STATE_FILE_SUFFIX))
     except OSError as error:
         reraise_if_interrupt(error)
         return
     if sys.platform == "win32":  # a mapped file cannot be deleted there, so nothing is cached
-        board = SharedMemoryState()
-        if board.attach(database):
-            with closing(WakeupSender(database, board)) as bell:
-                bell.wake_bucket(OUTBOX_BUCKET)
+        shared_state = SharedMemoryState()
+        if shared_state.attach(database):
+            with closing(WakeupSender(database, shared_state)) as sender:
+                sender.wake_bucket(OUTBOX_BUCKET)
         return
-    cached = _bells.get(database)
-    if cached is None or cached[0] != state:
-        board = SharedMemoryState()
-        if not board.attach(database):
+    cached = _outbox_senders.get(database)
+    if cached is None or cached.state_file_id != state_file_id:
+        shared_state = SharedMemoryState()
+        if not shared_state.attach(database):
             return
-        if cached is not None or len(_bells) >= _MAX_BELLS:
-            _close_bells()
-        cached = _bells.setdefault(database, (state, WakeupSender(database, board)))
-    cached[1].wake_bucket(OUTBOX_BUCKET)
+        if cached is not None or len(_outbox_senders) >= _MAX_CACHED_SENDERS:
+            _close_outbox_senders()
+        cached = _outbox_senders.setdefault(
+            database, _CachedSender(state_file_id, WakeupSender(database, shared_state))
+        )
+    cached.sender.wake_bucket(OUTBOX_BUCKET)
 
 
 @atexit.register
-def _close_bells() -> None:
-    with suppress(KeyError):
+def _close_outbox_senders() -> None:
+    with suppress(KeyError):  # `popitem` raises it once the cache is empty
         while True:
-            _bells.popitem()[1][1].close()
+            _outbox_senders.popitem()[1].sender.close()

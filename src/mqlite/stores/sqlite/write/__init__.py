@@ -1,1 +1,1 @@
-"""The write path: the writer connection, its lock, and group commit."""
+"""The write path: the one connection that writes, the mutex that guards it, and group commit."""

@@ -1,12 +1,9 @@
-"""Runs and commits transactions on the writer connection.
+"""Runs and commits operations on a SQLite store's only writing connection.
 
-Callers must hold the *writer lock*, which serializes this process's threads (`writer.py`). The
-*write lock* is different: it is SQLite's lock on the file.
-
-An operation collects *effects*, such as wake-ups, which are published only after its commit. A
-signal handler can raise at almost any point (an *interrupt*), even between the commit and the
-publishing. So the `Committer` records how far each *attempt* (one try at running and committing)
-got, and `finish_interrupted_attempt` then either publishes or rolls back.
+An operation collects *effects*, such as wake-ups for receivers, which are published only after its
+commit. A signal handler's exception, such as KeyboardInterrupt, can arrive at almost any point,
+even between the commit and the publishing. So the `Committer` records how far each attempt got, and
+`finish_interrupted_attempt` then either publishes or rolls back.
 """
 
 from __future__ import annotations
@@ -28,7 +25,7 @@ from mqlite.engine.steps import (
     Operation,
     OperationSteps,
 )
-from mqlite.errors import MqliteError, Unavailable
+from mqlite.errors import MqliteError
 from mqlite.stores.deadlines import UNKNOWN_DEADLINE, MaintenanceDueTimes
 from mqlite.stores.effects import EffectPublisher
 from mqlite.stores.sqlite.connection import BUSY_TIMEOUT_S
@@ -45,200 +42,159 @@ from mqlite.stores.sqlite.name_cache import SqliteNameCache
 from mqlite.stores.sqlite.processes.board import OTHER_PROCESS_JOINED, WRITER_PRIORITY_UNTIL
 from mqlite.stores.sqlite.processes.membership import ProcessCoordinator
 from mqlite.stores.sqlite.runner import SqliteRunner
+from mqlite.stores.sqlite.write.disk_full_recovery import DiskFullRecovery
 from mqlite.stores.sqlite.write.gil_contention import ShortSwitchInterval
 from mqlite.stores.sqlite.write.lock_wait import LockWait
 from mqlite.stores.sqlite.write.optimistic import NeedsWriteLock, StaleCatalogCache, UnlockedRunner
-from mqlite.stores.sqlite.write.space_guard import GrowthRefused, SpaceGuard
+from mqlite.stores.sqlite.write.outcomes import (
+    BUSY,
+    NEEDS_TRANSACTION,
+    CallerGone,
+    TransactionLost as TransactionLost,  # MOVED
+    WouldWait,
+    write_lock_timeout_error,
+)
+from mqlite.stores.sqlite.write.space_guard import SpaceGuard
+from mqlite.stores.sqlite.write.wal_tracker import BYTES_PER_WRITE_UNIT, WalTracker
 
 T = TypeVar("T")
 
-OPERATIONS_PER_WAL_CHECK: Final = 64
-"""The number of committed operations after which `Committer.check_wal_size` is called."""
-BYTES_PER_COUNTED_OPERATION: Final = 64 * 1024
-"""A large operation counts as one more operation for each multiple of this size."""
-
-_PUBLISH_ATTEMPTS: Final = 5
-_ATTEMPTS_WHEN_FULL: Final = 8
-"""How often an operation is attempted on a full disk. One retry is not enough, because other
-processes may take the space that was freed for it."""
-BUSY: Final[Any] = object()
-"""Returned instead of a result when another connection has the write lock."""
-NEEDS_LOCK: Final[Any] = object()
-"""Returned instead of a result when an operation was tried without a transaction, but needs one."""
-
-
-class CallerGone(Exception):
-    """The caller has stopped waiting for the transaction."""
-
-
-class WouldWait(Exception):
-    """The operation cannot run without blocking. Nothing was written."""
-
-
-class TransactionLost(Exception):
-    """An error ended the whole transaction, not only the operation that caused it."""
+_MAX_PUBLISH_FAILURES: Final = 5
 
 
 class Committer:
-    """Runs operations in transactions, and publishes their effects after the commit.
+    """Runs operations, commits them, and publishes their effects. It is not thread-safe: a caller
+    must hold `Writer.mutex`.
 
-    - `names` is the cache of queues and topics.
-    - `foreign` detects the commits of other connections.
-    - `membership` reaches the other processes. Its `shared_state` is the memory that they share.
-    - `presence` detects a database file that was moved or deleted.
-    - `reserve` is disk space that is set aside for consumers. It refuses sends when the disk is
-      nearly full. A send is recognized by its `size`, which is 0 for other operations.
+    Sends get special treatment, mainly on a nearly full disk. They are recognized by a nonzero
+    `Operation.estimated_bytes`.
     """
 
     def __init__(
         self,
         connection: sqlite3.Connection,
-        names: SqliteNameCache,
+        *,
+        name_cache: SqliteNameCache,
         publisher: EffectPublisher,
-        foreign: ExternalCommitWatcher,
-        membership: ProcessCoordinator,
-        presence: FilePresenceMonitor,
+        external_commits: ExternalCommitWatcher,
+        coordinator: ProcessCoordinator,
+        file_monitor: FilePresenceMonitor,
         reserve: DiskReserve,
         clock: Clock,
-        deadlines: MaintenanceDueTimes,
+        due_times: MaintenanceDueTimes,
     ) -> None:
-        self.is_write_lock_contended = False
-        """Set when a wait for the write lock exceeds `BUSY_TIMEOUT_S`, until the lock is next acquired."""
-        self.has_partial_operation = False
-        """Whether the transaction might hold half an operation, whose undo was interrupted."""
-        self.commit_count_at_checkpoint = 0
-        """The value of `commit_count` when a checkpoint last copied the whole write-ahead log into the
-        file, or -1 to force one. While the two are equal, the next commit restarts the log. Under
-        `synchronous=NORMAL`, only such a commit waits for the disk."""
-        self.is_syncing_wal = False
-        """Whether a thread is syncing the write-ahead log, which might block a commit."""
-        self.next_file_check_at_s = inf
-        """When (monotonic) an operation must next check for a moved or deleted file. It is
-        infinite while operations need not check."""
-        # The connection's `total_changes` at its last commit, and how many of its commits have
-        # changed rows.
-        self._changes_at_last_commit = self._own_commits = 0
-        self.on_retry: Callable[[], None] = lambda: None
-        self.check_wal_size: Callable[[], None] = lambda: None
-        """Called after about `OPERATIONS_PER_WAL_CHECK` operations, to check the log's size."""
-        self.free_disk_space: Callable[[int], bool] = lambda _: False
-        """Frees disk space for an operation of this size. Returns whether to retry it."""
-        self.truncate_wal: Callable[[], bool] = lambda: False
-        """Truncates the write-ahead log. Returns whether that freed any space."""
-        self.external_commits = foreign
-        self.release_write_lock = connection.rollback
-        """Rolls back a transaction that an interrupt left open, which would block other processes.
-        This is a single C call; the next `finish_interrupted_attempt` does the remaining cleanup."""
-        self._operations_since_progress = 0
         self._connection = connection
-
-        def earliest(kind: str) -> int:
-            """Returns when work of this kind is next due. That is unknown if another connection has
-            committed since the cached times were invalidated, as it may have added earlier work."""
-            return (
-                deadlines.earliest(kind)
-                if foreign.detection_count_at_invalidation == foreign.detection_count
-                else UNKNOWN_DEADLINE
-            )
-
-        runner = self.runner = SqliteRunner(connection.cursor(), clock, names, earliest)
-        self._unlocked = UnlockedRunner(connection.cursor(), clock, names, earliest, runner.effects)
-        self._space = SpaceGuard(connection, reserve)
-        runner.has_space = self._space.has_space
-        self._execute = runner.execute
-        self._membership = membership
-        self._board = membership.shared_state
-        self._switch_interval = ShortSwitchInterval()
-        self.lock_wait = LockWait(membership.shared_state, connection)
-        self._names = names
-        self._cache_version_at_start = names.version
-        """The name cache's version at the start of the attempt. If it differs at a rollback, the
-        cache may hold uncommitted changes, and is cleared."""
+        self._name_cache = name_cache
+        """Caches queues and topics by name. Another process's commit can make it stale."""
         self._publisher = publisher
-        self._presence = presence
+        self.external_commits = external_commits
+        self._coordinator = coordinator
+        self._shared_state = coordinator.shared_state
+        self._file_monitor = file_monitor
         self._reserve = reserve
+        """Disk space that is set aside for consumers. It refuses sends that would need it."""
         self._clock = clock
-        self._has_savepoint = False
-        self._open = False
-        """Whether an attempt has begun, with or without a transaction, and is neither rolled back
-        nor published."""
-        self._committing = False
+
+        def earliest_due_time(kind: str) -> int:
+            """Returns when maintenance of this kind is next due. That is unknown after another
+            connection's commit, which may have added earlier work."""
+            due_times_are_current = (
+                external_commits.detection_count_at_invalidation == external_commits.detection_count
+            )
+            return due_times.earliest(kind) if due_times_are_current else UNKNOWN_DEADLINE
+
+        self.runner = SqliteRunner(connection.cursor(), clock, name_cache, earliest_due_time)
+        """Runs an operation's statements inside a transaction, and collects its effects."""
+        self._autocommit_runner = UnlockedRunner(
+            connection.cursor(), clock, name_cache, earliest_due_time, self.runner.effects
+        )
+        self._execute = self.runner.execute
+        self._space_guard = SpaceGuard(connection, reserve)
+        self.runner.has_space = self._space_guard.has_space
+        self.wal = WalTracker(connection, external_commits)
+        self.disk_full_recovery = DiskFullRecovery(reserve, self.wal)
+        self.next_file_check_at_s = inf
+        """When (monotonic) an operation must next check that the database was not moved or deleted.
+        It is infinite while operations need not check."""
+
+        # Waiting for SQLite's write lock, and holding it.
+        self.lock_wait = LockWait(coordinator.shared_state, connection)
+        self._gil_switch_interval = ShortSwitchInterval()
+        self.is_write_lock_contended = False
+        """Set when a wait for the lock exceeds `BUSY_TIMEOUT_S`, until the lock is acquired."""
+        self.on_retry: Callable[[], None] = lambda: None
+        self.release_write_lock = connection.rollback
+        """Rolls back a transaction that an exception left open, which would block other processes.
+        It is a single C call, so it cannot be interrupted. The next `finish_interrupted_attempt`
+        does the remaining cleanup."""
+
+        # How far the current attempt got.
+        self._attempt_in_progress = False
+        """True from the start of an attempt until it is rolled back or published."""
+        self._commit_started = False
         """Set just before COMMIT. If the transaction has ended since, it was committed."""
         self._changes_before_autocommit: int | None = None
         """The connection's `total_changes` before a statement that may autocommit."""
+        self.has_partial_operation = False
+        """Whether the transaction might hold half an operation, whose undo was interrupted."""
+        self._has_savepoint = False
+        self._cache_version_at_start = name_cache.version
+        """If the version differs at a rollback, the cache may hold uncommitted changes."""
         self._publish_failures_in_a_row = 0
 
     @property
     def commit_count(self) -> int:
-        """Grows with each commit of ours that changes rows, and when we detect others' commits."""
-        # `foreign.detection_count` also counts its first check, which is not a commit.
-        return self._own_commits + max(self.external_commits.detection_count - 1, 0)
+        """Grows with our own commits that change rows, and when others' commits are detected."""
+        return self.wal.commit_count
 
     def run_in_own_transaction(
-        self, operation: Operation[T], deadline: float, wanted: Callable[[], bool] = lambda: True
+        self, operation: Operation[T], deadline: float, is_wanted: Callable[[], bool] = lambda: True
     ) -> T:
-        """Runs the operation in its own transaction. Stops waiting once `wanted` returns False."""
-        attempts = 0
+        """Runs and commits one operation. It waits for the write lock until the (monotonic)
+        `deadline`, or until `is_wanted` returns False. A full disk may cause retries."""
+        failed_attempts = 0
         while True:
-            size = operation.estimated_bytes
+            send_bytes = operation.estimated_bytes
+            is_send = send_bytes != 0
             if self._reserve.needs_checkpoint or (
-                size and self._reserve.needs_measurement_for(size)
+                is_send and self._reserve.needs_measurement_for(send_bytes)
             ):
-                self._copy_log()
-            if size:
-                self._reserve.charge_send(size)
+                self.disk_full_recovery.checkpoint()  # this also measures the free space
+            if is_send:
+                self._reserve.charge_send(send_bytes)
             try:
                 result = self._attempt(operation)
                 if result is BUSY:
                     result = self._retry_while_busy(
-                        partial(self._attempt, operation), deadline, wanted
+                        partial(self._attempt, operation), deadline, is_wanted
                     )
             except BaseException as error:
                 self.finish_interrupted_attempt()
-                if (translated := as_unavailable_error(error)) is None:
+                if (unavailable := as_unavailable_error(error)) is None:
                     raise
-                attempts += 1
-                if translated.reason != "disk_full" or not self._handle_full(error, size, attempts):
-                    raise translated from error
+                failed_attempts += 1
+                should_retry = (
+                    unavailable.reason == "disk_full"
+                    and self.disk_full_recovery.recover(
+                        error, is_send=is_send, failed_attempts=failed_attempts
+                    )
+                )
+                if not should_retry:
+                    raise unavailable from error
             else:
                 return self.recheck_leases(result)
 
-    def _copy_log(self) -> None:
-        """Frees space by a checkpoint. The nonzero size makes `free_disk_space` treat this as a send, so
-        that the disk reserve is still in place afterwards."""
-        self.free_disk_space(1)
-
-    def _handle_full(self, error: BaseException, size: int, attempts: int) -> bool:
-        """Frees space after a "disk full" error. Returns whether a retry is worthwhile. `size` is
-        the operation's size, and `attempts` is how often it has failed."""
-        if attempts == 1:
-            self.commit_count_at_checkpoint = (
-                -1
-            )  # the log may hold commits from before this process opened the file
-        # Our own `SpaceGuard` refused the commit, before SQLite ran out of space.
-        if isinstance(error, GrowthRefused):
-            self._copy_log()
-            return attempts == 1 or (attempts < _ATTEMPTS_WHEN_FULL and self.truncate_wal())
-        if attempts < _ATTEMPTS_WHEN_FULL and self.free_disk_space(size):
-            return True
-        if not size and self._reserve.is_depleted:  # the failed attempt has grown the log
-            self.truncate_wal()
-        return False
-
     def run_nonblocking(self, operation: Operation[T]) -> T:
-        """Like `run_in_own_transaction`, but raises WouldWait instead of waiting for a lock or the disk."""
-        # In each of these cases the commit would wait for the disk: it would restart the
-        # write-ahead log, run while the log is being synced, or need a checkpoint first.
-        if (
-            self.commit_count == self.commit_count_at_checkpoint
-            or self.is_syncing_wal
-            or self._reserve.needs_checkpoint
-        ):
+        """Runs and commits one operation, or raises WouldWait rather than wait for lock or disk."""
+        # The first commit after a complete checkpoint restarts the write-ahead log, and then waits
+        # for the disk even under `synchronous=NORMAL`.
+        commit_restarts_wal = self.wal.commit_count == self.wal.commit_count_at_checkpoint
+        if commit_restarts_wal or self.wal.is_syncing or self._reserve.needs_checkpoint:
             raise WouldWait
-        if operation.estimated_bytes:
-            if self._reserve.needs_measurement_for(operation.estimated_bytes):
+        if send_bytes := operation.estimated_bytes:
+            if self._reserve.needs_measurement_for(send_bytes):
                 raise WouldWait
-            self._reserve.charge_send(operation.estimated_bytes)
+            self._reserve.charge_send(send_bytes)
         try:
             result = self._attempt(operation)
             if result is BUSY:
@@ -252,83 +208,74 @@ class Committer:
         return self.recheck_leases(result)
 
     def _attempt(self, operation: Operation[T]) -> T:
-        """Runs the operation once. Returns its result after the commit, or `BUSY` with nothing
-        written.
-
-        An *optimistic* operation, which often writes nothing or only one row, is first tried
-        without a transaction, except in two cases. A send on a nearly full disk needs one, so that
-        `SpaceGuard` can check it before the commit. A *claim* (which leases messages to a receiver)
-        needs one anyway if it is expected to find messages.
-        """
+        """Returns the operation's result after the commit, or `BUSY` with nothing written."""
+        # On a nearly full disk, `SpaceGuard` must check a send before it commits.
+        needs_space_check = operation.estimated_bytes and self._reserve.is_disk_low
         if (
             operation.try_without_write_lock
-            and not (operation.estimated_bytes and self._reserve.is_disk_low)
-            and not (operation.claim_queue_name and self._take_ready_hint(operation))
+            and not needs_space_check
+            # A receive that finds messages needs a transaction to lease them.
+            and not (operation.claim_queue_name and self._consume_messages_expected_hint(operation))
         ):
-            result = self._run_unlocked(operation)
-            if result is not NEEDS_LOCK:
+            result = self._run_without_transaction(operation)
+            if result is not NEEDS_TRANSACTION:
                 return result
         if self._try_begin() is BUSY:
             return BUSY  # type: ignore[no-any-return]
         result = self.runner.run(operation)
-        self._commit(1 + operation.estimated_bytes // BYTES_PER_COUNTED_OPERATION)
+        self._commit(write_units=1 + operation.estimated_bytes // BYTES_PER_WRITE_UNIT)
         self.publish_effects()
         return result
 
     def expect_messages(self, queue_id: int) -> None:
-        """Makes the next claim on this queue take the lock without reading first. Thread-safe."""
-        self._names.ready_queue_ids.add(queue_id)
+        """Makes the next receive on this queue open a transaction at once, instead of first looking
+        for messages without one. Thread-safe."""
+        self._name_cache.ready_queue_ids.add(queue_id)
 
-    def _take_ready_hint(self, claim: Operation[Any]) -> bool:
-        """Whether the claim's queue is expected to have messages. The hint counts only once."""
-        queue = self._names.get_by_name(claim.claim_queue_name)
-        if isinstance(queue, Queue) and queue.id in self._names.ready_queue_ids:
-            self._names.ready_queue_ids.discard(queue.id)
+    def _consume_messages_expected_hint(self, receive: Operation[Any]) -> bool:
+        """Returns whether the receive's queue is expected to have messages, and clears the hint."""
+        queue = self._name_cache.get_by_name(receive.claim_queue_name)
+        if isinstance(queue, Queue) and queue.id in self._name_cache.ready_queue_ids:
+            self._name_cache.ready_queue_ids.discard(queue.id)
             return True
         return False
 
-    def _run_unlocked(self, operation: Operation[T]) -> T:
-        """Runs the operation without a transaction, or returns `BUSY` or `NEEDS_LOCK`. If the
-        operation has used outdated entries of the name cache, this clears the cache and runs it
-        again."""
-        is_send = bool(operation.estimated_bytes)
+    def _run_without_transaction(self, operation: Operation[T]) -> T:
+        """Runs the operation in autocommit mode. Returns its result, `BUSY` or `NEEDS_TRANSACTION`.
+        If the name cache turns out to be stale, this clears it and runs the operation again."""
+        is_send = operation.estimated_bytes != 0
         # A send's INSERT takes the write lock, so give way to a process that has waited longer.
-        # `WRITER_PRIORITY_UNTIL` is nonzero if a process has asked for that.
-        if (
-            is_send
-            and self._board.numbers[WRITER_PRIORITY_UNTIL]
-            and self.lock_wait.other_writer_has_priority()
-        ):
+        priority_requested = is_send and self._shared_state.numbers[WRITER_PRIORITY_UNTIL]
+        if priority_requested and self.lock_wait.other_writer_has_priority():
             return BUSY  # type: ignore[no-any-return]
         while True:
-            self._prepare()
+            self._start_attempt()
             changes_before = self._connection.total_changes
-            self._unlocked.may_run_any_query = not is_send
+            self._autocommit_runner.is_send = is_send
             try:
-                # `foreign.refresh` validates the name cache, and returns False if it was stale. A
-                # send normally skips this call, because its INSERT does the same validation.
-                if not is_send or self._names.needs_verification:
+                # A send normally skips this query, because its INSERT validates the cache.
+                if not is_send or self._name_cache.needs_verification:
                     self.external_commits.validate_name_cache()
                 self._changes_before_autocommit = changes_before
                 try:
-                    result = self._unlocked.run(operation)
+                    result = self._autocommit_runner.run(operation)
                 except MqliteError:
                     # A send that failed before its INSERT has not validated the cache. If the cache
                     # was stale, that might have caused the error, so retry.
-                    if not is_send or self.external_commits.validate_name_cache():
-                        raise
-                    raise StaleCatalogCache from None
+                    if is_send and not self.external_commits.validate_name_cache():
+                        raise StaleCatalogCache from None
+                    raise
                 wrote = self._connection.total_changes != changes_before
                 # A send that wrote nothing has not validated the cache either.
                 if is_send and not wrote and not self.external_commits.validate_name_cache():
                     raise StaleCatalogCache
             except StaleCatalogCache:
-                self._names.clear()
+                self._name_cache.clear()
                 self.rollback()
                 continue
             except NeedsWriteLock:
                 self.rollback()
-                return NEEDS_LOCK  # type: ignore[no-any-return]
+                return NEEDS_TRANSACTION  # type: ignore[no-any-return]
             except sqlite3.Error as error:
                 self.rollback()
                 if is_busy(error):
@@ -336,8 +283,8 @@ class Committer:
                 raise
             if wrote:
                 self.is_write_lock_contended = False
-                self._count_commit(1 + operation.estimated_bytes // BYTES_PER_COUNTED_OPERATION)
-            self.publish_effects(announce=wrote)
+                self.wal.record_commit(1 + operation.estimated_bytes // BYTES_PER_WRITE_UNIT)
+            self.publish_effects(wake_other_processes=wrote)
             return result
 
     def detect_external_commits(self, deadline: float) -> None:
@@ -348,7 +295,7 @@ class Committer:
         """Opens a write transaction. Raises Unavailable at the deadline."""
         try:
             if self._try_begin() is BUSY:
-                self._retry_while_busy(self._try_begin, deadline, lambda: True)
+                self._retry_while_busy(self._try_begin, deadline, is_wanted=lambda: True)
         except BaseException as error:
             self.finish_interrupted_attempt()
             if isinstance(error, sqlite3.Error):
@@ -364,8 +311,8 @@ class Committer:
         if operation.estimated_bytes:
             self._reserve.charge_send(operation.estimated_bytes)
         runner = self.runner
-        effects_before = len(runner.effects)
-        cache_version = self._names.version
+        effect_count_before = len(runner.effects)
+        cache_version = self._name_cache.version
         self._has_savepoint = False
         self.has_partial_operation = True
         runner.before_write = self._open_savepoint
@@ -378,9 +325,9 @@ class Committer:
             if self._has_savepoint:
                 self._execute("ROLLBACK TO member")
                 self._execute("RELEASE member")
-            del runner.effects[effects_before:]
-            if self._names.version != cache_version:
-                self._names.clear()
+            del runner.effects[effect_count_before:]
+            if self._name_cache.version != cache_version:
+                self._name_cache.clear()
             self.has_partial_operation = False
             raise
         finally:
@@ -402,30 +349,30 @@ class Committer:
         except BaseException as error:
             self.finish_interrupted_attempt()
             if isinstance(error, sqlite3.Error):
-                if is_disk_full(error):
-                    self._handle_full(error, 0, 1)  # for the caller's next attempt
+                if is_disk_full(error):  # free space for the caller's next attempt
+                    self.disk_full_recovery.recover(error, is_send=False, failed_attempts=1)
                 raise_if_database_failure(error)
             raise
 
     def finish_interrupted_attempt(self) -> None:
         """Publishes a committed transaction, and rolls back any other. Call it after an exception,
-        even one in an earlier holder of the writer lock."""
+        even one in the thread that used the connection before."""
         changes_before = self._changes_before_autocommit
         # If rows have changed outside a transaction, the statement has autocommitted.
         if changes_before is not None and self._connection.total_changes != changes_before:
-            self._committing = True
-        if self._committing and not self._connection.in_transaction:
+            self._commit_started = True
+        if self._commit_started and not self._connection.in_transaction:
             try:
                 self.publish_effects()
             except Exception:
                 self._publish_failures_in_a_row += 1
                 # Eventually drop the effects, or every later operation would fail on them too.
-                if self._publish_failures_in_a_row > _PUBLISH_ATTEMPTS:
+                if self._publish_failures_in_a_row > _MAX_PUBLISH_FAILURES:
                     self.runner.effects.clear()
-                    self._open = self._committing = False
+                    self._attempt_in_progress = self._commit_started = False
                     self._changes_before_autocommit = None
                 raise
-        elif self._open:
+        elif self._attempt_in_progress:
             self.rollback()
 
     def rollback(self) -> None:
@@ -435,75 +382,73 @@ class Committer:
         # error is the more useful one.
         with suppress(sqlite3.Error):
             self._connection.rollback()
-            # An interrupt before a fetch leaves a statement active, which a rollback does not end.
+            # An exception before a fetch leaves a statement active, which a rollback does not end.
             # SQLite would then postpone the commit of later sends that have no transaction.
             # Executing an empty statement resets each cursor.
             self._execute("")
-            self._unlocked.execute("")
-        if self._switch_interval.saved_interval_s:
-            self._switch_interval.restore()
+            self._autocommit_runner.execute("")
+        if self._gil_switch_interval.saved_interval_s:
+            self._gil_switch_interval.restore()
         self.runner.effects.clear()
-        if self._names.version != self._cache_version_at_start:
-            self._names.clear()
-        self._open = self._committing = self.has_partial_operation = False
+        if self._name_cache.version != self._cache_version_at_start:
+            self._name_cache.clear()
+        self._attempt_in_progress = self._commit_started = self.has_partial_operation = False
 
-    def publish_effects(self, *, announce: bool = True) -> None:
-        """Publishes the committed effects. With `announce`, also notifies other processes."""
-        if self._switch_interval.saved_interval_s:
-            self._switch_interval.restore()
+    def publish_effects(self, *, wake_other_processes: bool = True) -> None:
+        """Publishes the effects of a committed attempt, and ends the attempt."""
+        if self._gil_switch_interval.saved_interval_s:
+            self._gil_switch_interval.restore()
         effects = self.runner.effects
         if effects:
-            # Three kinds need no `ProcessCoordinator.wake_other_processes`. Other processes learn of new messages
-            # (`MessagesReady`) through the publisher, and of changed queues (`CatalogChanged`) through the name
-            # cache. An `CountMessageEvent` is for metrics and listeners, and wakes no process.
-            nothing_to_announce = True
+            needs_wakeups = False
             for effect in effects:
-                if type(effect) is MessagesReady:
-                    self._names.ready_queue_ids.add(effect.queue_id)
-                elif type(effect) is CatalogChanged:
-                    self._names.publish_version_hint()
-                elif type(effect) is not CountMessageEvent:
-                    nothing_to_announce = False
+                if type(effect) is MessagesReady:  # the publisher wakes other processes for these
+                    self._name_cache.ready_queue_ids.add(effect.queue_id)
+                elif type(effect) is CatalogChanged:  # a queue or topic has changed
+                    self._name_cache.publish_version_hint()
+                elif type(effect) is not CountMessageEvent:  # no process waits for these counts
+                    needs_wakeups = True
             self._publisher.publish(effects)
-            if announce and not nothing_to_announce and self._board.numbers[OTHER_PROCESS_JOINED]:
-                self._membership.wake_other_processes(effects)
+            if (
+                wake_other_processes
+                and needs_wakeups
+                and self._shared_state.numbers[OTHER_PROCESS_JOINED]
+            ):
+                self._coordinator.wake_other_processes(effects)
             effects.clear()
         self._changes_before_autocommit = None
-        self._open = self._committing = False
+        self._attempt_in_progress = self._commit_started = False
         self._publish_failures_in_a_row = 0
 
     def recheck_leases(self, result: T) -> T:
-        """Returns the result after calling its `check_leases_after_commit` method, if it has one. A result with
-        leases needs that, because a lease may have expired during the commit."""
+        """Lets a result that holds leases on messages check that they have not expired during the
+        commit. Any other result is returned unchanged."""
         recheck = getattr(result, "check_leases_after_commit", None)
         return result if recheck is None else recheck(self._clock.now())
 
-    def _prepare(self) -> None:
+    def _start_attempt(self) -> None:
         """Starts an attempt: cleans up after an interrupted one, and raises if the file is gone."""
-        if self._open:
+        if self._attempt_in_progress:
             self.finish_interrupted_attempt()
-        self._cache_version_at_start = self._names.version
-        self._open = True
+        self._cache_version_at_start = self._name_cache.version
+        self._attempt_in_progress = True
         if self.next_file_check_at_s != inf and monotonic() >= self.next_file_check_at_s:
             self.next_file_check_at_s = monotonic() + BUSY_TIMEOUT_S
-            self._presence.inspect_files()
-        if self._presence.problem:
-            self._presence.raise_if_lost()
+            self._file_monitor.inspect_files()
+        if self._file_monitor.problem:
+            self._file_monitor.raise_if_lost()
 
     def _try_begin(self) -> Any:
         """Opens a write transaction and refreshes the name cache, or returns `BUSY`."""
-        if (
-            self._board.numbers[WRITER_PRIORITY_UNTIL]
-            and self.lock_wait.other_writer_has_priority()
-        ):
+        priority_requested = self._shared_state.numbers[WRITER_PRIORITY_UNTIL]
+        if priority_requested and self.lock_wait.other_writer_has_priority():
             return BUSY
-        self._prepare()
-        # `OTHER_PROCESS_JOINED` is set once another process has opened the file.
-        has_other_processes = self._board.numbers[OTHER_PROCESS_JOINED]
+        self._start_attempt()
+        has_other_processes = self._shared_state.numbers[OTHER_PROCESS_JOINED]
         # Shorten the GIL's switch interval, so that this process's busy threads do not prolong the
         # time for which other processes wait for the write lock.
-        if has_other_processes and not self._membership.is_broker:
-            self._switch_interval.shorten()
+        if has_other_processes and not self._coordinator.is_broker:
+            self._gil_switch_interval.shorten()
         try:
             self._execute("BEGIN IMMEDIATE")
         except sqlite3.OperationalError as error:
@@ -512,15 +457,14 @@ class Committer:
             self.rollback()
             return BUSY
         self.is_write_lock_contended = False
-        if (
-            has_other_processes or self._names.needs_verification
-        ):  # only mqlite processes change queues
+        # Only another mqlite process can have changed queues or topics.
+        if has_other_processes or self._name_cache.needs_verification:
             self.external_commits.validate_name_cache()
-        self._space.record_size_before_writes()
+        self._space_guard.record_size_before_writes()
         return None
 
     def _retry_while_busy(
-        self, attempt: Callable[[], T], deadline: float, wanted: Callable[[], bool]
+        self, attempt: Callable[[], T], deadline: float, is_wanted: Callable[[], bool]
     ) -> T:
         """Retries `attempt` while it returns `BUSY`. Raises Unavailable at the deadline."""
         contended_from = monotonic() + BUSY_TIMEOUT_S
@@ -529,7 +473,7 @@ class Committer:
         try:
             while True:
                 self.lock_wait.pause()
-                if not wanted():
+                if not is_wanted():
                     raise CallerGone
                 self.on_retry()
                 if (result := attempt()) is not BUSY:
@@ -539,30 +483,19 @@ class Committer:
                     if monotonic() >= deadline:
                         raise write_lock_timeout_error()
         finally:
-            self.lock_wait.end()
+            self.lock_wait.end_wait()
 
-    def _commit(self, operations: int = 1) -> None:
-        if self._presence.problem:
-            self._presence.raise_if_lost()
-        self._space.check_growth_before_commit()
-        self._committing = True
+    def _commit(self, write_units: int = 1) -> None:
+        if self._file_monitor.problem:
+            self._file_monitor.raise_if_lost()
+        self._space_guard.check_growth_before_commit()
+        self._commit_started = True
         try:
             self._execute("COMMIT")
         except sqlite3.Error:
-            self._committing = False
+            self._commit_started = False
             raise
-        self._count_commit(operations)
-
-    def _count_commit(self, operations: int) -> None:
-        """Counts a commit of this many operations, and calls `check_wal_size` when it is due."""
-        changes = self._connection.total_changes
-        if changes != self._changes_at_last_commit:
-            self._changes_at_last_commit = changes
-            self._own_commits += 1
-        self._operations_since_progress += operations
-        if self._operations_since_progress >= OPERATIONS_PER_WAL_CHECK:
-            self._operations_since_progress = 0
-            self.check_wal_size()
+        self.wal.record_commit(write_units)
 
 
 def _no_steps() -> OperationSteps[None]:
@@ -570,15 +503,3 @@ def _no_steps() -> OperationSteps[None]:
 
 
 _EMPTY_OPERATION: Final = Operation("refresh", _no_steps, try_without_write_lock=True)
-
-
-def write_lock_timeout_error() -> Unavailable:
-    """Returns the error for a timeout on the write lock, which the application might hold."""
-    return Unavailable(
-        "another connection holds the database file; if it is yours, with a transaction "
-        "still open, use task.using(on=connection) or mq.join(connection), or end the "
-        "transaction first. Otherwise look for a process that has a long transaction, or was "
-        "suspended in one",
-        reason="database_locked",
-        retry_after=1,
-    )

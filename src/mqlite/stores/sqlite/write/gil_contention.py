@@ -8,6 +8,7 @@ from time import process_time, thread_time
 from typing import Final
 
 _CONTENDED_S: Final = 0.004
+"""The GIL counts as contended if other threads run for this long during two system calls."""
 _SHORT_INTERVAL_S: Final = 0.00002
 
 
@@ -43,7 +44,7 @@ class ShortSwitchInterval:
             sys.setswitchinterval(_SHORT_INTERVAL_S)
 
     def restore(self) -> None:
-        sys.setswitchinterval(
-            self.saved_interval_s + 1e-7
-        )  # CPython truncates to whole microseconds
+        """Undoes `shorten`. Call it only while `saved_interval_s` is nonzero."""
+        # Add a little, because CPython truncates the interval to whole microseconds.
+        sys.setswitchinterval(self.saved_interval_s + 1e-7)
         self.saved_interval_s = 0.0

@@ -1,7 +1,7 @@
-"""Group commit: runs the operations that wait for the writer thread in one transaction.
+"""Group commit: the writer thread runs many waiting operations in one transaction.
 
-Each waiting operation is a `Ticket` in the `Backlog`. The ticket also receives its result or error.
-Only sends have a nonzero `size`.
+Each waiting operation is a `Ticket` in the `Backlog`, a FIFO queue. The ticket also receives the
+operation's result or error, which the writer thread later delivers to the caller.
 """
 
 from __future__ import annotations
@@ -17,118 +17,120 @@ from mqlite.engine.steps import Operation
 from mqlite.errors import LockLost, Unavailable
 from mqlite.stores.futures import Backlog, Ticket
 from mqlite.stores.sqlite.failures import as_unavailable_error, is_disk_full
-from mqlite.stores.sqlite.write.committer import (
-    BUSY,
-    BYTES_PER_COUNTED_OPERATION,
-    NEEDS_LOCK,
-    CallerGone,
-    Committer,
-    TransactionLost,
-)
+from mqlite.stores.sqlite.write.committer import Committer
+from mqlite.stores.sqlite.write.outcomes import BUSY, NEEDS_TRANSACTION, CallerGone, TransactionLost
+from mqlite.stores.sqlite.write.wal_tracker import BYTES_PER_WRITE_UNIT
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 
+# A group takes no more tickets once it reaches one of these limits.
 MAX_GROUP_OPERATIONS: Final = 256
 MAX_GROUP_BYTES: Final = 8 * 1024 * 1024
 MAX_GROUP_DURATION_S: Final = 0.02
-"""A group takes no more tickets after this time, or after the number or bytes above."""
+
 _ANY_SIZE: Final = 2**63
-"""A capacity for `Backlog.take_operation` that every ticket fits into."""
+"""A size limit for `Backlog.take_operation` that every ticket meets."""
+_TICKET_CLASS_WITHOUT_CALLER: Final = Ticket
+"""A ticket of exactly this class, not a subclass, is cleanup that no caller waits for. Since no one
+would retry it, it runs even after its deadline."""
 
 
 class GroupCommitter(Committer):
     """Commits queued operations together. Each of them still succeeds or fails individually."""
 
-    def run_group(self, backlog: Backlog, done: list[Ticket]) -> None:
-        """Runs a group of tickets from the backlog in one transaction, and appends each to `done`
-        with its outcome. If the transaction fails, each ticket is retried separately."""
-        if self._ran_first_alone(backlog, done):
+    def run_group(self, backlog: Backlog, taken: list[Ticket]) -> None:
+        """Runs a group of tickets from the backlog in one transaction, and stores their outcomes in
+        them. If the transaction fails, each ticket is retried in one of its own.
+
+        Tickets are appended to `taken` as they leave the backlog, so that the writer thread has
+        them even if this method raises.
+        """
+        if self._try_run_first_outside_group(backlog, taken):
             return
-        if self._reserve.needs_checkpoint:
-            self._copy_log()
+        if self._reserve.needs_checkpoint:  # the disk is nearly full
+            self.disk_full_recovery.checkpoint()
         try:
             if self._try_begin() is BUSY:
                 # Each ticket has its own deadline, so keep trying for as long as any ticket waits.
-                self._retry_while_busy(self._try_begin, inf, lambda: bool(backlog.waiting))
+                self._retry_while_busy(
+                    self._try_begin, deadline=inf, is_wanted=lambda: bool(backlog.waiting)
+                )
         except CallerGone:
             return
         except sqlite3.Error as error:
             self.rollback()
-            self._fail_group(backlog, done, error)
+            self._fail_group(backlog, taken, error)
             return
         try:
-            self._run_members(backlog, done)
-            self._commit(
-                sum(1 + ticket.size_bytes // BYTES_PER_COUNTED_OPERATION for ticket in done)
-            )
+            self._run_until_group_is_full(backlog, taken)
+            # This estimate of the write-ahead log's growth decides when its size is next checked.
+            write_units = sum(1 + ticket.size_bytes // BYTES_PER_WRITE_UNIT for ticket in taken)
+            self._commit(write_units)
         except (sqlite3.Error, TransactionLost):
             self.rollback()
-            for ticket in done:
-                self._retry_alone(ticket)
+            for ticket in taken:
+                self._retry_outside_group(ticket)
         else:
             self.publish_effects()
-            for ticket in done:
+            for ticket in taken:
                 if ticket.error is None:
                     try:
                         ticket.result = self.recheck_leases(ticket.result)
-                    except LockLost as lost:
-                        ticket.error = lost
+                    except LockLost as error:  # a message's lease expired during the commit
+                        ticket.error = error
 
-    def _ran_first_alone(self, backlog: Backlog, done: list[Ticket]) -> bool:
-        """Tries to run the first operation outside a group. Returns whether it did.
-
-        Only an *optimistic* operation qualifies: one, such as a claim, that often needs no
-        transaction. If it is the only one in the backlog, it runs by itself. Otherwise it is tried
-        without the write lock, unless it is expected to write. If it turns out to need the lock, it
-        stays in the backlog for the group.
-        """
+    def _try_run_first_outside_group(self, backlog: Backlog, taken: list[Ticket]) -> bool:
+        """Tries to spare the first operation a transaction, if it often needs none, like a receive
+        from an empty queue. Returns False if it is still in the backlog, for the group."""
         first = backlog.first()
         operation = None if first is None else first.operation
         if first is None or operation is None or not operation.try_without_write_lock:
             return False
+
+        # With no other ticket waiting, there is no transaction to share.
         if len(backlog.waiting) == 1:
             if (ticket := backlog.take_operation(_ANY_SIZE)) is not None:
-                done.append(ticket)
-                self._run_separately(ticket)
+                taken.append(ticket)
+                self._run_outside_group(ticket)
             return True
-        if operation.estimated_bytes or self._take_ready_hint(operation):
+
+        # An operation that is expected to write is better off in the group.
+        is_send = operation.estimated_bytes != 0
+        if is_send or self._consume_messages_expected_hint(operation):
             return False
+
         try:
-            result = self._run_unlocked(operation)
+            result = self._run_without_transaction(operation)
         except Exception:  # it will fail again in the group, which reports the error
             self.finish_interrupted_attempt()
             return False
-        if result is BUSY or result is NEEDS_LOCK:
+        if result is BUSY or result is NEEDS_TRANSACTION:
             return False
-        if backlog.take_operation(_ANY_SIZE, first) is not None:
+        if backlog.take_operation(_ANY_SIZE, first) is not None:  # None if its caller has left
             first.result = self.recheck_leases(result)
-            done.append(first)
+            taken.append(first)
         return True
 
-    def _run_members(self, backlog: Backlog, done: list[Ticket]) -> None:
-        until = monotonic() + MAX_GROUP_DURATION_S
-        capacity = MAX_GROUP_BYTES
-        while len(done) < MAX_GROUP_OPERATIONS:
-            ticket = backlog.take_operation(capacity if done else _ANY_SIZE)
+    def _run_until_group_is_full(self, backlog: Backlog, taken: list[Ticket]) -> None:
+        stop_at = monotonic() + MAX_GROUP_DURATION_S
+        bytes_left = MAX_GROUP_BYTES
+        while len(taken) < MAX_GROUP_OPERATIONS:
+            ticket = backlog.take_operation(bytes_left if taken else _ANY_SIZE)
             if ticket is None:
                 return
-            done.append(ticket)
-            capacity -= ticket.size_bytes
+            taken.append(ticket)
+            bytes_left -= ticket.size_bytes
             self._run_ticket(ticket, self.run_in_open_transaction)
-            if monotonic() >= until:
+            if monotonic() >= stop_at:
                 return
 
     def _run_ticket(self, ticket: Ticket, run: Callable[[Operation[Any]], Any]) -> None:
-        """Runs one ticket, and stores its result or error. Raises TransactionLost if the group must
-        be rolled back and retried separately."""
-        if (
-            self._open
-            and ticket.size_bytes
-            and self._reserve.needs_measurement_for(ticket.size_bytes)
-        ):
-            raise TransactionLost  # outside the group, a checkpoint can free space for it
-        # A ticket of the base class `Ticket` comes from `Writer.run_without_waiting`, for example to undo a claim.
-        # No caller waits for it and could retry it, so it runs even after its deadline.
-        if ticket.deadline <= monotonic() and type(ticket) is not Ticket:
+        """Runs one ticket, and stores its result or error. Raises TransactionLost to make
+        `run_group` roll back and retry each ticket outside the group."""
+        is_send = ticket.size_bytes != 0
+        is_in_group = self._attempt_in_progress
+        if is_in_group and is_send and self._reserve.needs_measurement_for(ticket.size_bytes):
+            raise TransactionLost  # the disk may be too full, and only a checkpoint can free space
+        if ticket.deadline <= monotonic() and type(ticket) is not _TICKET_CLASS_WITHOUT_CALLER:
             ticket.error = Unavailable(
                 "the operation timed out before it started", reason="overloaded"
             )
@@ -139,31 +141,29 @@ class GroupCommitter(Committer):
         except TransactionLost:
             raise
         except BaseException as error:
-            if isinstance(error, sqlite3.Error) and is_disk_full(error) and not ticket.size_bytes:
-                raise TransactionLost from error  # outside the group, it can use the disk reserve
+            if isinstance(error, sqlite3.Error) and is_disk_full(error) and not is_send:
+                # Outside the group, it can use the disk space that is reserved for consumers.
+                raise TransactionLost from error
             ticket.error = as_unavailable_error(error) or error
 
-    def _retry_alone(self, ticket: Ticket) -> None:
+    def _retry_outside_group(self, ticket: Ticket) -> None:
         ticket.error = None
         self.on_retry()
-        self._run_separately(ticket)
+        self._run_outside_group(ticket)
 
-    def _run_separately(self, ticket: Ticket) -> None:
-        # A ticket from `Writer.run_without_waiting` has no caller who could retry, so it gets `DEFAULT_LOCK_TIMEOUT_S` from now.
-        # For any other ticket the product is 0, and no time is added.
-        deadline = max(
-            ticket.deadline, monotonic() + DEFAULT_LOCK_TIMEOUT_S * (type(ticket) is Ticket)
-        )
+    def _run_outside_group(self, ticket: Ticket) -> None:
+        min_wait_s = DEFAULT_LOCK_TIMEOUT_S if type(ticket) is _TICKET_CLASS_WITHOUT_CALLER else 0
+        deadline = max(ticket.deadline, monotonic() + min_wait_s)
         run = partial(
-            self.run_in_own_transaction, deadline=deadline, wanted=lambda: ticket.is_wanted
+            self.run_in_own_transaction, deadline=deadline, is_wanted=lambda: ticket.is_wanted
         )
         self._run_ticket(ticket, run)
 
-    def _fail_group(self, backlog: Backlog, done: list[Ticket], error: sqlite3.Error) -> None:
+    def _fail_group(self, backlog: Backlog, taken: list[Ticket], error: sqlite3.Error) -> None:
         """Fails a group of waiting tickets, because the transaction could not begin."""
         while (
-            len(done) < MAX_GROUP_OPERATIONS
+            len(taken) < MAX_GROUP_OPERATIONS
             and (ticket := backlog.take_operation(_ANY_SIZE)) is not None
         ):
             ticket.error = as_unavailable_error(error) or error
-            done.append(ticket)
+            taken.append(ticket)

@@ -1,6 +1,8 @@
-"""Runs an operation without a transaction, so that it need not hold SQLite's write lock.
+"""Runs an operation in autocommit mode, so that SQLite's write lock is not held while Python runs.
 
-This is tried first for *optimistic* operations: those that often write nothing, or only one row.
+The `Committer` tries this first for operations that often only read, and for sends, which often
+need only one INSERT. As soon as an operation needs more, the runner raises `NeedsWriteLock`, and
+the `Committer` runs the operation again in a transaction.
 """
 
 from __future__ import annotations
@@ -33,7 +35,8 @@ _QUEUE_LOOKUPS: Final = frozenset(
         catalog.SELECT_SUBSCRIPTIONS_OF,
     )
 )
-"""The only reads that a send may do without the lock, because its INSERT verifies their results."""
+"""The only reads that a send may do here. Other data could change between its read and its write,
+but its INSERT verifies that queues and topics have not."""
 
 
 class NeedsWriteLock(Exception):
@@ -45,84 +48,79 @@ class StaleCatalogCache(Exception):
 
 
 class UnlockedRunner(SqliteRunner):
-    """Runs an operation that only reads, or that writes with a single statement.
+    """Runs an operation that only reads, or a send that writes with a single statement.
 
-    Such a statement autocommits, so operations yield their effects before it. The effects are then
-    complete even if an interrupt arrives right after the commit.
+    That statement commits by itself, so a send must yield its wake-ups and other notifications
+    (`effects`) before it. A KeyboardInterrupt right after the commit then loses none of them.
+
+    The statement writes nothing unless `name_cache`, the cache of queues and topics, still has the
+    database's `catalog_version`. Otherwise the runner raises `StaleCatalogCache`.
     """
 
     def __init__(
         self,
         cursor: sqlite3.Cursor,
         clock: Clock,
-        names: SqliteNameCache,
-        earliest: Callable[[str], int],
+        name_cache: SqliteNameCache,
+        earliest_due_time: Callable[[str], int],
         effects: list[Effect],
     ) -> None:
-        super().__init__(cursor, clock, names, earliest, effects)
+        super().__init__(cursor, clock, name_cache, earliest_due_time, effects)
         self.is_outside_transaction = True
-        self.may_run_any_query = True
-        """Whether the operation may run any query. It is false exactly for sends, which may run
-        only `_QUEUE_LOOKUPS`, because other data could change between their read and their
-        write."""
+        self.is_send = False
+        """Whether the current operation is a send. The `Committer` sets it before each run."""
+        # While this hook is set, the base class calls `_announce_write` before every write.
         self.before_write = _raise_needs_lock
-        self._handlers[InsertSingleMessage] = self._append
-        self._file_names = names
+        self._handlers[InsertSingleMessage] = self._insert_single_message
+        self._sqlite_name_cache = name_cache
         self._has_trigger = False
 
     def _announce_write(self) -> NoReturn:
+        """Refuses the write. Unlike the base class, it leaves `before_write` set."""
         raise NeedsWriteLock
 
     def _statement(self, step: Statement) -> list[Row]:
-        if not self.may_run_any_query and step.sql not in _QUEUE_LOOKUPS:
+        if self.is_send and step.sql not in _QUEUE_LOOKUPS:
             raise NeedsWriteLock
         return super()._statement(step)
 
     def _last(self, step: FinalStatement) -> Any:
-        """Runs a send's final INSERT, and returns the new row ids. Raises NeedsLock for any other
-        write.
-
-        The INSERT writes nothing if queues or topics have changed since they were cached, which it
-        detects by the version in `SqliteNameCache.catalog_version`. In that case this raises StaleNames.
-        """
+        """Runs an operation's final statement if it is a send's INSERT, and returns the new row
+        ids. Raises NeedsWriteLock for any other statement."""
         insert = step.step
-        if (
-            not isinstance(insert, Insert)
-            or self.may_run_any_query
-            or len(insert.rows) > MAX_INSERT_ROWS
-        ):
+        if not isinstance(insert, Insert) or not self.is_send or len(insert.rows) > MAX_INSERT_ROWS:
             raise NeedsWriteLock
-        number = len(insert.rows)
-        sql = autocommit_send.insert_if_catalog_current(insert.into.text, insert.values, number)
-        values = insert.rows[0] if number == 1 else chain.from_iterable(insert.rows)
-        if not self.execute(sql, (*values, self._file_names.catalog_version)).rowcount:
+        row_count = len(insert.rows)
+        sql = autocommit_send.insert_if_catalog_current(insert.into.text, insert.values, row_count)
+        values = insert.rows[0] if row_count == 1 else chain.from_iterable(insert.rows)
+        if not self.execute(sql, (*values, self._sqlite_name_cache.catalog_version)).rowcount:
             raise StaleCatalogCache
-        last = self._cursor.lastrowid or 0
-        return [last] if number == 1 else [*range(last - number + 1, last + 1)]
+        last_id = self._cursor.lastrowid or 0
+        return [last_id] if row_count == 1 else [*range(last_id - row_count + 1, last_id + 1)]
 
-    def _append(self, step: InsertSingleMessage) -> int:
-        """Writes a message with its payload and job in one statement, through a temporary
-        trigger."""
+    def _insert_single_message(self, step: InsertSingleMessage) -> int:
+        """Writes a message with its payload and job in one statement, through a temporary trigger.
+        Returns the message's sequence number."""
         if not self._has_trigger:
-            for sql in autocommit_send.CREATE_APPEND_OBJECTS:
+            for sql in autocommit_send.CREATE_SEND_TRIGGER_STATEMENTS:
                 self.execute(sql)
             self._has_trigger = True
-        # `line` is the message's FIFO group. None and bools are slow to bind, so both are passed as
-        # integers. The SQL turns a `line` of 0 back into NULL.
-        line = 0 if step.fifo_group is None else step.fifo_group
-        job = (step.job_id, step.job_subject, step.job_retain_ms, step.job_call_id)
-        extra_values = (int(step.has_separate_payload), line, *job)
-        changes = self._connection.total_changes
+        # None and bools are slow to bind, so both are passed as integers. The SQL turns a FIFO
+        # group of 0 back into NULL.
+        fifo_group = 0 if step.fifo_group is None else step.fifo_group
+        job_values = (step.job_id, step.job_subject, step.job_retain_ms, step.job_call_id)
+        extra_values = (int(step.has_separate_payload), fifo_group, *job_values)
+        changes_before = self._connection.total_changes
         try:
             self.execute(
-                autocommit_send.APPEND, (*step.row, *extra_values, self._file_names.catalog_version)
+                autocommit_send.INSERT_THROUGH_TRIGGER,
+                (*step.row, *extra_values, self._sqlite_name_cache.catalog_version),
             )
         except sqlite3.IntegrityError:  # a job with this id already exists
             raise NeedsWriteLock from None
-        # The trigger writes nothing if queues or topics have changed since they were cached.
-        if self._connection.total_changes == changes:
+        if self._connection.total_changes == changes_before:
             raise StaleCatalogCache
-        [(seq, is_first_in_group)] = self.execute(autocommit_send.SELECT_APPENDED).fetchall()
+        [(seq, is_first_in_group)] = self.execute(autocommit_send.SELECT_TRIGGER_RESULT).fetchall()
         if not is_first_in_group:  # the message cannot be received yet, so wake no receiver
             self.effects[:] = [each for each in self.effects if not isinstance(each, MessagesReady)]
         return int(seq)

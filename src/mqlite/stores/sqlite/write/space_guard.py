@@ -7,12 +7,12 @@ file cannot grow by that much, the log is never reused, and soon not even a dele
 from __future__ import annotations
 
 import sqlite3
-from typing import Final
+from typing import Final, NamedTuple
 
 from mqlite.stores.sqlite.connection import read_pragma
 from mqlite.stores.sqlite.file.disk_reserve import DiskReserve
 
-_ADVICE: Final = "the last free space is kept for deleting finished jobs and dead letters"
+_REFUSAL_MESSAGE: Final = "the last free space is kept for deleting finished jobs and dead letters"
 
 
 class GrowthRefused(sqlite3.OperationalError):
@@ -22,47 +22,58 @@ class GrowthRefused(sqlite3.OperationalError):
     sqlite_errorname = "SQLITE_FULL"
 
 
+class _PageCounts(NamedTuple):
+    total: int
+    used: int
+
+
 class SpaceGuard:
-    """Measures the writer's transactions while the disk is nearly full. `reserve` manages the disk
-    space that is set aside for consumers."""
+    """Measures the writer's transactions while the disk is nearly full.
+
+    The limits come from `reserve`, which sets disk space aside so that consumers can still write.
+    """
 
     def __init__(self, connection: sqlite3.Connection, reserve: DiskReserve) -> None:
         self._connection = connection
         self._reserve = reserve
-        self._pages_before: tuple[int, int] | None = None
+        self._pages_before: _PageCounts | None = None
+        """The size at the start of the transaction, or None if the disk was not nearly full."""
 
     def record_size_before_writes(self) -> None:
-        """Records the database's size. Call it with SQLite's write lock, before any write."""
-        self._pages_before = self._pages() if self._reserve.is_disk_low else None
+        """Call this once the transaction has SQLite's write lock, before any write."""
+        self._pages_before = self._count_pages() if self._reserve.is_disk_low else None
 
-    def has_space(self, size: int) -> bool:
-        """Whether a job's result or error of `size` bytes fits into the file's free pages, or else
-        leaves half of the reserve unused."""
+    def has_space(self, size_bytes: int) -> bool:
+        """Whether a job's result or error of this size may be stored. It must either fit into the
+        file's free pages, or grow the file so little that half of the reserve remains."""
         if not self._reserve.is_disk_low:
             return True
-        (total, used), page_size = self._pages(), read_pragma(self._connection, "page_size")
-        needed_bytes = used * page_size + size
-        return needed_bytes <= total * page_size or self._reserve.would_keep_half_of_reserve(
-            self._reserve.growth_bytes_to_reach(needed_bytes)
-        )
+        pages = self._count_pages()
+        page_size = read_pragma(self._connection, "page_size")
+        needed_bytes = pages.used * page_size + size_bytes
+        if needed_bytes <= pages.total * page_size:
+            return True
+        growth_bytes = self._reserve.growth_bytes_to_reach(needed_bytes)
+        return self._reserve.would_keep_half_of_reserve(growth_bytes)
 
     def check_growth_before_commit(self) -> None:
-        """Before a commit, raises GrowthRefused if the transaction needs too much space."""
-        if self._pages_before is None:
+        """Raises GrowthRefused if the transaction needs too much space. Otherwise has the reserve
+        hold the space by which the file will grow at the next checkpoint."""
+        before = self._pages_before
+        if before is None:
             return
-        (total_before, used_before), (total, used) = self._pages_before, self._pages()
-        growth = self._reserve.growth_bytes_to_reach(
-            total * read_pragma(self._connection, "page_size")
-        )
+        after = self._count_pages()
+        new_size_bytes = after.total * read_pragma(self._connection, "page_size")
+        growth_bytes = self._reserve.growth_bytes_to_reach(new_size_bytes)
         # A deletion may need a new page to rebalance an index, but it frees more than it takes.
-        if total > total_before and not self._reserve.has_room_for_growth(
-            growth, deleting=used <= used_before
+        is_deletion = after.used <= before.used
+        if after.total > before.total and not self._reserve.has_room_for_growth(
+            growth_bytes, deleting=is_deletion
         ):
-            raise GrowthRefused(_ADVICE)
-        self._reserve.measure_disk(growth)
+            raise GrowthRefused(_REFUSAL_MESSAGE)
+        self._reserve.measure_disk(growth_bytes)
         self._reserve.reserve_pending_growth()
 
-    def _pages(self) -> tuple[int, int]:
-        """Returns the total number of pages in the database, and the number in use."""
+    def _count_pages(self) -> _PageCounts:
         total: int = read_pragma(self._connection, "page_count")
-        return total, total - read_pragma(self._connection, "freelist_count")
+        return _PageCounts(total, used=total - read_pragma(self._connection, "freelist_count"))

@@ -1,0 +1,236 @@
+"""Opens a SQLite database, and builds and connects the parts that a `SqliteStore` consists of.
+
+Opening locks the file, checks it, and migrates its schema. A database in memory has no path, and so
+no file locks, readers or checkpoints.
+"""
+
+from __future__ import annotations
+
+import logging
+import sqlite3
+from contextlib import ExitStack
+from pathlib import Path
+from time import monotonic
+from typing import Final
+
+from mqlite.stores.effects import EffectPublisher
+from mqlite.stores.futures import Backlog
+from mqlite.stores.sqlite import connection as connections
+from mqlite.stores.sqlite.companion_files import companion_path, copy_permissions
+from mqlite.stores.sqlite.external_commits import ExternalCommitWatcher
+from mqlite.stores.sqlite.file import migration_ledger
+from mqlite.stores.sqlite.file.disk_reserve import DiskReserve
+from mqlite.stores.sqlite.file.preflight import check_file
+from mqlite.stores.sqlite.file.presence import FilePresenceMonitor
+from mqlite.stores.sqlite.fork_safety import ForkGuard, check_usable
+from mqlite.stores.sqlite.inode import duplicate_sqlite_locks
+from mqlite.stores.sqlite.location import SqliteLocation
+from mqlite.stores.sqlite.maintenance.checkpoint_schedule import CheckpointSchedule
+from mqlite.stores.sqlite.maintenance.checkpoints import Checkpointer
+from mqlite.stores.sqlite.maintenance.disk_space import DiskSpaceManager
+from mqlite.stores.sqlite.maintenance.periodic import FileUpkeep
+from mqlite.stores.sqlite.name_cache import SqliteNameCache
+from mqlite.stores.sqlite.process_watcher import ProcessWatcher
+from mqlite.stores.sqlite.processes.membership import ProcessCoordinator
+from mqlite.stores.sqlite.reader import Reader
+from mqlite.stores.sqlite.write.group_commit import GroupCommitter
+from mqlite.stores.sqlite.write.writer import Writer
+from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S, Store
+
+_ALL_LEASE_HOLDERS: Final = ""
+
+
+class SqliteComponents:
+    """The parts of one open store. Other processes may have to wait until `finish_opening`."""
+
+    connection: sqlite3.Connection
+    """The only connection that runs writing operations."""
+    committer: GroupCommitter
+    """Runs and commits operations on `connection`."""
+    writer: Writer
+    """Lets one thread at a time use `committer`."""
+    reserve: DiskReserve
+    """Sets disk space aside, so that consumers can still write when the disk is full."""
+    file_monitor: FilePresenceMonitor
+    """Detects that the database was moved, deleted or overwritten."""
+
+    # These stay None for a database in memory.
+    reader: Reader | None = None
+    small_read_reader: Reader | None = None
+    """A second read-only connection, so that short reads do not wait behind a long scan."""
+    checkpointer: Checkpointer | None = None
+    checkpoint_schedule: CheckpointSchedule | None = None
+    disk_space: DiskSpaceManager | None = None
+
+    def __init__(
+        self,
+        store: Store,
+        location: SqliteLocation,
+        *,
+        synchronous: str,
+        share: bool,
+        coordinator: ProcessCoordinator,
+        name_cache: SqliteNameCache,
+        publisher: EffectPublisher,
+        backlog: Backlog,
+        logger: logging.Logger,
+        cleanup: ExitStack,
+    ) -> None:
+        """`store` supplies the clock, metrics and waiting receivers. Closing `cleanup` closes all
+        that is opened here."""
+        self._store = store
+        self._location = location
+        self._coordinator = coordinator
+        self._logger = logger
+        self._cleanup = cleanup
+
+        self._lock_and_migrate(synchronous, share=share)
+        self.pragmas = connections.read_reported_pragmas(self.connection)
+        """SQLite's settings, as the store's status reports them."""
+        if location.path is not None:
+            # Pass this process's metrics and wake-ups on to the other processes.
+            publisher.count_in_shared_memory = coordinator.counters.count_event
+            store.waiters.notify_other_processes = coordinator.wakeup_sender.wake_channel
+        self._create_committer(name_cache, publisher)
+        commits_are_fast = location.path is None or synchronous in ("OFF", "NORMAL")
+        self.writer = Writer(self.committer, backlog, logger, commits_are_fast=commits_are_fast)
+        cleanup.callback(backlog.close)  # this also ends the writer thread
+        if location.path is not None:
+            self._set_up_file(location.path)
+
+        self.upkeep = FileUpkeep(
+            location,
+            file_monitor=self.file_monitor,
+            coordinator=coordinator,
+            checkpointer=self.checkpointer,
+            disk_space=self.disk_space,
+            reserve=self.reserve,
+            hold_writer_connection=self.writer.exclusive_connection,
+            wake_all_receivers=store.waiters.wake_all_channels,
+            logger=logger,
+        )
+        self.process_watcher = ProcessWatcher(
+            coordinator,
+            self.committer,
+            self.writer.exclusive_connection,
+            self.upkeep.check_and_restore_files,
+            store.waiters,
+            store.deadlines,
+            store.clock,
+            logger,
+        )
+
+    def finish_opening(self) -> None:
+        """Cleans up after earlier processes, and then lets other processes open the database."""
+        access = self._coordinator.access
+        if access is None:
+            return
+        if access.is_only_process:
+            # Every lease on a message belongs to a process that has ended.
+            deadline = monotonic() + DEFAULT_LOCK_TIMEOUT_S
+            self.process_watcher.end_leases_of(_ALL_LEASE_HOLDERS, deadline)
+            self.process_watcher.poll()
+        if self.reserve.had_leftover_file:  # it was deleted, to make room for the opening
+            self.reserve.restore()
+        access.registry.admit_others()
+
+    def _lock_and_migrate(self, synchronous: str, *, share: bool) -> None:
+        """Opens `connection`, with the locks and checks that must come before and after."""
+        location, cleanup = self._location, self._cleanup
+        path = location.path
+        check_usable(path)  # a fork during a transaction makes the file unusable in the child
+        access = None if path is None else self._coordinator.lock_database(cleanup, share=share)
+        is_only_process = access is None or access.is_only_process
+        self.reserve = DiskReserve(path, alone=is_only_process)
+        check_file(location, in_use=not is_only_process)
+
+        self.connection = connections.open_writer(location, synchronous)
+        cleanup.callback(self.connection.close)
+        self.applied_migrations = migration_ledger.upgrade_on_open(
+            self.connection, location, self._store.clock, is_only_process, self._logger
+        )
+        connections.disable_busy_handler(self.connection)  # the committer does its own waiting
+
+        shm_lock = None if path is None else duplicate_sqlite_locks(path, cleanup)
+        inode_lock = None if access is None else access.inode_lock
+        self.file_monitor = FilePresenceMonitor(path, inode_lock, shm_lock)
+
+    def _create_committer(self, name_cache: SqliteNameCache, publisher: EffectPublisher) -> None:
+        self.committer = GroupCommitter(
+            self.connection,
+            name_cache=name_cache,
+            publisher=publisher,
+            external_commits=ExternalCommitWatcher(self.connection, name_cache, self._logger),
+            coordinator=self._coordinator,
+            file_monitor=self.file_monitor,
+            reserve=self.reserve,
+            clock=self._store.clock,
+            due_times=self._store.deadlines,
+        )
+        self.committer.runner.get_lease_expiry_floor = self._coordinator.expiry_postponement.get_end
+        self.committer.on_retry = self._store.meters.storage.record_retry
+
+    def _set_up_file(self, path: Path) -> None:
+        """Sets up what only a database in a file needs."""
+        # SQLite gives these files the database's group only when it runs as root, so do it here.
+        for suffix in ("-wal", "-shm"):
+            copy_permissions(path, companion_path(path, suffix))
+        self._coordinator.register_process()
+        # SQL's CHECK constraints are slow, and mqlite validates the same columns itself.
+        connections.set_ignore_check_constraints(self.connection, True)
+
+        checkpoint_connection = connections.open_extra_writer(self._location)
+        self._cleanup.callback(checkpoint_connection.close)
+        self.checkpointer = self._create_checkpointer(path, checkpoint_connection)
+        self._set_up_file_maintenance(self.checkpointer)
+
+        self.reader = self._open_reader()
+        self.small_read_reader = self._open_reader()
+        readers = (self.reader, self.small_read_reader)
+        self.checkpointer.readers = readers
+
+        # A fork must wait until no connection is in use.
+        fork_guard = ForkGuard(
+            path,
+            (self.connection, checkpoint_connection, *(reader.connection for reader in readers)),
+            (*(reader.lock for reader in readers), self.writer.mutex),
+            writer_is_waiting=lambda: self.committer.lock_wait.sleeping,
+        )
+        self._cleanup.callback(fork_guard.unregister)
+
+    def _create_checkpointer(self, path: Path, connection: sqlite3.Connection) -> Checkpointer:
+        return Checkpointer(
+            path,
+            writer_connection=self.connection,
+            checkpoint_connection=connection,
+            committer=self.committer,
+            file_monitor=self.file_monitor,
+            reserve=self.reserve,
+            shared_state=self._coordinator.shared_state,
+            hold_writer_connection=self.writer.exclusive_connection,
+        )
+
+    def _set_up_file_maintenance(self, checkpointer: Checkpointer) -> None:
+        self.checkpoint_schedule = CheckpointSchedule(
+            checkpointer, self.committer.wal, self._coordinator.shared_state
+        )
+        self.disk_space = DiskSpaceManager(
+            self.connection,
+            checkpointer=checkpointer,
+            wal=self.committer.wal,
+            file_monitor=self.file_monitor,
+            reserve=self.reserve,
+            hold_writer_connection=self.writer.exclusive_connection,
+        )
+        self.committer.disk_full_recovery.reclaimer = self.disk_space
+        self._cleanup.callback(self._empty_wal_if_last_process, self.disk_space)
+
+    def _empty_wal_if_last_process(self, disk_space: DiskSpaceManager) -> None:
+        if self._coordinator.begin_close_and_check_last():
+            disk_space.on_last_close()
+
+    def _open_reader(self) -> Reader:
+        connection = connections.open_reader(self._location)
+        self._cleanup.callback(connection.close)
+        postponed_until = self._coordinator.expiry_postponement.get_end
+        return Reader(connection, self.file_monitor, self._store.clock, postponed_until)

@@ -1,0 +1,70 @@
+"""Decides when the maintenance thread checkpoints SQLite's write-ahead log (WAL).
+
+A checkpoint blocks writers, so it normally waits for a quiet moment: no commit since the previous
+check. Under load, it runs only once the WAL is large.
+"""
+
+from __future__ import annotations
+
+from mqlite.engine.steps import TransactionPlan
+from mqlite.stores.sqlite.maintenance.checkpoints import Checkpointer
+from mqlite.stores.sqlite.maintenance.wal_file import sync_wal
+from mqlite.stores.sqlite.processes.board import CHECKPOINT_COUNT, SharedMemoryState
+from mqlite.stores.sqlite.write.wal_tracker import WalTracker
+
+
+class CheckpointSchedule:
+    """Compares the counts of commits from one periodic check to the next."""
+
+    def __init__(
+        self, checkpointer: Checkpointer, wal: WalTracker, shared_state: SharedMemoryState
+    ) -> None:
+        self._checkpointer = checkpointer
+        self._wal = wal
+        self._shared_state = shared_state
+        self._commits_at_last_check = 0
+        self._own_commits_at_last_check = 0
+        self._checkpoints_at_last_commit = 0
+        """How many complete checkpoints all processes had run when a check last saw a commit."""
+
+    def checkpoint_if_due(self) -> TransactionPlan[None]:
+        """Runs one check. It is a generator only because the maintenance scheduler expects one."""
+        commits = self._wal.commit_count
+        own_commits = self._wal.own_commit_count
+        is_quiet = commits == self._commits_at_last_check
+        # One commit still counts as idle, because it might be only a worker's heartbeat.
+        this_process_is_idle = own_commits - self._own_commits_at_last_check <= 1
+        only_others_write = this_process_is_idle and commits != own_commits
+        self._commits_at_last_check = commits
+        self._own_commits_at_last_check = own_commits
+
+        self._notice_other_processes_checkpoints(commits, is_quiet=is_quiet)
+        if commits != self._wal.commit_count_at_checkpoint:
+            self._handle_uncopied_commits(
+                commits, is_quiet=is_quiet, only_others_write=only_others_write
+            )
+        yield from ()
+
+    def _notice_other_processes_checkpoints(self, commits: int, *, is_quiet: bool) -> None:
+        """Counts the WAL as copied if any process has checkpointed since the last commit."""
+        checkpoints = self._shared_state.numbers[CHECKPOINT_COUNT]
+        if not is_quiet:
+            self._checkpoints_at_last_commit = checkpoints
+        elif checkpoints != self._checkpoints_at_last_commit:
+            self._wal.commit_count_at_checkpoint = commits
+
+    def _handle_uncopied_commits(
+        self, commits: int, *, is_quiet: bool, only_others_write: bool
+    ) -> None:
+        if is_quiet and self._checkpointer.would_block_others_for_long():
+            # Syncing the WAL makes the commits just as durable, and needs no lock. So sync it
+            # instead, and count it as copied.
+            sync_wal(self._checkpointer.wal_path)
+            self._wal.commit_count_at_checkpoint = commits
+        elif is_quiet or self._checkpointer.is_checkpoint_urgent():
+            if only_others_write:
+                # Avoid the write lock. If one of those connections had an open read, SQLite would
+                # fail its write instead of letting it wait for that lock.
+                self._checkpointer.checkpoint_beside_other_writers(may_block_them=not is_quiet)
+            else:
+                self._checkpointer.checkpoint()

@@ -1,0 +1,199 @@
+"""Returns the space that a database no longer needs to the disk, and recovers from a full disk.
+
+Space comes from the free pages in the database file, and from truncating the write-ahead log (WAL).
+There is also the *reserve*, a placeholder file that is deleted ("released") so that consumers can
+still write on a full disk. Sends are then refused until the reserve is restored.
+
+Long tasks are generators (`TransactionPlan`). Each `Pause(0)` lets the caller stop them.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import sys
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
+from time import monotonic
+from typing import Final
+
+from mqlite.engine.steps import Pause, TransactionPlan
+from mqlite.errors import Unavailable
+from mqlite.stores.sqlite.connection import read_pragma
+from mqlite.stores.sqlite.failures import is_disk_full, raise_if_database_failure
+from mqlite.stores.sqlite.file.disk_reserve import RESERVE_BYTES, DiskReserve
+from mqlite.stores.sqlite.file.presence import FilePresenceMonitor
+from mqlite.stores.sqlite.maintenance.checkpoints import Checkpointer
+from mqlite.stores.sqlite.write.wal_tracker import WalTracker
+from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
+
+_RECLAIM_THRESHOLD_PAGES: Final = 256
+"""With this many free pages, `reclaim_if_due` returns them to the disk."""
+_CHUNK_PAGES: Final = 512
+"""The most free pages that one transaction returns to the disk."""
+
+
+class DiskSpaceManager:
+    """Manages the disk space of one database file."""
+
+    def __init__(
+        self,
+        connection: sqlite3.Connection,
+        *,
+        checkpointer: Checkpointer,
+        wal: WalTracker,
+        file_monitor: FilePresenceMonitor,
+        reserve: DiskReserve,
+        hold_writer_connection: Callable[[float], AbstractContextManager[None]],
+    ) -> None:
+        self._connection = connection
+        """The store's writer connection."""
+        self._hold_writer_connection = hold_writer_connection
+        """Takes a deadline, and keeps this process's other threads off that connection."""
+        self._checkpointer = checkpointer
+        self._wal = wal
+        self._file_monitor = file_monitor
+        self._reserve = reserve
+
+    # Methods for a caller that already has sole use of the writer connection.
+
+    def free_disk_space(self, *, for_send: bool) -> bool:
+        """Frees space on a full disk by a checkpoint. An operation other than a send also gets the
+        reserve. Returns whether a retry is worthwhile, which is never the case for a send."""
+        should_retry = not for_send and self._reserve.release()
+        has_uncopied_commits = self._wal.commit_count != self._wal.commit_count_at_checkpoint
+        if has_uncopied_commits and not (for_send and self._checkpointer.is_backing_off()):
+            with suppress(Unavailable):
+                if self._checkpointer.checkpoint_holding_connection():
+                    should_retry = not for_send
+                    # Restore the reserve immediately, before another program takes the space.
+                    self._reserve.restore()
+        self._reserve.measure_disk(self._checkpointer.pending_growth_bytes())
+        self._reserve.reserve_pending_growth()
+        return should_retry
+
+    def report_pending_growth(self) -> None:
+        """Tells the reserve how much the database file will grow at the next checkpoint, so that it
+        can refuse sends before that checkpoint would run out of space."""
+        if self._checkpointer.log_bytes() > self._reserve.max_absorbable_growth_bytes:
+            self._reserve.measure_disk(self._checkpointer.pending_growth_bytes())
+
+    def truncate_wal_to_free_space(self) -> bool:
+        """Truncates the WAL, unless copying it would grow the database file. Returns whether that
+        freed any space."""
+        if self._checkpointer.pending_growth_bytes() > 0 or self._checkpointer.log_bytes() == 0:
+            return False
+        if not self.checkpoint_and_truncate_wal():
+            return False
+        self._reserve.restore()
+        return True
+
+    def checkpoint_and_truncate_wal(self) -> bool:
+        """Returns False if a reader or a full disk prevented this. No data is lost then, and the
+        call can be retried."""
+        if not self._file_monitor.has_original_log_files:  # another file has replaced the WAL
+            return True
+        if self._file_monitor.overwritten_suffix is not None:
+            # Another program has overwritten one of the files. The WAL is damaged or belongs to the
+            # old contents, so copying it would corrupt the database.
+            with suppress(OSError):
+                os.truncate(self._checkpointer.wal_path, 0)
+            return True
+        with suppress(sqlite3.Error):
+            was_busy, _, _ = self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+            return not was_busy
+        return False
+
+    def on_last_close(self) -> None:
+        """Empties the WAL before the last process closes the file. Otherwise SQLite would start its
+        own checkpoint, which on a full disk could fail halfway and use up the consumers' space."""
+        if self._checkpointer.pending_growth_bytes() > self._reserve.growable_bytes:
+            self._reserve.release()
+        self._file_monitor.inspect_files()
+        self.checkpoint_and_truncate_wal()
+        self._reserve.on_last_close()
+
+    # Methods that take the writer connection themselves.
+
+    def restore_reserve(self) -> TransactionPlan[None]:
+        """Restores the reserve. If the disk is too full for that, it first reclaims the file's free
+        pages and truncates the WAL."""
+        if self._file_monitor.problem:  # the database was moved, deleted or overwritten
+            return
+        # The space that is needed to accept sends again, and to fit the largest refused send.
+        lacking_bytes = self._reserve.shortfall_bytes + self._reserve.largest_refused_send_bytes
+        wal_bytes = self._checkpointer.log_bytes() if self._reserve.is_depleted else 0
+        try:
+            reclaiming_helps = 0 < lacking_bytes <= self._free_page_bytes() + wal_bytes
+            if reclaiming_helps and self._checkpointer.checkpoint():
+                if self._free_page_bytes():
+                    self._reserve.release()  # reclaiming pages needs space in the WAL
+                    yield from self.reclaim_free_pages(lacking_bytes + RESERVE_BYTES)
+                if self._reserve.is_depleted:
+                    with self._hold_connection():
+                        self.truncate_wal_to_free_space()
+        finally:
+            self._reserve.restore()
+
+    def reclaim_if_due(self) -> TransactionPlan[None]:
+        """Returns the file's free pages to the disk if there are many."""
+        with self._hold_connection():
+            free_pages = read_pragma(self._connection, "freelist_count")
+        if free_pages >= _RECLAIM_THRESHOLD_PAGES:
+            yield from self.reclaim_free_pages()
+
+    def reclaim_free_pages(self, wanted_bytes: int = sys.maxsize) -> TransactionPlan[None]:
+        """Returns free pages to the disk, until none are left or `wanted_bytes` have been returned.
+        It works in chunks, so that other writers can run in between."""
+        yield Pause(0)
+        self._checkpointer.checkpoint()
+        previous_free_pages = None
+        while wanted_bytes > 0:
+            yield Pause(0)
+            free_pages, reclaimed_bytes = self._reclaim_chunk()
+            wanted_bytes -= reclaimed_bytes
+            if self._reserve.refuses_sends:  # the disk is full, so keep the WAL small
+                self._checkpointer.checkpoint()
+            if free_pages in (0, previous_free_pages):  # finished, or no progress
+                break
+            previous_free_pages = free_pages
+        yield Pause(0)
+        self._checkpointer.checkpoint()
+
+    def vacuum(self) -> None:
+        """Rewrites the whole file. Raises Unavailable."""
+        with self._hold_connection():
+            try:
+                # This setting takes effect with the VACUUM.
+                self._connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
+                self._connection.execute("VACUUM")
+            except sqlite3.Error as error:
+                raise_if_database_failure(error)
+                raise
+        self._checkpointer.checkpoint()
+
+    def _reclaim_chunk(self) -> tuple[int, int]:
+        """Reclaims one chunk. Returns the number of free pages left, and an upper bound for the
+        bytes reclaimed. On a full disk the chunk shrinks until it fits into the WAL."""
+        chunk_pages = _CHUNK_PAGES
+        with self._hold_connection():
+            while True:
+                try:
+                    # execute() would free one page only, on Python 3.11.
+                    self._connection.executescript(f"PRAGMA incremental_vacuum({chunk_pages})")
+                    break
+                except sqlite3.Error as error:
+                    if not is_disk_full(error) or chunk_pages == 1:
+                        raise_if_database_failure(error)
+                        raise
+                chunk_pages = max(chunk_pages // 4, 1)
+            free_pages: int = read_pragma(self._connection, "freelist_count")
+            return free_pages, chunk_pages * read_pragma(self._connection, "page_size")
+
+    def _free_page_bytes(self) -> int:
+        with self._hold_connection():
+            free_pages = read_pragma(self._connection, "freelist_count")
+            return int(free_pages * read_pragma(self._connection, "page_size"))
+
+    def _hold_connection(self) -> AbstractContextManager[None]:
+        return self._hold_writer_connection(monotonic() + DEFAULT_LOCK_TIMEOUT_S)

@@ -1,0 +1,84 @@
+"""Reads and syncs SQLite's write-ahead log (WAL) as a plain file, without a connection.
+
+The WAL is a header followed by *frames*, each of which holds one changed page. After a complete
+checkpoint, SQLite *resets* the WAL: it writes again from the beginning. It is safe to open and
+close this file, unlike the database, because SQLite holds no locks on it.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache
+from io import FileIO
+from pathlib import Path
+from typing import Final
+
+from mqlite.runtime.interrupts import reraise_if_interrupt
+
+# The format is described at https://sqlite.org/fileformat2.html#walformat.
+_HEADER: Final = struct.Struct(">8xI4x8s8x")
+"""The page size, and the salt, which changes whenever the WAL is reset."""
+_FRAME_HEADER: Final = struct.Struct(">8x8s8x")
+"""The salt under which the frame was written."""
+
+_SYNC_FILE_RANGE_WRITE: Final = 2
+"""Linux's flag for starting to write dirty pages, without waiting for them."""
+
+
+def log_has_reached(wal: Path, size_bytes: int) -> bool:
+    """Whether about `size_bytes` bytes were written to the WAL since its last reset.
+
+    The file's size does not show this, because SQLite overwrites old frames instead of truncating
+    the file. So this reads the frame at that offset. The frame was written since the reset if it
+    has the same salt as the WAL's header.
+    """
+    try:
+        # This is `file = FileIO(wal)`, except that Python runs no signal handler after it. A
+        # KeyboardInterrupt before the `with` would leave the file open.
+        (file,) = map(FileIO, (wal,))
+        with file:
+            page_size, salt = _HEADER.unpack(file.read(_HEADER.size))
+            frame_size = _FRAME_HEADER.size + page_size
+            file.seek(size_bytes - size_bytes % frame_size, os.SEEK_CUR)
+            return _FRAME_HEADER.unpack(file.read(_FRAME_HEADER.size)) == (salt,)
+    except struct.error:  # the file is shorter
+        return False
+    except OSError as error:
+        reraise_if_interrupt(error)
+        return not isinstance(error, FileNotFoundError)  # if in doubt, checkpoint
+
+
+def sync_wal(wal: Path) -> None:
+    """Waits until the WAL is on disk, while other connections can keep writing. Ignores errors."""
+    sync = getattr(os, "fdatasync", os.fsync)
+    with suppress(OSError), FileIO(wal) as file:
+        sync(file.fileno())
+        sync(file.fileno())  # again, for the little that was written meanwhile
+
+
+def start_background_wal_sync(wal: Path) -> None:
+    """Asks the kernel to start writing the WAL to disk, if the system supports that."""
+    if (sync_file_range := _load_sync_file_range()) is not None:
+        with suppress(OSError):
+            (file,) = map(FileIO, (wal,))  # safe from signal handlers, as in `log_has_reached`
+            with file:
+                sync_file_range(file.fileno(), 0, 0, _SYNC_FILE_RANGE_WRITE)  # 0, 0: the whole file
+
+
+@cache
+def _load_sync_file_range() -> Callable[[int, int, int, int], int] | None:
+    """Returns Linux's `sync_file_range(fd, offset, length, flags)`, or None if unavailable."""
+    if sys.platform != "linux":
+        return None
+    try:
+        import ctypes
+
+        call = ctypes.CDLL(None).sync_file_range
+    except (ImportError, OSError, AttributeError):
+        return None
+    call.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
+    return call

@@ -1,0 +1,65 @@
+"""Decides what the writer does when the disk is full: which space to free, and whether to retry.
+
+Space can come from the write-ahead log (WAL), which is reusable after a checkpoint, and from the
+disk reserve, a placeholder file. Sends never get the reserve. It is kept for other operations, so
+that consumers can still drain the queues.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Protocol
+
+from mqlite.stores.sqlite.file.disk_reserve import DiskReserve
+from mqlite.stores.sqlite.write.space_guard import GrowthRefused
+from mqlite.stores.sqlite.write.wal_tracker import WalTracker
+
+_MAX_ATTEMPTS: Final = 8
+"""How many times an operation is attempted on a full disk. One retry is not enough, because other
+processes may take the space that was freed for it."""
+
+
+class SpaceReclaimer(Protocol):
+    """Frees disk space. `DiskSpaceManager` implements this for a database file."""
+
+    def free_disk_space(self, *, for_send: bool) -> bool:
+        """Checkpoints and, unless `for_send` is set, releases the reserve. Returns whether a retry
+        is worthwhile."""
+
+    def truncate_wal_to_free_space(self) -> bool:
+        """Returns whether truncating the WAL freed any space."""
+
+
+class DiskFullRecovery:
+    """Frees space for the writer. The caller must have sole use of the writer connection."""
+
+    def __init__(self, reserve: DiskReserve, wal: WalTracker) -> None:
+        self.reclaimer: SpaceReclaimer | None = None
+        """None for a database in memory."""
+        self._reserve = reserve
+        self._wal = wal
+
+    def checkpoint(self) -> None:
+        """Frees space only by a checkpoint, as for a send, so that the reserve stays in place."""
+        if self.reclaimer is not None:
+            self.reclaimer.free_disk_space(for_send=True)
+
+    def recover(self, error: BaseException, *, is_send: bool, failed_attempts: int) -> bool:
+        """Frees space after a "disk full" error. Returns whether to retry the operation."""
+        if self.reclaimer is None:
+            return False
+        is_first_failure = failed_attempts == 1
+        has_attempts_left = failed_attempts < _MAX_ATTEMPTS
+        if is_first_failure:
+            # The WAL may hold commits from before this process opened the database.
+            self._wal.assume_uncopied_commits()
+        if isinstance(error, GrowthRefused):
+            # mqlite itself refused the commit, before SQLite ran out of space.
+            self.checkpoint()
+            return is_first_failure or (
+                has_attempts_left and self.reclaimer.truncate_wal_to_free_space()
+            )
+        if has_attempts_left and self.reclaimer.free_disk_space(for_send=is_send):
+            return True
+        if not is_send and self._reserve.is_depleted:
+            self.reclaimer.truncate_wal_to_free_space()  # the failed attempt has grown the WAL
+        return False
