@@ -1,10 +1,10 @@
-"""The managed consumer, which claims messages, renews their leases, calls handlers and settles.
+"""The managed consumer: it receives messages, renews their leases, calls the application's handlers
+and sends each outcome to the database.
 
-- `frontend` has the API that applications call. `options` and `schedules` support it.
-- `dispatcher` claims, renews and settles for any number of queues. `state` holds its state, and
-  `deliveries` defines the messages that handlers receive.
-- An executor runs the handlers: `handlers` in this process, `mqlite.supervisor` in child processes.
-- `attempts` makes one handler call. `routes` selects the handler, `payloads` builds its arguments,
-  `outcomes` interprets its result, and `replies` responds to the sender.
-- `reports` logs and counts, and `backoff` has the retry rules.
+- `frontend` has the API that applications call.
+- `dispatcher` does the database work for any number of queues: receiving, renewing and settling.
+- `execution` calls the handlers. `mqlite.supervisor` uses it to run them in child processes.
+
+The other modules are shared by these three. Start with `state`, which has the objects that they
+pass to each other, and `outcomes`, which has what a handler can return.
 """

@@ -1,7 +1,8 @@
-"""Builds the attempt report (worker, timings and error) that is sent with a message's settlement.
+"""Builds the report of an attempt (one handler call): its worker, timings and error.
 
-A `Batch` is the messages of one handler call. Its times are milliseconds of `Clock.elapsed`; adding
-the worker's `epoch_ms` converts them to the store's time.
+The report goes to the database with the request that settles the message, such as `Complete`, and
+becomes part of the message's history. A `Batch` has the messages and the times of the call. All
+times that are passed in are milliseconds of `Clock.elapsed`.
 """
 
 from __future__ import annotations
@@ -30,46 +31,51 @@ _SETTLEMENTS_WITH_REPORT: Final = (
 def waited_ms(batch: Batch, message: BaseMessage) -> int | None:
     """Returns how long the message waited between becoming due and the start of its handler, or
     None if either time is unknown."""
-    if batch.began_at is None or not (due := message.visible_at_ms):
+    if batch.began_at is None or not message.visible_at_ms:
         return None
-    waited = batch.began_at + batch.lane.worker_stamp.epoch_ms - due
-    return waited if waited > 0 else 0
+    offset_to_database_time = batch.lane.worker_stamp.epoch_ms
+    wait_ms = batch.began_at + offset_to_database_time - message.visible_at_ms
+    return wait_ms if wait_ms > 0 else 0
 
 
 def build_attempt_report(
-    batch: Batch, message: BaseMessage, ended: int, cause: ExceptionDetails | None
+    batch: Batch, message: BaseMessage, ended_at: int, error_details: ExceptionDetails | None
 ) -> AttemptReport:
-    """Builds the report of an attempt that ended at `ended`, a time of `Clock.elapsed`."""
-    began, max_attempts = batch.began_at, batch.max_attempts
+    ran_ms = None  # if the handler never started
+    if batch.began_at is not None:
+        ran_ms = ended_at - batch.began_at if ended_at > batch.began_at else 0
     report = AttemptReport(
         worker=batch.lane.worker_stamp.id,
         waited_ms=waited_ms(batch, message),
-        ran_ms=None if began is None else (ended - began if ended > began else 0),
-        number=message.failure_count + 1 if max_attempts else 0,  # only tasks number attempts
-        max_attempts=max_attempts,
+        ran_ms=ran_ms,
+        # Attempts are numbered only if the message has its own limit, as a task's job does.
+        number=message.failure_count + 1 if batch.max_attempts else 0,
+        max_attempts=batch.max_attempts,
     )
-    if cause is not None:
-        report.error_type, report.location, report.traceback = cause
+    if error_details is not None:
+        report.error_type, report.location, report.traceback = error_details
     return report
 
 
 def attach_attempt_report(
     request: Request[Any], batch: Batch | None, message: BaseMessage, now: int
 ) -> Request[Any]:
-    """Adds an attempt report to a settlement that the handler requested itself.
+    """Returns a copy of a settlement that the handler requested itself, with a report added.
 
-    A failure is reported with the traceback of the exception that is currently being handled. Other
-    outcomes are reported only for jobs. Any other request is returned unchanged.
+    Every failure gets a report, which describes the exception that is currently being handled.
+    Other settlements get one only if the message is a job. A request that needs no report, or has
+    one already, is returned unchanged.
     """
-    if batch is None or not isinstance(request, _SETTLEMENTS_WITH_REPORT) or request.attempt:
+    if batch is None or not isinstance(request, _SETTLEMENTS_WITH_REPORT):
         return request
-    cause = None
+    if request.attempt:  # it has a report already
+        return request
     is_failure = not request.snooze and isinstance(request, settling.Abandon | settling.Reject)
-    if not is_failure:
-        if not message.job_id:
-            return request
-    elif (error := sys.exception()) is not None:
-        cause = describe_failure(error, with_traceback=batch.lane.settings.tracebacks)
-    return msgspec.structs.replace(
-        request, attempt=build_attempt_report(batch, message, now, cause)
-    )
+    if not is_failure and not message.job_id:
+        return request
+    error = sys.exception() if is_failure else None
+    error_details = None
+    if error is not None:
+        error_details = describe_failure(error, with_traceback=batch.lane.settings.tracebacks)
+    report = build_attempt_report(batch, message, ended_at=now, error_details=error_details)
+    return msgspec.structs.replace(request, attempt=report)

@@ -11,7 +11,9 @@ from mqlite.clock import Clock
 from mqlite.errors import MqliteError
 
 NEVER: Final = 2**62
-"""A number larger than any real time or count, for "no deadline" and "no limit"."""
+"""A time later than any real one, for "no deadline"."""
+UNLIMITED: Final = NEVER
+"""A count larger than any real one, for "no limit"."""
 _MAX_WAIT_MS: Final = 3_600_000
 _PERMANENT_ERRORS: Final = (
     errors.Unauthenticated,

@@ -1,29 +1,28 @@
-"""The messages that handlers receive.
+"""The message objects that handlers receive.
 
-A `Delivery` is a message together with its `Claim`, the receiver's record of the lease. It checks
-and updates the claim whenever the handler settles or renews the message itself.
-
-A message sends its requests through its `_runner`. A delivery wraps that runner to add these
-checks, and to attach a report of the attempt (timings and error) to a settlement.
+A `Delivery` is a `Message` with a `Claim`, the receiver's record of the message's lease. A handler
+can settle (complete, abandon and so on) or renew the message itself. The delivery then checks that
+the lease is still held, and records the change in the claim. It does so by wrapping the message's
+`_runner`, the object through which all of a message's methods send their database requests.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar, cast
 
 import msgspec
 
 from mqlite.api.messages import AsyncMessage, BaseMessage, Message
 from mqlite.errors import Unavailable, Unsupported
 from mqlite.receiver.attempt_reports import attach_attempt_report
-from mqlite.receiver.outcomes import Complete, Reject, outcome_for_settlement
+from mqlite.receiver.outcome_settlement import outcome_for_settlement
+from mqlite.receiver.outcomes import Complete, Outcome, Reject
 from mqlite.receiver.state import BlockedSettlement, Claim
-from mqlite.requests import settling
 from mqlite.requests.base import AsyncRequestRunner, Request, RequestRunner
 from mqlite.requests.jobs import ReportProgress
-from mqlite.requests.settling import Renew, RenewBatch, Settlement
+from mqlite.requests.settling import Complete as CompleteRequest, Renew, RenewBatch, Settlement
 from mqlite.types.messages import RenewResult
 
 if TYPE_CHECKING:
@@ -88,96 +87,128 @@ def _require_claim(claim: Claim | None) -> Claim:
 
 
 class _GuardedRunner:
-    """Sends a handler's requests about its message, after checking that the lease is still held.
-    `mq` is the message's ordinary runner, which does the sending."""
+    """Sends a handler's requests about its message, and keeps the claim up to date. Raises LockLost
+    instead if the lease is lost."""
 
-    def __init__(self, claim: Claim, mq: RequestRunner) -> None:
-        self.clock = mq.clock
+    def __init__(self, claim: Claim, inner_runner: RequestRunner) -> None:
+        self.clock = inner_runner.clock
         self._claim = claim
-        self._mq = mq
+        self._inner_runner = inner_runner
 
     def do(self, request: Request[T], /) -> T:
+        """Sends the request and returns its response. Where it applies, a report of the handler's
+        timings and error is attached."""
         claim = self._claim
-        reported = attach_attempt_report(request, claim.batch, claim.message, claim.now())
-        if reported is not request:
-            with suppress(Unsupported):  # an older broker does not accept reports
-                return cast(T, self._do(reported))
-        return self._do(request)
+        request_with_report = attach_attempt_report(
+            request, claim.batch, claim.message, claim.now()
+        )
+        if request_with_report is not request:
+            with suppress(Unsupported):  # an older broker accepts no report, so retry without it
+                return cast(T, self._send_guarded(request_with_report))
+        return self._send_guarded(request)
 
-    def _do(self, request: Request[T]) -> T:
-        with _guarding(self._claim, request) as on_response:
-            return on_response(self._mq.do(request))
-        return cast(T, None)  # `_guarding` has suppressed a failed progress report
+    def _send_guarded(self, request: Request[T]) -> T:
+        claim = self._claim
+        response: T
+        if _ends_lease(request):
+            with _guard_settlement(claim, request) as outcome:
+                response = self._inner_runner.do(request)
+                # The response is true if the message has reached its delivery limit.
+                claim.is_dead_lettered = bool(response) or isinstance(outcome, Reject)
+            return response
+        claim.raise_if_lost()
+        requested_at = claim.now()
+        try:
+            response = self._inner_runner.do(request)
+        except Unavailable as error:
+            if _may_drop(request, error):
+                return cast(T, None)
+            raise
+        _record_if_renewal(claim, request, response, requested_at)
+        return response
 
 
 class _AsyncGuardedRunner:
     """The async version of `_GuardedRunner`."""
 
-    def __init__(self, claim: Claim, mq: AsyncRequestRunner) -> None:
-        self.clock = mq.clock
+    def __init__(self, claim: Claim, inner_runner: AsyncRequestRunner) -> None:
+        self.clock = inner_runner.clock
         self._claim = claim
-        self._mq = mq
+        self._inner_runner = inner_runner
 
     async def do(self, request: Request[T], /) -> T:
         claim = self._claim
-        reported = attach_attempt_report(request, claim.batch, claim.message, claim.now())
-        if reported is not request:
-            with suppress(Unsupported):
-                return cast(T, await self._do(reported))
-        return await self._do(request)
+        request_with_report = attach_attempt_report(
+            request, claim.batch, claim.message, claim.now()
+        )
+        if request_with_report is not request:
+            with suppress(Unsupported):  # an older broker accepts no report, so retry without it
+                return cast(T, await self._send_guarded(request_with_report))
+        return await self._send_guarded(request)
 
-    async def _do(self, request: Request[T]) -> T:
-        with _guarding(self._claim, request) as on_response:
-            return on_response(await self._mq.do(request))
-        return cast(T, None)  # `_guarding` has suppressed a failed progress report
+    async def _send_guarded(self, request: Request[T]) -> T:
+        claim = self._claim
+        response: T
+        if _ends_lease(request):
+            with _guard_settlement(claim, request) as outcome:
+                response = await self._inner_runner.do(request)
+                # The response is true if the message has reached its delivery limit.
+                claim.is_dead_lettered = bool(response) or isinstance(outcome, Reject)
+            return response
+        claim.raise_if_lost()
+        requested_at = claim.now()
+        try:
+            response = await self._inner_runner.do(request)
+        except Unavailable as error:
+            if _may_drop(request, error):
+                return cast(T, None)
+            raise
+        _record_if_renewal(claim, request, response, requested_at)
+        return response
+
+
+def _ends_lease(request: Request[Any]) -> TypeGuard[Settlement[Any]]:
+    # `Renew` shares the base class `Settlement`, but it keeps the lease.
+    return isinstance(request, Settlement) and not isinstance(request, Renew)
 
 
 @contextmanager
-def _guarding(claim: Claim, request: Request[T]) -> Generator[Callable[[T], T]]:
-    """Wraps a handler's request about its message, and updates the claim with the result. Raises
-    LockLost if the lease is lost.
-
-    Yields a function that the `with` block must call with the response, and which returns that
-    response unchanged.
-    """
-    if isinstance(request, Settlement) and not isinstance(request, Renew):
-        outcome = outcome_for_settlement(request)
-
-        def on_settled(is_dead_letter: T) -> T:
-            claim.is_dead_lettered = bool(is_dead_letter) or isinstance(outcome, Reject)
-            return is_dead_letter
-
-        try:
-            with claim.settling(outcome):
-                yield on_settled
-        except Unavailable as error:
-            if error.reason == "database_locked":
-                if isinstance(request, settling.Complete):
-                    outcome = Complete(request.result)
-                # If the handler fails with this error, the receiver retries the settlement instead
-                # of counting a failure.
-                claim.blocked_settlement = BlockedSettlement(error, outcome)
-            raise
-        return
-    claim.raise_if_lost()
-    requested_at = claim.now()
-
-    def on_response(response: T) -> T:
-        if isinstance(request, Renew):
-            claim.record_renewal(requested_at, RenewResult(request.seq_number, True))
-        elif isinstance(request, RenewBatch):
-            for result in cast(list[RenewResult], response):
-                if result.ok:
-                    claim.record_renewal(requested_at, result)
-        return response
-
+def _guard_settlement(claim: Claim, request: Settlement[Any]) -> Generator[Outcome]:
+    """Encloses the sending of a settlement, and records in the claim how it ended. Yields the
+    outcome that the request stands for."""
+    outcome = outcome_for_settlement(request)
     try:
-        yield on_response
+        with claim.settlement_by_handler(outcome):
+            yield outcome
     except Unavailable as error:
-        # A progress report is not essential, so drop it if the database is locked. Otherwise
-        # another job's long transaction would make this job fail.
-        if not isinstance(request, ReportProgress) or error.reason != "database_locked":
-            raise
+        if error.reason == "database_locked":
+            # Remember what the handler wanted. If it now fails with this error, the receiver
+            # retries the settlement instead of counting a failure.
+            if isinstance(request, CompleteRequest):
+                outcome = Complete(request.result)  # keep the job's result for that retry
+            claim.blocked_settlement = BlockedSettlement(error, outcome)
+        raise
+
+
+def _may_drop(request: Request[Any], error: Unavailable) -> bool:
+    """Returns whether to ignore this failed request.
+
+    A progress report is not essential, so it is dropped if the database is locked. Otherwise
+    another job's long transaction would make this job fail.
+    """
+    return isinstance(request, ReportProgress) and error.reason == "database_locked"
+
+
+def _record_if_renewal(
+    claim: Claim, request: Request[Any], response: Any, requested_at: int
+) -> None:
+    """Extends the claim's deadline if the request has renewed the lease."""
+    if isinstance(request, Renew):
+        claim.record_renewal(requested_at, RenewResult(request.seq_number, ok=True))
+    elif isinstance(request, RenewBatch):
+        for result in response:
+            if result.ok:
+                claim.record_renewal(requested_at, result)
 
 
 def make_deliveries(
@@ -186,12 +217,14 @@ def make_deliveries(
     messages: Iterable[BaseMessage],
     claim_type: type[Claim] = Claim,
 ) -> list[Claim]:
-    """Wraps received messages as deliveries that settle through `mq`, and returns their claims."""
-    clock, fields = mq.clock, msgspec.structs.astuple
+    """Copies each received message to a delivery that uses the database handle `mq`. Returns their
+    claims; a claim's `message` is its delivery."""
+    clock = mq.clock
     claims: list[Claim] = []
     for message in messages:
-        # Copy the message's fields, except the last, which is its handle.
-        delivery = delivery_type(*fields(message)[:-1], mq)
-        delivery.claim = claim = claim_type(delivery, clock)
+        fields_without_handle = msgspec.structs.astuple(message)[:-1]  # `mq` is the last field
+        delivery = delivery_type(*fields_without_handle, mq)
+        claim = claim_type(delivery, clock)
+        delivery.claim = claim
         claims.append(claim)
     return claims

@@ -1,4 +1,8 @@
-"""Adds the current job's id, task, queue and attempt number to log records, as attributes."""
+"""Adds the current job's id, task, queue and attempt number to log records, as attributes.
+
+mqlite's own records get them through `log_extra_for`. The records that the application logs while
+it runs a job get them only after `annotate_all_records`.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +19,11 @@ _EXTRA_KEY: Final = "mqlite_job"
 _current_job_attributes: Final[ContextVar[dict[str, Any] | None]] = ContextVar(
     "mqlite job", default=None
 )
-_annotating = False
+_annotates_all_records = False
 """Whether `annotate_all_records` has been called."""
 
 
-def _attributes(message: BaseMessage) -> dict[str, Any]:
+def _job_attributes(message: BaseMessage) -> dict[str, Any]:
     return {
         "job_id": message.job_id,
         "task": message.subject,
@@ -31,7 +35,7 @@ def _attributes(message: BaseMessage) -> dict[str, Any]:
 def log_extra_for(message: BaseMessage) -> dict[str, Any]:
     """Returns the `extra` for a log record about this message. The logger needs the filter
     `expand_job_attributes`."""
-    return {_EXTRA_KEY: _attributes(message)}
+    return {_EXTRA_KEY: _job_attributes(message)}
 
 
 def expand_job_attributes(record: logging.LogRecord) -> bool:
@@ -45,25 +49,27 @@ def expand_job_attributes(record: logging.LogRecord) -> bool:
 
 
 def set_current_job(messages: Sequence[BaseMessage]) -> None:
-    """Records the running job for later log records. Call it in the handler's context."""
-    if _annotating:
+    """Remembers the running job for later log records. Call it in the thread or asyncio task that
+    runs the job."""
+    if _annotates_all_records:
         first = messages[0]
         _current_job_attributes.set(
-            _attributes(first) if len(messages) == 1 else {"queue": first.queue}
+            _job_attributes(first) if len(messages) == 1 else {"queue": first.queue}
         )
 
 
 def annotate_all_records() -> None:
-    """Adds the job's attributes to every record that a handler logs, unless the record already has
-    them.
+    """Adds the job's attributes to every record that is logged during a job, unless the record
+    already has them.
 
     This patches `logging` for the whole process, so only `mqlite worker` calls it. A record factory
     is not suitable, because the application could then no longer use these names in `extra`.
     """
-    global _annotating
-    if _annotating:
+    global _annotates_all_records
+    if _annotates_all_records:
         return
-    _annotating, original_make_record = True, logging.Logger.makeRecord
+    _annotates_all_records = True
+    original_make_record = logging.Logger.makeRecord
 
     def make_record(*args: Any, **kwargs: Any) -> logging.LogRecord:
         record = original_make_record(*args, **kwargs)

@@ -30,11 +30,11 @@ def is_login_refusal(error: BaseException) -> bool:
 
 
 class LoginRefusalTracker:
-    """Tracks refused logins in a worker's heartbeats. `refused_since_ms` is when the current series of
-    refusals began."""
+    """Decides from a worker's heartbeats when its login has been refused for too long."""
 
     def __init__(self, retry_ms: int = LOGIN_RETRY_MS) -> None:
         self.refused_since_ms: int | None = None
+        """When the current series of refusals began; None if the last heartbeat was not refused."""
         self._retry_ms = retry_ms
 
     def record_success(self) -> None:

@@ -1,4 +1,8 @@
-"""The options of receivers and workers, and their validation."""
+"""The options of receivers and workers, and their validation.
+
+Applications pass `ReceiverOptions` as keyword arguments. `validate_receiver_options` turns them
+into the `ReceiverSettings` that the rest of the receiver reads.
+"""
 
 from __future__ import annotations
 
@@ -18,16 +22,14 @@ from mqlite.runtime.text_input import strip_quotes_and_whitespace
 from mqlite.types.limits import MAX_RECEIVE_BATCH
 from mqlite.types.times import Duration
 
-_ON: Final = ("on", "true", "1", "yes")
-_OFF: Final = ("off", "false", "0", "no")
+_ON_WORDS: Final = ("on", "true", "1", "yes")
+_OFF_WORDS: Final = ("off", "false", "0", "no")
 MAX_CONCURRENCY: Final = 1000
 MAX_HANDLER_BATCH_MESSAGES: Final = 10_000
-"""The upper limit of the `batch` option, which is the number of messages in one handler call. The
-similarly named `MAX_RECEIVE_BATCH` limits one receive request."""
+"""The upper limit of the `batch` option."""
 MAX_PREFETCH: Final = 2 * MAX_RECEIVE_BATCH
 """The default and upper limit of `prefetch`. It is the size of two full receive requests, so that
 the next request can run while the messages of the previous one are handled."""
-# These three defaults are in seconds.
 DEFAULT_WAIT_S: Final = 20
 DEFAULT_DRAIN_TIMEOUT_S: Final = 30
 DEFAULT_GRACE_S: Final = 2
@@ -61,17 +63,22 @@ class ReceiverOptions(RunOptions, total=False):
 
 
 class ReceiverSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """Validated `ReceiverOptions`, with durations in milliseconds. `batch` is 0 if the handler
-    takes single messages, and `timeout_ms` is 0 if it has no timeout."""
+    """The validated `ReceiverOptions` of one queue."""
 
     queue: str
     type: Any
+    """The type to which message bodies are decoded; None if the handler takes the message."""
     batch: int
+    """The most messages in one handler call; 0 if the handler takes single messages."""
     batch_wait_ms: int
+    """How long a partial batch waits for more messages."""
     concurrency: int
     prefetch: int
+    """The most messages to receive before a handler is free for them."""
     timeout_ms: int
+    """0 if handlers have no timeout."""
     auto_renew: bool
+    """Whether leases are renewed while the handler runs."""
     retry_delay: RetryDelay
     wait_ms: int
     """How long one long poll for messages lasts."""
@@ -80,32 +87,36 @@ class ReceiverSettings(msgspec.Struct, frozen=True, kw_only=True):
     grace_ms: int
     """How long an interrupted handler has to end before its process is killed."""
     weight: int
+    """This queue's share of the handler calls, relative to the worker's other queues."""
     tracebacks: bool
+    """Whether a failure's traceback is stored in the database."""
     on_error: OnError | None
 
 
 class PoolSettings(msgspec.Struct, frozen=True):
-    """The settings that apply across all queues of a worker. A `max_running` of 0 means no
-    limit."""
+    """The settings for the pool of handlers that all queues of a worker share."""
 
     max_running: int = 0
+    """The most handlers that run at once; 0 for no limit."""
     strict_order: bool = False
+    """Whether the queues have priority in the order in which they are listed, instead of sharing
+    the pool by `weight`."""
 
 
 def validate_pool_settings(max_running: int | None, strict_order: bool) -> PoolSettings:
-    """Validates the settings of `Workers`. Raises InvalidArgument."""
+    """Raises InvalidArgument for an invalid setting."""
     if max_running is not None:
         checks.validate_integer(max_running, "max_running", 1, MAX_CONCURRENCY)
     return PoolSettings(max_running or 0, checks.validate_bool(strict_order, "strict_order"))
 
 
-def _tracebacks_on() -> bool:
+def _environment_allows_tracebacks() -> bool:
     """Reads MQLITE_TRACEBACKS. An unknown value is an error, so that a typo does not store
     tracebacks that the operator meant to disable."""
     value = strip_quotes_and_whitespace(os.environ.get("MQLITE_TRACEBACKS", "")).lower()
-    if value not in ("", *_ON, *_OFF):
+    if value not in ("", *_ON_WORDS, *_OFF_WORDS):
         raise InvalidArgument(f"MQLITE_TRACEBACKS must be on or off, got {value!r}")
-    return value not in _OFF
+    return value not in _OFF_WORDS
 
 
 def validate_receiver_options(queue: str, options: ReceiverOptions) -> ReceiverSettings:
@@ -148,6 +159,6 @@ def validate_receiver_options(queue: str, options: ReceiverOptions) -> ReceiverS
         grace_ms=to_ms(options.get("grace", DEFAULT_GRACE_S), "grace"),
         weight=checks.validate_integer(options.get("weight", 1), "weight", 1, MAX_WEIGHT),
         tracebacks=checks.validate_bool(options.get("tracebacks", True), "tracebacks")
-        and _tracebacks_on(),
+        and _environment_allows_tracebacks(),
         on_error=on_error,
     )

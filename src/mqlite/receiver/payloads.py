@@ -1,8 +1,8 @@
-"""Builds a handler's arguments from messages, and maps its return value to a result for each
-message.
+"""Builds a handler's arguments from messages, and maps its return value back to the messages.
 
-Such a result is a `HandlerResult`: an outcome such as `Complete`, or an exception. `to_handler_result` converts
-one returned or raised value to a `HandlerResult`.
+A handler takes either the message itself, or its payload: the JSON body, decoded to a type that the
+application chose. A batch handler takes a list of those. After the call, each message gets a
+`HandlerResult`, which is an outcome such as `Complete`, or an exception.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import msgspec
 
 from mqlite.api.messages import BaseMessage
 from mqlite.errors import InvalidArgument
+from mqlite.receiver.body_limit import max_body_bytes as max_body_bytes  # MOVED
 from mqlite.receiver.outcomes import Handler, HandlerResult, InvalidPayload, to_handler_result
 from mqlite.receiver.signatures import (
     POSITIONAL_KINDS,
@@ -28,150 +29,168 @@ from mqlite.receiver.signatures import (
 from mqlite.requests import hooks
 from mqlite.runtime.text_input import to_utf8_without_bom
 from mqlite.serialization.decoders import describe_mismatch, make_decoder
-from mqlite.types.limits import MAX_SEND_BYTES
 
-PreparedCall = tuple[tuple[Any, ...], Callable[[Any], list[HandlerResult]]]
-"""A pair that describes one handler call. The first item is the handler's arguments; it is empty if
-no message could be decoded, and the handler must then not be called. The second is a function that
-maps the handler's return value or exception to a result for each message."""
-CallPreparer = Callable[[Sequence[BaseMessage]], PreparedCall]
-
-
-def max_body_bytes(mq: Any) -> int:
-    """Returns the largest body that a handle, transaction or outbox accepts, or the default limit
-    if that is unknown."""
-    # An embedded handle keeps the limit in `core`, and a transaction or outbox in `_sender`.
-    limit_owner = getattr(mq, "core", None) or getattr(mq, "_sender", None)
-    return getattr(limit_owner, "max_message_bytes", MAX_SEND_BYTES)
+HandlerArgs = tuple[Any, ...]
+"""The positional arguments of a handler call. Empty if no message could be decoded; the handler
+must then not be called."""
+ResultMapper = Callable[[Any], list[HandlerResult]]
+"""Takes what the handler returned or raised, and returns the result for each message."""
+CallPreparer = Callable[[Sequence[BaseMessage]], tuple[HandlerArgs, ResultMapper]]
+"""Takes the messages for one handler call, and returns what is needed before and after the call."""
 
 
-def make_call_preparer(handler: Handler, value_type: Any = None, batch: int = 0) -> CallPreparer:
-    """Returns a function that takes the messages for one call of this handler, and returns the
-    `PreparedCall` call.
+def make_call_preparer(
+    handler: Handler, payload_type: Any = None, batch_size: int = 0
+) -> CallPreparer:
+    """Inspects a handler once, and returns the function that prepares each of its calls.
 
-    Without `value_type`, the handler receives the message. With `value_type`, it receives the body
-    decoded to that type, followed by the message if it takes two arguments. `batch` is the batch
-    size; unless it is 0, each argument is a list with one item for each message.
+    Without `payload_type`, the handler receives the message. With it, the handler receives the
+    payload, followed by the message if it takes two arguments. Unless `batch_size` is 0, each
+    argument is a list with one item for each message.
 
-    Raises InvalidArgument if JSON cannot be decoded to `value_type`, or if the handler cannot be
+    Raises InvalidArgument if JSON cannot be decoded to `payload_type`, or if the handler cannot be
     called in this way.
     """
-    prepare = _build_prepare(handler, value_type, batch)
-    return partial(_prepare_with_hooks, prepare) if hooks.installed_hooks else prepare
+    prepare: CallPreparer
+    if payload_type is None:
+        check_message_handler(handler)
+        prepare = _pass_message_list if batch_size else _pass_one_message
+    else:
+        prepare = _make_decoding_preparer(handler, payload_type, is_batch=bool(batch_size))
+    return partial(_prepare_with_tracing, prepare) if hooks.installed_hooks else prepare
 
 
-def _prepare_with_hooks(prepare: CallPreparer, messages: Sequence[BaseMessage]) -> PreparedCall:
-    """Wraps `prepare` to notify tracing hooks of the start and end of a handler call.
-
-    The handler runs between `prepare` and `to_results`, in the same thread or task.
-    """
-    notify_end = hooks.enter_handler_hooks(messages[0].queue, messages)
-    args, to_results = prepare(messages)
-
-    def to_results_and_notify(result: Any) -> list[HandlerResult]:
-        results = to_results(result)
-        notify_end(results)
-        return results
-
-    return args, to_results_and_notify
+def _pass_one_message(messages: Sequence[BaseMessage]) -> tuple[HandlerArgs, ResultMapper]:
+    args = (messages[0],)
+    return args, _map_single_result
 
 
-def _build_prepare(handler: Handler, value_type: Any, batch: int) -> CallPreparer:
-    if not callable(handler):
-        raise InvalidArgument(f"handler must be a function, got {type(handler).__name__}")
-    if is_generator(handler):
-        raise InvalidArgument("handler must not be a generator: calling it would do nothing")
-    argument_count = _argument_count(handler, 1 if value_type is None else 2)
-    if value_type is None:
-        if batch:
-            return lambda messages: ((messages,), partial(_batch_results, len(messages), {}))
-        return lambda messages: ((messages[0],), _single_result)
-    if argument_count == 2:
-        check_takes_message(handler, parameters_of(handler)[1], batch=bool(batch))
-    decode = make_decoder(value_type)
+def _pass_message_list(messages: Sequence[BaseMessage]) -> tuple[HandlerArgs, ResultMapper]:
+    args = (messages,)
+    return args, partial(_map_batch_results, passed_count=len(messages), decode_errors={})
 
-    def prepare(messages: Sequence[BaseMessage]) -> PreparedCall:
-        values: list[Any] = []
-        decoded_messages: list[BaseMessage] = []
+
+def _make_decoding_preparer(handler: Handler, payload_type: Any, *, is_batch: bool) -> CallPreparer:
+    """Returns the preparer for a handler that takes payloads."""
+    _check_callable(handler)
+    also_takes_message = _count_arguments(handler, available=2) == 2
+    if also_takes_message:
+        check_takes_message(handler, parameters_of(handler)[1], batch=is_batch)
+    decode = make_decoder(payload_type)
+
+    def decode_and_prepare(messages: Sequence[BaseMessage]) -> tuple[HandlerArgs, ResultMapper]:
+        payloads: list[Any] = []
+        valid_messages: list[BaseMessage] = []
         decode_errors: dict[int, HandlerResult] = {}
         for index, message in enumerate(messages):
             try:
-                values.append(decode_body(decode, message))
-                decoded_messages.append(message)
+                payloads.append(decode_body(decode, message))
+                valid_messages.append(message)
             except BaseException as error:
                 decode_errors[index] = error
-        if not values:
+        if not payloads:  # no call is made, so each message's result is its decode error
             return (), lambda _: [*decode_errors.values()]
-        # The slices leave out the messages if the handler takes only the decoded values.
-        if batch:
-            return (values, decoded_messages)[:argument_count], partial(
-                _batch_results, len(values), decode_errors
-            )
-        return (values[0], decoded_messages[0])[:argument_count], _single_result
+        args: HandlerArgs
+        if not is_batch:
+            args = (payloads[0], valid_messages[0]) if also_takes_message else (payloads[0],)
+            return args, _map_single_result
+        args = (payloads, valid_messages) if also_takes_message else (payloads,)
+        return args, partial(
+            _map_batch_results, passed_count=len(payloads), decode_errors=decode_errors
+        )
 
-    return prepare
-
-
-def _single_result(result: Any) -> list[HandlerResult]:
-    return [to_handler_result(result)]
+    return decode_and_prepare
 
 
-def _batch_results(
-    message_count: int, decode_errors: Mapping[int, HandlerResult], result: Any
+def _prepare_with_tracing(
+    prepare: CallPreparer, messages: Sequence[BaseMessage]
+) -> tuple[HandlerArgs, ResultMapper]:
+    """Wraps `prepare` so that the installed tracing hooks enclose the handler call.
+
+    The hooks are entered here, and exited when the results are mapped. The handler runs in between,
+    in the same thread or asyncio task.
+    """
+    exit_hooks = hooks.enter_handler_hooks(messages[0].queue, messages)
+    args, map_results = prepare(messages)
+
+    def map_results_and_exit_hooks(returned: Any) -> list[HandlerResult]:
+        results = map_results(returned)
+        exit_hooks(results)
+        return results
+
+    return args, map_results_and_exit_hooks
+
+
+def _map_single_result(returned: Any) -> list[HandlerResult]:
+    return [to_handler_result(returned)]
+
+
+def _map_batch_results(
+    returned: Any, *, passed_count: int, decode_errors: Mapping[int, HandlerResult]
 ) -> list[HandlerResult]:
     """Maps what a batch handler returned or raised to a result for each message.
 
-    A returned list must have one entry for each of the `message_count` messages that the handler
-    received; any other value applies to all of them. The handler did not receive the messages that
-    could not be decoded. Their results are in `decode_errors`, by their index in the whole batch.
+    A returned list must have one entry for each of the `passed_count` messages that the handler
+    received. Any other value applies to all of them. The handler did not receive the messages that
+    could not be decoded; `decode_errors` has their results, by their index in the whole batch.
     """
-    if isinstance(result, list) and len(result) != message_count:
-        result = InvalidArgument(
-            f"the handler returned a list of {len(result)} for {message_count} messages; return one"
+    if isinstance(returned, list) and len(returned) != passed_count:
+        returned = InvalidArgument(
+            f"the handler returned a list of {len(returned)} for {passed_count} messages; return one"
             " result per message, in order, or None"
         )
-    results = (
-        [*map(to_handler_result, result)]
-        if isinstance(result, list)
-        else [to_handler_result(result)] * message_count
-    )
+    if isinstance(returned, list):
+        results = [*map(to_handler_result, returned)]
+    else:
+        results = [to_handler_result(returned)] * passed_count
     for index, decode_error in decode_errors.items():
         results.insert(index, decode_error)
     return results
 
 
 def annotated_payload_type(handler: Handler) -> type | None:
-    """Returns the class in the annotation of the handler's first parameter, if that clearly is not
-    a message type."""
-    for first in parameters_of(handler)[:1]:
-        value_type = resolve_annotation(handler, first.annotation)
-        if (
-            isinstance(value_type, type)
-            and value_type is not list
-            and not may_be_message(value_type)
-        ):
-            return value_type
-    return None
+    """Returns the class with which the handler's first parameter is annotated. Returns None if the
+    parameter might be meant for the message, or for a list of messages."""
+    parameters = parameters_of(handler)
+    if not parameters:
+        return None
+    annotation = resolve_annotation(handler, parameters[0].annotation)
+    if not isinstance(annotation, type) or annotation is list or may_be_message(annotation):
+        return None
+    return annotation
+
+
+def check_message_handler(handler: Handler) -> None:
+    """Raises InvalidArgument unless the handler can be called with the message as its only
+    argument."""
+    _check_callable(handler)
+    _count_arguments(handler, available=1)
+
+
+def _check_callable(handler: Handler) -> None:
+    if not callable(handler):
+        raise InvalidArgument(f"handler must be a function, got {type(handler).__name__}")
+    if is_generator(handler):
+        raise InvalidArgument("handler must not be a generator: calling it would do nothing")
 
 
 def check_takes_message(
     handler: Handler, parameter: inspect.Parameter, *, batch: bool = False
 ) -> None:
     """Raises InvalidArgument if the parameter that gets the message is annotated as another
-    type."""
-    value_type = resolve_annotation(handler, parameter.annotation)
-    if not may_be_message(value_type, batch=batch):
-        noun, expected_annotation = (
-            ("messages", "list[mqlite.Delivery]") if batch else ("message", "mqlite.Delivery")
-        )
+    type. With `batch`, the parameter gets a list of messages."""
+    annotation = resolve_annotation(handler, parameter.annotation)
+    if not may_be_message(annotation, batch=batch):
+        noun = "messages" if batch else "message"
+        expected_annotation = "list[mqlite.Delivery]" if batch else "mqlite.Delivery"
         raise InvalidArgument(
             f"handler parameter {parameter.name!r} would get the {noun}, but is annotated as"
-            f" {inspect.formatannotation(value_type)}; annotate it as {expected_annotation}, give it a"
+            f" {inspect.formatannotation(annotation)}; annotate it as {expected_annotation}, give it a"
             " default, or make it a field of the value that is sent"
         )
 
 
-def _argument_count(handler: Handler, available: int) -> int:
+def _count_arguments(handler: Handler, *, available: int) -> int:
     """Returns how many arguments to pass to the handler: the number of its required positional
     parameters, but at least one. Raises InvalidArgument if the handler accepts no argument, or
     requires more than `available`."""
@@ -179,10 +198,11 @@ def _argument_count(handler: Handler, available: int) -> int:
         signature = effective_signature(handler)
     except (TypeError, ValueError):  # a callable that is implemented in C may have no signature
         return 1
-    declared = signature.parameters.values()
-    argument_count = max(
-        sum(p.kind in POSITIONAL_KINDS and p.default is p.empty for p in declared), 1
+    required_count = sum(
+        parameter.kind in POSITIONAL_KINDS and parameter.default is parameter.empty
+        for parameter in signature.parameters.values()
     )
+    argument_count = max(required_count, 1)
     try:
         signature.bind(*[None] * min(argument_count, available))
     except TypeError as error:
@@ -192,8 +212,8 @@ def _argument_count(handler: Handler, available: int) -> int:
 
 
 def decode_body(decode: Callable[[bytes], Any], message: BaseMessage) -> Any:
-    """Decodes the body. Raises InvalidPayload, which names the invalid field but does not quote the
-    body."""
+    """Returns the message's payload. Raises InvalidPayload, which names the invalid field but does
+    not quote the body."""
     try:
         return decode(to_utf8_without_bom(message.body))
     except (msgspec.DecodeError, ValueError, RecursionError) as error:

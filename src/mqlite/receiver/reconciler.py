@@ -1,6 +1,7 @@
-"""Makes the stored schedules match the cron functions and periodic tasks in the code.
+"""Makes the schedules in the database match those that the application declares in its code.
 
-A `RequestGenerator` generator yields database requests, and is sent their results.
+The functions here are generators that yield database requests and are sent the responses, so that
+sync and async callers can share them.
 """
 
 from __future__ import annotations
@@ -21,25 +22,27 @@ _suspended = False
 
 
 def set_suspended(suspended: bool) -> None:
-    """Turns `reconcile` off or on for the whole process.
+    """While `suspended` is true, `reconcile` does nothing in this process.
 
-    A child process that joins a running worker turns it off, because its code may be older than the
-    stored schedules. The flag is global because the application may call `App.prepare` during its
-    import.
+    A child process that joins a running worker suspends it, because its code may be older than the
+    stored schedules. The flag is global because merely importing the application can call
+    `reconcile`, through `App.prepare`.
     """
     global _suspended
     _suspended = suspended
 
 
 class DeclaredSchedules(ABC):
-    """The declared (`configs`) schedules of one kind, with rules to update and delete them."""
+    """The schedules that the code declares, and the rules for updating and deleting stored ones.
+    There is one subclass for cron functions, and one for periodic tasks."""
 
     configs: Schedules
+    """The declared schedules."""
 
     def prepare(
         self, existing_schedules: Mapping[tuple[str, str], Schedule]
     ) -> RequestGenerator[None]:
-        """Runs before any schedule changes, and may raise."""
+        """Runs before any schedule is changed. An override can raise to prevent all changes."""
         yield from ()  # a generator, so that an override can yield requests
 
     def is_outdated(self, existing: Schedule) -> RequestGenerator[bool]:
@@ -57,10 +60,12 @@ class DeclaredSchedules(ABC):
 
 
 def reconcile(declared: DeclaredSchedules) -> RequestGenerator[None]:
-    """Create, update and delete schedules. Several processes may do so concurrently."""
+    """Creates, updates and deletes stored schedules to match `declared`. Several processes may do
+    so concurrently."""
     if _suspended:
         return
-    existing_schedules = {(each.queue, each.name): each for each in (yield from list_schedules())}
+    stored = yield from list_schedules()
+    existing_schedules = {(schedule.queue, schedule.name): schedule for schedule in stored}
     yield from declared.prepare(existing_schedules)
     for (queue, name), config in declared.configs.items():
         existing = existing_schedules.pop((queue, name), None)
@@ -72,6 +77,7 @@ def reconcile(declared: DeclaredSchedules) -> RequestGenerator[None]:
                     queue=queue, name=name, schedule=config, version=existing.version
                 )
                 declared.log_update(existing)
+    # The loop above has removed the declared schedules, so only undeclared ones are left.
     for (queue, name), schedule in existing_schedules.items():
         if declared.is_obsolete(schedule):
             with suppress(NotFound):

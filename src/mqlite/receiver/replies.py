@@ -40,16 +40,16 @@ def build_reply(request: BaseMessage, outcome: Complete) -> OutMessage | None:
     try:
         return message(json=outcome.answer, correlation_id=request.correlation_id)
     except Exception as error:  # encoding runs the value's own code
-        why = escape_to_one_line(f"{type(error).__name__}: {error}")[:_MAX_ERROR_CHARS]
-        log.warning("cannot reply to %r: %s", request.reply_to, why)
-        return build_error_reply(request, why)
+        reason = escape_to_one_line(f"{type(error).__name__}: {error}")[:_MAX_ERROR_CHARS]
+        log.warning("cannot reply to %r: %s", request.reply_to, reason)
+        return build_error_reply(request, reason)
 
 
-def build_error_reply(request: BaseMessage, why: str) -> OutMessage | None:
+def build_error_reply(request: BaseMessage, reason: str) -> OutMessage | None:
     """Builds the error reply for `mq.call`. Returns None for other senders."""
     if not request.reply_to.startswith(REPLY_QUEUE_PREFIX):
         return None
-    return message(correlation_id=request.correlation_id, properties={ERROR_PROPERTY: why})
+    return message(correlation_id=request.correlation_id, properties={ERROR_PROPERTY: reason})
 
 
 def send_replies(mq: BaseMQ, claims: Iterable[Claim]) -> None:

@@ -1,4 +1,8 @@
-"""Reports a receiver's events to the log or to `on_error`, and counts messages by outcome."""
+"""Reports what happens in a receiver, and counts its messages by outcome.
+
+Failures go to the application's `on_error` callback if there is one. Everything else goes to the
+logger "mqlite.receiver".
+"""
 
 from __future__ import annotations
 
@@ -19,18 +23,17 @@ OnError = Callable[[BaseException, BaseMessage | None], object]
 HANDLER_FAILED: Final = "handler failed"
 
 log: Final = get_logger("mqlite.receiver")
-# A record about a message is logged with `extra=about(message)`. The filter `expand_job_attributes` turns that
-# into attributes of the record that describe the job.
 log.addFilter(expand_job_attributes)
 _PARENT_LOGGER: Final = logging.getLogger("mqlite")
 _OWN_FILTERS: Final = [sanitize, expand_job_attributes]
 
 
-def _only_handler() -> LineHandler | None:
-    """Returns mqlite's own log handler if no other handler, filter or hook would see or change a
-    record of `log`; otherwise None."""
-    handlers = logging.root.handlers
-    if len(handlers) != 1 or type(handler := handlers[0]) is not LineHandler:
+def _sole_default_log_handler() -> LineHandler | None:
+    """Returns the log handler that mqlite installed, provided that the application has not
+    customized logging. Returns None if anything else would see or change a record of `log`."""
+    root_handlers = logging.root.handlers
+    handler = root_handlers[0] if len(root_handlers) == 1 else None
+    if type(handler) is not LineHandler:
         return None
     is_default_setup = (
         not (log.handlers or _PARENT_LOGGER.handlers or handler.filters or handler.level)
@@ -67,11 +70,7 @@ class Counts(msgspec.Struct, frozen=True):
 
 
 class Reporter:
-    """Reports the events of one queue.
-
-    Failures go to `on_error`, one call at a time, or to the log if there is no `on_error`. Other
-    events are only logged.
-    """
+    """Reports the events of one queue, from any thread. `on_error` gets one call at a time."""
 
     def __init__(self, queue: str, on_error: OnError | None) -> None:
         self._queue = queue
@@ -80,34 +79,34 @@ class Reporter:
         self._counts_lock = new_lock()
         self._counts = dict.fromkeys(Counts.__struct_fields__, 0)
 
-    def report_message_error(self, what: str, error: BaseException, message: BaseMessage) -> None:
-        """Reports a failure that concerns one message. `what` describes it, such as "lease
-        lost"."""
-        # Only a handler's failure is logged with its traceback.
-        exc_info_error = error if what == HANDLER_FAILED else None
-        self._report(f"{what}: {self._describe(message)}", error, message, exc_info_error)
+    def report_message_error(
+        self, summary: str, error: BaseException, message: BaseMessage
+    ) -> None:
+        """Reports a failure that concerns one message, with a summary such as "lease lost"."""
+        self._report_error(
+            f"{summary}: {self._describe(message)}",
+            error,
+            message=message,
+            with_traceback=summary == HANDLER_FAILED,
+        )
 
-    def report_queue_error(self, what: str, error: BaseException) -> None:
-        """Reports a failure of the whole queue. `what` precedes the queue's name, such as "stopped
-        receiving from"."""
-        self._report(f"{what} {self._queue!r}", error, None, None)
+    def report_queue_error(self, prefix: str, error: BaseException) -> None:
+        """Reports a failure of the whole queue. `prefix` is the text before the queue's name, such
+        as "stopped receiving from"."""
+        self._report_error(f"{prefix} {self._queue!r}", error, message=None, with_traceback=False)
 
-    def _report(
+    def _report_error(
         self,
         description: str,
         error: BaseException,
+        *,
         message: BaseMessage | None,
-        exc_info_error: BaseException | None,
+        with_traceback: bool,
     ) -> None:
-        if not self.call_on_error(error, message):
-            self.log(
-                logging.WARNING,
-                "%s: %s",
-                description,
-                error,
-                exc_info=exc_info_error,
-                message=message,
-            )
+        if self.call_on_error(error, message):
+            return
+        exc_info = error if with_traceback else None
+        self.log(logging.WARNING, "%s: %s", description, error, exc_info=exc_info, message=message)
 
     def call_on_error(self, error: BaseException, message: BaseMessage | None) -> bool:
         """Calls `on_error`, and returns False if there is none."""
@@ -129,37 +128,41 @@ class Reporter:
         exc_info: Any = None,
         message: BaseMessage | None = None,
     ) -> None:
-        """Writes a log record, which may concern the queue message `message`. Errors in logging are
-        suppressed, so that they cannot end a dispatcher thread."""
+        """Logs `text % values`. If the record is about a queue message, pass it as `message`, to
+        add its job's attributes.
+
+        Errors in logging are suppressed, so that they cannot end one of the receiver's threads.
+        """
         with suppress(Exception):
             extra = None if message is None else log_extra_for(message)
             log.log(level, text, *values, exc_info=exc_info, extra=extra)
 
     def log_started(self, message: BaseMessage) -> None:
-        redelivery = f", delivery {n}" if (n := message.delivery_count) > 1 else ""
-        self._log_info(message, f"started {self._describe(message)}{redelivery}")
+        redelivery = f", delivery {message.delivery_count}" if message.delivery_count > 1 else ""
+        self._log_start_or_end(message, f"started {self._describe(message)}{redelivery}")
 
-    def log_ended(self, message: BaseMessage, outcome: str, ms: int) -> None:
-        self._log_info(message, f"{outcome} {self._describe(message)} in {ms} ms")
+    def log_ended(self, message: BaseMessage, outcome: str, duration_ms: int) -> None:
+        self._log_start_or_end(message, f"{outcome} {self._describe(message)} in {duration_ms} ms")
 
-    def _log_info(self, message: BaseMessage, line: str) -> None:
-        """Logs a job's start or end.
+    def _log_start_or_end(self, message: BaseMessage, line: str) -> None:
+        """Logs the line at INFO level.
 
         Creating a log record takes longer than running a quick job. If only mqlite's own log
         handler would see the record, the line is therefore written directly to that log handler.
         """
-        if handler := _only_handler():
-            handler.write_info(line)
+        if log_handler := _sole_default_log_handler():
+            log_handler.write_info(line)
         else:
             self.log(logging.INFO, "%s", line, message=message)
 
     def report_canceled(self, message: BaseMessage) -> None:
+        """Counts and logs a message whose job was canceled."""
         self.increment_count("canceled")
         self.log(logging.INFO, "%s was canceled", self._describe(message), message=message)
 
-    def report_dead_letter(self, message: BaseMessage, why: str) -> None:
+    def report_dead_letter(self, message: BaseMessage, reason: str) -> None:
         text = "job failed: %s: %s" if message.job_id else "dead-lettered %s: %s"
-        self.log(logging.WARNING, text, self._describe(message), why, message=message)
+        self.log(logging.WARNING, text, self._describe(message), reason, message=message)
 
     def _describe(self, message: BaseMessage) -> str:
         task = f", {message.subject[:255]!r}" if message.subject else ""
@@ -167,7 +170,7 @@ class Reporter:
         return f"message {message.seq_number} of {self._queue!r}{job}"
 
     def increment_count(self, name: str, number: int = 1) -> None:
-        """Adds to the field `name` of the counts."""
+        """Adds `number` to the field of `Counts` that is called `name`."""
         with self._counts_lock:
             self._counts[name] += number
 

@@ -20,8 +20,7 @@ def encode_result(message: Any, value: Any) -> msgspec.Raw | None:
     report its limit.
     """
     encoded = checks.encode_result(value, max_bytes=MAX_CONFIGURABLE_RESULT_BYTES)
-    # Every queue accepts `DEFAULT_MAX_RESULT_BYTES`, so only a larger result needs a request for the
-    # configured limit, which is at most `MAX_CONFIGURABLE_RESULT_BYTES`.
+    # The configured limit is never below the default, so only a larger result needs to look it up.
     if encoded is not None and len(encoded) > DEFAULT_MAX_RESULT_BYTES:
         checks.check_result_size(len(encoded), _configured_result_limit(message))
     return encoded

@@ -1,5 +1,7 @@
-"""Routes select the handler and its rules for each message, in a queue that carries several kinds
-of work, such as tasks."""
+"""Lets one queue have several handlers, as a queue of tasks does.
+
+Such a queue has a `Router`, which returns a `Route` for each message.
+"""
 
 from __future__ import annotations
 
@@ -12,21 +14,23 @@ from mqlite.receiver.outcomes import Handler, Outcome
 
 
 class Route(NamedTuple):
-    """The handler of one message, a plain or a coroutine function, and its rules."""
+    """How to run one message: its handler, its timeout and what to do if it fails."""
 
     handler: Handler
+    """A plain function or a coroutine function."""
     timeout_ms: int = 0
     """0 means the timeout that is set for the queue."""
     may_restart_after_crash: bool = True
     """Whether the message may be started again after its process died."""
     decide_failure_outcome: Callable[[BaseMessage, BaseException], Outcome] | None = None
-    """Decides the outcome of a failed attempt: an exception, a timeout or a crash."""
+    """Chooses the outcome, such as a retry, after the handler has raised, timed out or crashed. If
+    it is None, the message is retried after the queue's `retry_delay`."""
     reported_max_attempts: int = 0
-    """The number of attempts that reports show; it is not enforced here. 0 means the queue's
-    limit."""
+    """The limit on attempts to show in the job's history, as in "attempt 2 of 5". It is only for
+    display. 0 means the queue's limit."""
     around_job_context: Callable[[Any], AbstractContextManager[object]] | None = None
-    """Takes the message, and returns a context manager that encloses the `around_job` hooks. It is
-    used only if there are such hooks."""
+    """Takes the message, and returns a context manager that encloses the application's
+    `around_job` hooks. It is used only if there are such hooks."""
     omit_attempt_logs: bool = False
     """Whether to omit the log lines for the start and end of the attempt."""
 

@@ -1,6 +1,9 @@
-"""Creates and updates the schedules of functions that are declared with `workers.cron`.
+"""Creates and updates the schedules of the functions that are declared with `workers.cron`.
 
-A `RequestGenerator` generator yields requests to the database, and is sent their responses.
+Each cron function has its own queue, to which a stored schedule sends a message at every run. The
+schedule records which module declared it, so that two functions with the same name do not silently
+overwrite each other's schedule. Functions that return a `RequestGenerator` yield database requests,
+and are sent the responses.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from msgspec.structs import replace
 from mqlite.api.messages import BaseMessage
 from mqlite.errors import InvalidArgument
 from mqlite.receiver.outcomes import Handler
-from mqlite.receiver.payloads import check_takes_message, make_call_preparer
+from mqlite.receiver.payloads import check_message_handler, check_takes_message
 from mqlite.receiver.reconciler import DeclaredSchedules, matches_config, reconcile
 from mqlite.receiver.signatures import (
     POSITIONAL_KINDS,
@@ -37,20 +40,21 @@ CRON_QUEUE_PREFIX: Final = "cron."
 _MODULE_PROPERTY: Final = "mqlite.module"
 """The property of a schedule's message that records which module declared it."""
 PERIODIC_TASK_PROPERTY: Final = "mqlite.periodic"
-"""The property that distinguishes a periodic task's schedule from one that an operator created."""
-_MARGIN_MS: Final = 10_000
-"""An update that only records a new module is put off if the next run is this near."""
+"""The property with which `mqlite.tasks` marks a periodic task's schedule, to distinguish it from
+one that an operator created."""
+_MIN_TIME_TO_NEXT_RUN_MS: Final = 10_000
+"""How far off a schedule's next run must be for an update that is not urgent."""
 
 _log: Final = logging.getLogger("mqlite.receiver")
 
 
 class CronFunction(NamedTuple):
-    """The schedule of a cron function, and the module that declares it. `has_explicit_name` is true if the
-    schedule was given an explicit name, and false if it takes the function's name."""
+    """The schedule of a cron function, and the module that declares it."""
 
     config: ScheduleConfig
     module: str
     has_explicit_name: bool
+    """False if the schedule takes its name from the function."""
 
     @property
     def config_with_module(self) -> ScheduleConfig:
@@ -75,8 +79,7 @@ def make_cron_handler(function: Handler) -> Handler:
     """Returns a handler that calls a cron function, passing the message if the function has a
     parameter for it. Raises InvalidArgument."""
     takes_message = _takes_message(function)
-    if takes_message:
-        make_call_preparer(function)  # only to validate its signature
+    _validate_cron_function(function, takes_message=takes_message)
 
     def call(message: BaseMessage) -> Any:
         # Hide mqlite's own bookkeeping from the function.
@@ -92,29 +95,42 @@ def make_cron_handler(function: Handler) -> Handler:
 def _takes_message(function: Handler) -> bool:
     """Returns whether to pass the message. An optional parameter with another purpose, as in `def
     cleanup(dry_run=False)`, does not receive it."""
-    # Returning True makes `make_cron_handler` validate a generator or another unusual callable.
-    if is_generator(function) or not inspect.isfunction(function):
+    if not inspect.isfunction(function):  # such as a method or a partial
         return True
-    declared = parameters_of(function)
-    if required := [p for p in declared if p.kind in POSITIONAL_KINDS and p.default is p.empty]:
-        check_takes_message(function, required[0])
+    parameters = parameters_of(function)
+    if not parameters:
+        return False
+    first = parameters[0]
+    if first.kind not in POSITIONAL_KINDS:
+        return first.kind is first.VAR_POSITIONAL
+    if first.default is first.empty:
         return True
-    if any(p.kind is p.KEYWORD_ONLY and p.default is p.empty for p in declared):
-        return True  # so that `make_cron_handler` rejects the function
-    # Without a named positional parameter, only `*args` can take the message.
-    if not declared or declared[0].kind not in POSITIONAL_KINDS:
-        return bool(declared) and declared[0].kind is declared[0].VAR_POSITIONAL
-    # The first parameter is optional. It gets the message only if it looks like `message=None`.
-    first = declared[0]
+    # An optional parameter gets the message only if it looks like `message=None`.
     return first.default is None and may_be_message(resolve_annotation(function, first.annotation))
+
+
+def _validate_cron_function(function: Handler, *, takes_message: bool) -> None:
+    """Raises InvalidArgument unless the function can be called with no argument or with the
+    message."""
+    if inspect.isfunction(function) and not is_generator(function):
+        required = [
+            parameter
+            for parameter in parameters_of(function)
+            if parameter.default is parameter.empty
+            and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        ]
+        if not required and not takes_message:
+            return
+        if required and required[0].kind in POSITIONAL_KINDS:
+            check_takes_message(function, required[0])  # checks its annotation
+    check_message_handler(function)
 
 
 def reconcile_cron_schedules(declared: Sequence[CronFunction]) -> RequestGenerator[None]:
     """Creates or updates these schedules and their queues.
 
-    A stored schedule that is not declared here causes a warning but is not deleted, because another
-    program on the same database might declare it. Raises InvalidArgument, before changing anything,
-    if a function would overwrite the schedule of another module.
+    Raises InvalidArgument, before changing anything, if a function would overwrite the schedule of
+    another module.
     """
     return reconcile(_CronFunctions(declared))
 
@@ -123,7 +139,10 @@ class _CronFunctions(DeclaredSchedules):
     """Tells `reconcile` which schedules should exist. Keys are (queue, schedule name)."""
 
     def __init__(self, declared: Sequence[CronFunction]) -> None:
-        self._functions = {(CRON_QUEUE_PREFIX + f.config.name, f.config.name): f for f in declared}
+        self._functions = {
+            (CRON_QUEUE_PREFIX + function.config.name, function.config.name): function
+            for function in declared
+        }
         self.configs = {
             key: function.config_with_module for key, function in self._functions.items()
         }
@@ -134,19 +153,22 @@ class _CronFunctions(DeclaredSchedules):
         """Checks that no schedule belongs to another module, and creates the missing queues."""
         for key, function in self._functions.items():
             if key in existing_schedules:
-                _check_owner(existing_schedules[key], function)
-        queues = {each.name for each in (yield ListQueues())} if self.configs else set()
+                _check_no_name_clash(existing_schedules[key], function)
+        if not self.configs:
+            return
+        existing_queues = {queue.name for queue in (yield ListQueues())}
         for queue, _ in self.configs:
-            if queue not in queues:
+            if queue not in existing_queues:
                 yield create_queue(queue)
 
     def is_outdated(self, existing: Schedule) -> RequestGenerator[bool]:
         return _needs_update(existing, self._functions[existing.queue, existing.name])
 
     def log_update(self, existing: Schedule) -> None:
-        _report_change(existing, self._functions[existing.queue, existing.name])
+        _warn_if_name_may_clash(existing, self._functions[existing.queue, existing.name])
 
     def is_obsolete(self, undeclared: Schedule) -> bool:
+        """Only warns, and never deletes, because another program might declare the schedule."""
         if undeclared.queue.startswith(CRON_QUEUE_PREFIX):
             _log.warning(
                 "schedule %s of queue %s still runs, but this worker has no function for it; if its"
@@ -157,27 +179,28 @@ class _CronFunctions(DeclaredSchedules):
         return False
 
 
-def _owner(schedule: Schedule) -> str:
+def _declaring_module(schedule: Schedule) -> str:
     """Returns the module that declared the schedule; "" if an operator or an earlier version
     created it."""
     return schedule.message.properties.get(_MODULE_PROPERTY, "")
 
 
-def _check_owner(existing: Schedule, function: CronFunction) -> None:
+def _check_no_name_clash(existing: Schedule, function: CronFunction) -> None:
     """Raises InvalidArgument if the stored schedule belongs to a function in another module.
 
     There is no error if the settings are equal, or if the schedule's name was given explicitly. The
     function is then assumed to have moved from the other module.
     """
+    stored_module = _declaring_module(existing)
     if (
         function.has_explicit_name
-        or _owner(existing) in ("", function.module)
+        or stored_module in ("", function.module)
         or _same_settings(existing, function.config)
     ):
         return
     raise InvalidArgument(
         f"schedule {existing.name!r} ({existing.cron!r}) belongs to a function in module"
-        f" {_owner(existing)!r}, and module {function.module!r} declares it differently; give this"
+        f" {stored_module!r}, and module {function.module!r} declares it differently; give this"
         f" function another name with cron(..., name=...), or name={existing.name!r} if it has moved"
     )
 
@@ -185,28 +208,29 @@ def _check_owner(existing: Schedule, function: CronFunction) -> None:
 def _needs_update(existing: Schedule, function: CronFunction) -> RequestGenerator[bool]:
     if not _same_settings(existing, function.config):
         return True
-    if _owner(existing) == function.module:
+    if _declaring_module(existing) == function.module:
         return False
     # Only the recorded module differs. An update computes the next run from now, so it would skip a
     # run that is due. If a run is near, leave the update to a later start of the worker.
     now: int = yield READ_CLOCK
-    return existing.next_run_at_ms > now + _MARGIN_MS
+    return existing.next_run_at_ms > now + _MIN_TIME_TO_NEXT_RUN_MS
 
 
-def _report_change(existing: Schedule, function: CronFunction) -> None:
+def _warn_if_name_may_clash(existing: Schedule, function: CronFunction) -> None:
     """Warns of a change that might mean that two functions share a schedule name.
 
     A changed cron expression is reported even within one module, because two programs can have
     modules of the same name.
     """
-    config, owner = function.config, _owner(existing)
+    config = function.config
+    old_module = _declaring_module(existing)
     if (existing.cron, existing.timezone) != (config.cron, config.timezone):
         change = (
             f"changed from {existing.cron!r} ({existing.timezone})"
             f" to {config.cron!r} ({config.timezone})"
         )
-    elif owner not in ("", function.module):
-        change = f"moved from module {owner!r} to {function.module!r}"
+    elif old_module not in ("", function.module):
+        change = f"moved from module {old_module!r} to {function.module!r}"
     else:
         return
     _log.warning(
@@ -219,5 +243,5 @@ def _report_change(existing: Schedule, function: CronFunction) -> None:
 def _same_settings(schedule: Schedule, config: ScheduleConfig) -> bool:
     """Returns whether the settings are equal, ignoring the recorded module."""
     properties = {k: v for k, v in schedule.message.properties.items() if k != _MODULE_PROPERTY}
-    stored = replace(schedule, message=replace(schedule.message, properties=properties))
-    return matches_config(stored, config)
+    without_module = replace(schedule, message=replace(schedule.message, properties=properties))
+    return matches_config(without_module, config)

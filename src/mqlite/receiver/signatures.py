@@ -1,29 +1,35 @@
 """Inspects the parameters and annotations of handlers, looking through their decorators.
 
-A wrapper is the function that a decorator returns, and the inner function is its `__wrapped__`.
-`inspect.signature` reports the inner function's parameters, which is wrong if the wrapper adds or
-removes arguments. `wrappers.analyze_wrapper` finds out how a wrapper calls the inner function.
+A decorator returns a *wrapper*, which calls the *inner* function (its `__wrapped__`).
+`inspect.signature` reports the inner function's parameters. That is wrong if, for example, the
+wrapper opens a session and passes it as the first argument. `effective_signature` corrects for
+this, using the analysis of the wrapper's source in `wrappers`.
 """
 
 from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from inspect import Parameter, Signature
 from types import MethodType, SimpleNamespace, UnionType
-from typing import Any, Final, Union, get_args, get_origin, get_type_hints
+from typing import TYPE_CHECKING, Any, Final, Union, get_args, get_origin, get_type_hints
 
 from mqlite.api.messages import BaseMessage
 from mqlite.receiver.outcomes import Handler
 
+if TYPE_CHECKING:
+    from mqlite.receiver.wrappers import Forwarding
+
 POSITIONAL_KINDS: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+_VARIADIC_KINDS: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 SUPPLIED_BY_DECORATOR: Final = object()
 """A placeholder default, which makes a parameter optional because a decorator might supply it."""
 
 undecorated_signature: Callable[..., Signature] = inspect.signature
+"""`inspect.signature`, made safe for annotations that cannot be evaluated."""
 if sys.version_info >= (3, 14):
     from annotationlib import Format
 
@@ -32,7 +38,7 @@ if sys.version_info >= (3, 14):
     undecorated_signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
 
 
-def _inner(handler: Any) -> Any:
+def _unwrap_once(handler: Any) -> Any:
     """Returns the callable inside a partial, method, wrapper or callable object; None for anything
     else."""
     if isinstance(handler, partial):
@@ -46,156 +52,192 @@ def _inner(handler: Any) -> Any:
 
 
 def is_wrapped(handler: Any) -> bool:
-    """Returns whether the handler has a decorator, which can observe whether arguments are passed
-    by position or by keyword."""
-    return handler is not None and (hasattr(handler, "__wrapped__") or is_wrapped(_inner(handler)))
-
-
-def _behaves_like(handler: Any, test: Callable[[Any], bool]) -> bool:
-    """Returns whether the handler satisfies `test`, or returns the result of an inner function that
-    satisfies it."""
-    if test(handler) or (callable(handler) and test(type(handler).__call__)):
-        return True
-    if (inner := _inner(handler)) is None or not _behaves_like(inner, test):
+    """Returns whether the handler, or any callable inside it, is a decorator's wrapper."""
+    if handler is None:
         return False
-    if isinstance(handler, partial | MethodType) or not hasattr(handler, "__wrapped__"):
-        return True
-    from mqlite.receiver.wrappers import analyze_wrapper
-
-    return bool((forwarded := analyze_wrapper(handler)) and forwarded.returns_result)
+    return hasattr(handler, "__wrapped__") or is_wrapped(_unwrap_once(handler))
 
 
 def is_async(handler: Handler) -> bool:
     """Returns whether the handler's result must be awaited."""
-    return _behaves_like(handler, inspect.iscoroutinefunction)
+    return _result_comes_from(handler, inspect.iscoroutinefunction)
 
 
 def is_generator(handler: Handler) -> bool:
     """Returns whether calling the handler only creates a generator, sync or async."""
-    return _behaves_like(handler, inspect.isgeneratorfunction) or _behaves_like(
-        handler, inspect.isasyncgenfunction
-    )
+    if _result_comes_from(handler, inspect.isgeneratorfunction):
+        return True
+    return _result_comes_from(handler, inspect.isasyncgenfunction)
+
+
+def _result_comes_from(handler: Any, is_function_kind: Callable[[Any], bool]) -> bool:
+    """Returns whether the handler's return value is produced by a certain kind of function.
+
+    That function can be the handler itself, or an inner function whose result is passed through.
+    """
+    if is_function_kind(handler):
+        return True
+    if callable(handler) and is_function_kind(type(handler).__call__):
+        return True
+    inner = _unwrap_once(handler)
+    if inner is None or not _result_comes_from(inner, is_function_kind):
+        return False
+    # A partial, a method and a callable object always pass the result through. A wrapper might not:
+    # it could run a coroutine to its end, for example.
+    if isinstance(handler, partial | MethodType) or not hasattr(handler, "__wrapped__"):
+        return True
+    from mqlite.receiver.wrappers import analyze_wrapper
+
+    forwarding = analyze_wrapper(handler)
+    return forwarding is not None and forwarding.returns_result
 
 
 def effective_signature(handler: Any, *, lenient: bool = False) -> Signature:
     """Returns the signature with which the handler must be called, allowing for arguments that its
     decorators supply or consume.
 
-    With `lenient`, if a wrapper might supply unknown arguments, the parameters behind its `*args`
-    and `**kwargs` become optional. Raises TypeError and ValueError, as `inspect.signature` does.
+    Some wrappers cannot be fully analyzed, so they might supply any argument. With `lenient`, the
+    parameters that such a wrapper takes through `*args` or `**kwargs` are reported as optional.
+    Raises TypeError and ValueError, as `inspect.signature` does.
     """
-    declared = undecorated_signature(handler)
+    declared_signature = undecorated_signature(handler)
     if not is_wrapped(handler):
-        return declared
-    inner = _inner(handler)
-    # Trust a `__signature__` that the decorator has set, but not one that `wraps` has copied.
-    explicit_signature = getattr(handler, "__signature__", None)
-    if explicit_signature is not None and explicit_signature is not getattr(
-        inner, "__signature__", None
-    ):
-        return declared
-
-    # A partial or a method binds some arguments of the inner callable. To find the parameters that
-    # remain, bind the same arguments to a dummy function that has the inner signature.
-    def stand_in() -> None: ...
-
-    vars(stand_in)["__signature__"] = signature = effective_signature(inner, lenient=lenient)
+        return declared_signature
+    inner = _unwrap_once(handler)
+    if _has_own_signature_attribute(handler, inner):
+        return declared_signature
+    inner_signature = effective_signature(inner, lenient=lenient)
+    # A partial or a method binds some arguments. To find the parameters that remain, bind the same
+    # arguments to a dummy function.
     if isinstance(handler, partial):
-        return undecorated_signature(partial(stand_in, *handler.args, **handler.keywords))
+        dummy = _dummy_function(inner_signature)
+        return undecorated_signature(partial(dummy, *handler.args, **handler.keywords))
     if type(handler) is MethodType:
-        return undecorated_signature(MethodType(stand_in, handler.__self__))
+        dummy = _dummy_function(inner_signature)
+        return undecorated_signature(MethodType(dummy, handler.__self__))
     # A callable object and `functools.lru_cache` pass their arguments on unchanged.
     if not hasattr(handler, "__wrapped__") or hasattr(type(handler), "cache_info"):
-        return signature
-    return _wrapper_signature(handler, signature, lenient)
+        return inner_signature
+    return _wrapper_signature(handler, inner_signature, lenient=lenient)
 
 
-def _wrapper_signature(wrapper: Any, inner: Signature, lenient: bool) -> Signature:
-    """Returns the signature with which a wrapper must be called. `inner` is the signature of its
-    inner function."""
+def _has_own_signature_attribute(handler: Any, inner: Any) -> bool:
+    """Returns whether a decorator has set `__signature__`, and not just copied it from `inner`."""
+    signature = getattr(handler, "__signature__", None)
+    return signature is not None and signature is not getattr(inner, "__signature__", None)
+
+
+def _dummy_function(signature: Signature) -> Callable[..., None]:
+    def dummy() -> None: ...
+
+    dummy.__signature__ = signature  # type: ignore[attr-defined]
+    return dummy
+
+
+def _wrapper_signature(wrapper: Any, inner_signature: Signature, *, lenient: bool) -> Signature:
+    """Returns the signature with which a wrapper must be called."""
     from mqlite.receiver.wrappers import Forwarding, analyze_wrapper, python_function_of
 
-    wrapper_function = python_function_of(wrapper)
-    wrapper_parameters = [
-        *undecorated_signature(
-            wrapper_function or _takes_all, follow_wrapped=False
-        ).parameters.values()
-    ]
-    kinds = {each.kind for each in wrapper_parameters}
-    named_parameters = [
-        each
-        for each in wrapper_parameters
-        if each.kind in (*POSITIONAL_KINDS, Parameter.KEYWORD_ONLY)
-    ]
-    wrapper_positional = tuple(
-        each.name for each in named_parameters if each.kind in POSITIONAL_KINDS
-    )
-    # If the source cannot be analyzed, assume that the wrapper passes these on in order.
-    forwarded = analyze_wrapper(wrapper) or Forwarding(wrapper_positional)
-    inner_positional = [
-        each.name for each in inner.parameters.values() if each.kind in POSITIONAL_KINDS
-    ]
-    # Maps each inner parameter that the wrapper passes explicitly to the name of the wrapper's
-    # variable that provides the value, or to "" if the value is another kind of expression.
-    source_by_inner_name = dict(zip(inner_positional, forwarded.positional, strict=False)) | dict(
-        forwarded.keywords
-    )
+    wrapper_function = python_function_of(wrapper) or _accepts_any_arguments
+    own_signature = undecorated_signature(wrapper_function, follow_wrapped=False)
+    # If the source cannot be analyzed, assume that the wrapper passes its arguments on in order.
+    forwarding = analyze_wrapper(wrapper) or Forwarding(positional=_positional_names(own_signature))
 
-    # `functools.wraps` has overwritten the wrapper's annotations, so each of its parameters takes
-    # the annotation of the inner parameter to which it is passed.
-    inner_name_by_source = {variable: name for name, variable in source_by_inner_name.items()}
-    accepted: dict[str, Parameter] = {}
-    for each in named_parameters:
-        inner_parameter = inner.parameters.get(inner_name_by_source.get(each.name, each.name))
-        accepted[each.name] = each.replace(
-            annotation=inner_parameter.annotation if inner_parameter else each.empty
+    # The caller can pass the parameters that the wrapper names,
+    parameters = _named_wrapper_parameters(own_signature, inner_signature, forwarding)
+    # the inner parameters to which the wrapper's `*args` and `**kwargs` lead,
+    for parameter in _passed_through_parameters(own_signature, inner_signature, forwarding):
+        may_be_supplied = parameter.name in forwarding.optional_keywords or (
+            lenient and not forwarding.is_exhaustive
         )
-
-    # The remaining inner parameters are reachable through the wrapper's `*args` and `**kwargs`.
-    takes_args, takes_kwargs = Parameter.VAR_POSITIONAL in kinds, Parameter.VAR_KEYWORD in kinds
-    for each in inner.parameters.values():
-        if each.name in source_by_inner_name or each.name in accepted:
-            # The wrapper passes or declares this parameter itself. If it is positional and the
-            # wrapper does not pass it by position, the next value in `*args` would land on it.
-            # Later parameters are then reachable only by keyword.
-            takes_args &= (
-                each.name in inner_positional[: len(forwarded.positional)]
-                or each.name not in inner_positional
-            )
-            continue
-        kind = each.kind
-        if kind is Parameter.POSITIONAL_OR_KEYWORD and not takes_args:
-            kind = Parameter.KEYWORD_ONLY
-        # Kinds are ordered as in a signature, so `>=` means keyword-only or `**kwargs`.
-        is_reachable = takes_kwargs if kind >= Parameter.KEYWORD_ONLY else takes_args
-        if is_reachable:
-            may_be_supplied = each.name in forwarded.optional_keywords or (
-                lenient and not forwarded.is_exhaustive
-            )
-            accepted[each.name] = (_optional(each) if may_be_supplied else each).replace(kind=kind)
-    # Add the keywords that the wrapper takes out of `kwargs` for its own use.
-    for name in forwarded.removed_keywords:
+        parameters[parameter.name] = _make_optional(parameter) if may_be_supplied else parameter
+    # and the keywords that the wrapper takes out of `kwargs` for its own use.
+    for name in forwarding.removed_keywords:
         with suppress(ValueError):  # the key is not a valid identifier
-            accepted.setdefault(
-                name, Parameter(name, Parameter.KEYWORD_ONLY, default=SUPPLIED_BY_DECORATOR)
-            )
-
-    ordered = sorted(accepted.values(), key=lambda each: each.kind)
-    for index, each in enumerate(ordered[1:], 1):
-        if each.kind in POSITIONAL_KINDS and ordered[index - 1].default is not each.empty:
-            # Python allows no required parameter after one with a default.
-            ordered[index] = _optional(each)
-    return inner.replace(parameters=ordered)
+            keyword = Parameter(name, Parameter.KEYWORD_ONLY, default=SUPPLIED_BY_DECORATOR)
+            parameters.setdefault(name, keyword)
+    return inner_signature.replace(parameters=_arrange_for_signature(parameters.values()))
 
 
-def _takes_all(*args: Any, **kwargs: Any) -> None:
+def _accepts_any_arguments(*args: Any, **kwargs: Any) -> None:
     """Stands in for a wrapper that is not written in Python."""
 
 
-def _optional(parameter: Parameter) -> Parameter:
-    variadic = parameter.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
-    required = parameter.default is parameter.empty and not variadic
-    return parameter.replace(default=SUPPLIED_BY_DECORATOR) if required else parameter
+def _positional_names(signature: Signature) -> tuple[str, ...]:
+    parameters = signature.parameters.values()
+    return tuple(parameter.name for parameter in parameters if parameter.kind in POSITIONAL_KINDS)
+
+
+def _explicit_arguments(inner_signature: Signature, forwarding: Forwarding) -> dict[str, str]:
+    """Returns the inner parameters that the wrapper passes explicitly. Each maps to the name of the
+    wrapper's variable that is passed, or to "" for any other expression."""
+    by_position = zip(_positional_names(inner_signature), forwarding.positional, strict=False)
+    return dict(by_position) | dict(forwarding.keywords)
+
+
+def _named_wrapper_parameters(
+    own_signature: Signature, inner_signature: Signature, forwarding: Forwarding
+) -> dict[str, Parameter]:
+    """Returns the wrapper's parameters other than `*args` and `**kwargs`, by name.
+
+    `functools.wraps` has overwritten their annotations, so each takes the annotation of the inner
+    parameter to which it is passed.
+    """
+    explicit_arguments = _explicit_arguments(inner_signature, forwarding)
+    passed_to = {variable: inner_name for inner_name, variable in explicit_arguments.items()}
+    parameters = {}
+    for name, parameter in own_signature.parameters.items():
+        if parameter.kind not in _VARIADIC_KINDS:
+            inner_parameter = inner_signature.parameters.get(passed_to.get(name, name))
+            annotation = inner_parameter.annotation if inner_parameter else Parameter.empty
+            parameters[name] = parameter.replace(annotation=annotation)
+    return parameters
+
+
+def _passed_through_parameters(
+    own_signature: Signature, inner_signature: Signature, forwarding: Forwarding
+) -> Iterator[Parameter]:
+    """Yields the inner parameters that a caller can reach through the wrapper's `*args` and
+    `**kwargs`."""
+    own_parameters = own_signature.parameters.values()
+    own_kinds = {parameter.kind for parameter in own_parameters}
+    reachable_by_position = Parameter.VAR_POSITIONAL in own_kinds
+    reachable_by_keyword = Parameter.VAR_KEYWORD in own_kinds
+    handled_by_wrapper = {
+        *_explicit_arguments(inner_signature, forwarding),
+        *(parameter.name for parameter in own_parameters if parameter.kind not in _VARIADIC_KINDS),
+    }
+    filled_from_args = _positional_names(inner_signature)[len(forwarding.positional) :]
+
+    for parameter in inner_signature.parameters.values():
+        if parameter.name in handled_by_wrapper:
+            if parameter.name in filled_from_args:
+                # A further value in `*args` would land on this parameter, and collide with the
+                # wrapper's value. So the parameters after it can be passed only by keyword.
+                reachable_by_position = False
+        elif parameter.kind in (Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD):
+            if reachable_by_keyword:
+                yield parameter
+        elif reachable_by_position:
+            yield parameter
+        elif reachable_by_keyword and parameter.kind is Parameter.POSITIONAL_OR_KEYWORD:
+            yield parameter.replace(kind=Parameter.KEYWORD_ONLY)
+
+
+def _arrange_for_signature(parameters: Iterable[Parameter]) -> list[Parameter]:
+    """Sorts parameters by kind, and makes a positional one optional if it follows one with a
+    default. Python requires both of a signature."""
+    arranged: list[Parameter] = []
+    for parameter in sorted(parameters, key=lambda parameter: parameter.kind):
+        follows_default = bool(arranged) and arranged[-1].default is not Parameter.empty
+        needs_default = follows_default and parameter.kind in POSITIONAL_KINDS
+        arranged.append(_make_optional(parameter) if needs_default else parameter)
+    return arranged
+
+
+def _make_optional(parameter: Parameter) -> Parameter:
+    is_required = parameter.default is parameter.empty and parameter.kind not in _VARIADIC_KINDS
+    return parameter.replace(default=SUPPLIED_BY_DECORATOR) if is_required else parameter
 
 
 def parameters_of(handler: Handler) -> list[Parameter]:
@@ -211,11 +253,11 @@ def resolve_annotation(handler: Handler, annotation: Any, *, include_extras: boo
     """Resolves one annotation of the handler to a type; `Any` if it is missing or undefined at run
     time.
 
-    The handler's other annotations need not be resolvable. `include_extras` keeps `Annotated` metadata.
+    `include_extras` keeps `Annotated` metadata.
     """
     if annotation is Parameter.empty:
         return Any
-    while (inner := _inner(handler)) is not None:
+    while (inner := _unwrap_once(handler)) is not None:
         handler = inner
     module_globals = getattr(handler, "__globals__", {})
     try:
@@ -235,12 +277,13 @@ def return_type_of(handler: Handler) -> Any:
         return Any
 
 
-def may_be_message(kind: Any, *, batch: bool = False) -> bool:
-    """Returns whether a parameter with the type annotation `kind` accepts a message or, with
-    `batch`, a list of messages. Returns True if that cannot be determined, as for a protocol."""
-    origin, type_arguments = get_origin(kind) or kind, get_args(kind)
+def may_be_message(annotation: Any, *, batch: bool = False) -> bool:
+    """Returns whether a parameter with this annotation accepts a message or, with `batch`, a
+    list of messages. Returns True if that cannot be determined, as for a protocol."""
+    origin = get_origin(annotation) or annotation
+    type_arguments = get_args(annotation)
     if origin in (Union, UnionType):
-        return any(may_be_message(each, batch=batch) for each in type_arguments)
+        return any(may_be_message(member, batch=batch) for member in type_arguments)
     if supertype := getattr(origin, "__supertype__", None):  # NewType
         return may_be_message(supertype, batch=batch)
     if getattr(origin, "_name", "") == "Literal":
@@ -251,8 +294,8 @@ def may_be_message(kind: Any, *, batch: bool = False) -> bool:
         return True
     if batch:
         # Accept subclasses of `Sequence`, and also its base classes, such as `Iterable`.
-        holds_list = issubclass(origin, Sequence) or origin in Sequence.__mro__
+        accepts_list = issubclass(origin, Sequence) or origin in Sequence.__mro__
         return (
-            holds_list and origin not in (str, bytes) and all(map(may_be_message, type_arguments))
+            accepts_list and origin not in (str, bytes) and all(map(may_be_message, type_arguments))
         )
     return issubclass(origin, BaseMessage) or origin in BaseMessage.__mro__

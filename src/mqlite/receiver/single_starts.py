@@ -22,13 +22,13 @@ def make_claim_durable(message: Any) -> RequestGenerator[Release | None]:
     # Only PostgreSQL needs this, but a broker's database is unknown here.
     if not mq.remote and mq.opened.location.backend != "postgresql":
         return None
-    seq, token = message.lease
+    seq_number, lock_token = message.lease
     try:
-        yield Renew(queue=message.queue, seq_number=seq, lock_token=token, durable=True)
+        yield Renew(queue=message.queue, seq_number=seq_number, lock_token=lock_token, durable=True)
     except Unsupported:  # an older broker
         return None
     except MqliteError as error:
         return release_with_reason(
-            f"not started, because its claim could not be made durable: {error}", 1
+            f"not started, because its claim could not be made durable: {error}", delay=1
         )
     return None

@@ -21,13 +21,13 @@ def can_read_stacks() -> bool:
     return bool(getattr(sys, "_is_gil_enabled", lambda: True)())
 
 
-def traceback_of_thread(thread: int) -> TracebackType | None:
+def traceback_of_thread(thread_id: int) -> TracebackType | None:
     """Returns the stack of the handler that a thread is running; None if it runs no handler or is a
     greenlet."""
     gc_was_enabled = gc.isenabled()
     gc.disable()  # in Python 3.11 a collection during this call can deadlock (gh-106883)
     try:
-        frame = sys._current_frames().get(thread)
+        frame = sys._current_frames().get(thread_id)
     finally:
         if gc_was_enabled:
             gc.enable()

@@ -1,13 +1,10 @@
-"""The state of a receiver: the messages that it holds, and the queues and processes they belong to.
+"""The objects in which a receiver tracks its work in progress.
 
-- A `Claim` is one leased message. To settle it is to send its outcome, such as complete or abandon,
-  to the database.
-- A `Batch` has the claims for one handler call.
-- A `QueueLane` is one queue in one process. Its capacity is counted in slots, one for each batch.
-- A `LaneGroup` has the lanes of one process, and the `Executor` that runs their handlers.
-
-The dispatcher is the code that receives messages, renews their leases and settles them. If handlers
-run in child processes, the dispatcher's process is called the supervisor.
+They nest: a `Claim` is one leased message, a `Batch` has the claims for one handler call, a
+`QueueLane` tracks one queue's batches, and a `LaneGroup` has the lanes of one process. The
+dispatcher creates claims and batches as it receives messages, and an `Executor` runs their
+handlers. The dispatcher then *settles* each message: it sends the handler's outcome, such as
+complete or abandon, to the database.
 """
 
 from __future__ import annotations
@@ -23,7 +20,7 @@ import msgspec
 from mqlite.api.messages import BaseMessage
 from mqlite.clock import Clock
 from mqlite.errors import LockLost, Unavailable
-from mqlite.receiver.backoff import NEVER
+from mqlite.receiver.backoff import UNLIMITED
 from mqlite.receiver.options import PoolSettings, ReceiverSettings
 from mqlite.receiver.outcomes import COMPLETE, Complete, Outcome
 from mqlite.receiver.reports import Reporter
@@ -53,14 +50,14 @@ class ClaimState(StrEnum):
 _HELD, _SETTLING, _SETTLED, _LOST = ClaimState
 
 TRANSITIONS: Final = {
-    (_HELD, "hold"): _SETTLING,
-    (_HELD, "lose"): _LOST,
-    (_HELD, "hand_over"): _SETTLED,
-    (_SETTLING, "confirm"): _SETTLED,
-    (_SETTLING, "unhold"): _HELD,
-    (_SETTLING, "give_up"): _LOST,
+    (_HELD, "begin_settlement"): _SETTLING,
+    (_HELD, "mark_lost"): _LOST,
+    (_HELD, "hand_over_to_supervisor"): _SETTLED,
+    (_SETTLING, "confirm_settlement"): _SETTLED,
+    (_SETTLING, "abort_settlement"): _HELD,
+    (_SETTLING, "give_up_settlement"): _LOST,
 }
-"""Maps a state and a method of `Claim` to the next state. Other combinations have no effect."""
+"""Maps a claim's state and an event to its next state. Other combinations have no effect."""
 
 
 class BlockedSettlement(NamedTuple):
@@ -75,51 +72,58 @@ class BlockedSettlement(NamedTuple):
 
 
 class Claim:
-    """One leased message. Deadlines are milliseconds of `clock.elapsed()`.
+    """One leased message. All times here and in `Batch` are milliseconds of `clock.elapsed()`.
 
     A message must be settled only once, and never after its lease was lost. So a thread must first
-    acquire the exclusive right to settle it, by calling `try_begin_settlement`. Despite its name, `try_begin_settlement` leaves the
-    state `HELD` and enters `SETTLING`. Only this class's methods change the state and the flags.
+    acquire the exclusive right to settle it, with `try_begin_settlement`. It then reports the
+    result with `confirm_settlement`, `abort_settling` or `give_up_settling`.
     """
 
     lane: QueueLane
+    batch: Batch | None = None
+    """Set when the handler is called."""
+    route: Route | None = None
+    """The message's own handler, timeout and retry policy, if its queue has several handlers."""
+
+    # The state of the lease.
     state = ClaimState.HELD
     taken_from_handler = False
-    """Whether the handler has lost the right to settle the message, by `take_from_handler` or `set_taken_from_handler`.
-    The dispatcher can still settle it."""
+    """Whether the handler may no longer settle the message, as after a timeout."""
     canceled = False
     """Whether the message's job was canceled."""
     renewal_refused = False
     """Whether the database has refused to renew the lease."""
-    is_dead_lettered = False
-    """Whether the handler settled the message itself, and the message became a dead letter."""
+    on_lost: Callable[[Claim], object] | None = None
+    """Called by `mark_lost`."""
+
+    # What the handler produced, to be sent when the message is settled.
     outcome: Outcome = COMPLETE
+    result: msgspec.Raw | None = None
+    """The job's encoded return value."""
     reply: OutMessage | None = None
     """The reply to send to the message's `reply_to` queue."""
-    result: msgspec.Raw | None = None
-    """The job's encoded result."""
-    route: Route | None = None
-    """The handler and rules for this message, if its queue has several handlers."""
-    batch: Batch | None = None
-    """Set when the handler is called."""
     exception_details: ExceptionDetails | None = None
-    """The details of the handler's exception."""
     attempt_report: AttemptReport | None = None
-    """The report on this attempt, which is sent with the settlement."""
+    """The timings and error of the handler call, for the message's history."""
+
+    # The progress of the settlement.
+    is_dead_lettered = False
+    """Whether the handler settled the message itself, and the message became a dead letter."""
     blocked_settlement: BlockedSettlement | None = None
     settlement_failures = 0
-    """How often the settlement has failed. `retry_at` is when it is tried next."""
     retry_at = 0
-    on_lost: Callable[[Claim], object] | None = None
-    """Called when `mark_lost` marks the claim as lost."""
-    _on_settling_ended: Callable[[], object] | None = None
+    """When the dispatcher retries a settlement that has failed."""
+    _on_settlement_ended: Callable[[], object] | None = None
 
     def __init__(self, message: BaseMessage, clock: Clock) -> None:
         self.message = message
         self.queue = message.queue
-        self.lease = message.seq_number, message.lock_token
-        self.deadline = self.renew_at = int(message.lease_deadline * 1000)
+        self.lease = (message.seq_number, message.lock_token)
         self.lease_ms = message.lease_ms
+        self.deadline = int(message.lease_deadline * 1000)
+        """When the lease ends."""
+        self.renew_at = self.deadline
+        """When to renew the lease. It is not renewed unless this is moved before `deadline`."""
         self._clock = clock
         self._lock = new_lock()
 
@@ -128,8 +132,8 @@ class Claim:
 
     @property
     def lost(self) -> bool:
-        """Whether the handler has lost the message: the lease has ended, even if that has not been
-        reported yet, or the dispatcher has taken the message back."""
+        """Whether the handler has lost the message: the lease has ended, even if `state` does not
+        show that yet, or the message was taken from the handler."""
         return self.is_lost_at(self.now())
 
     @property
@@ -153,18 +157,20 @@ class Claim:
         """
         if self.canceled:
             return True
-        live = self.state in (_HELD, _SETTLING) and not self.renewal_refused
-        return live and self.renew_at < self.deadline
+        is_leased = self.state in (_HELD, _SETTLING) and not self.renewal_refused
+        return is_leased and self.renew_at < self.deadline
 
     def _transition(self, event: str) -> bool:
         """Applies an event of `TRANSITIONS`, and returns whether the state changed."""
         with self._lock:
-            state = TRANSITIONS.get((self.state, event))
-            # `try_begin_settlement` must also fail if the claim is forfeited or its deadline has passed.
-            if state is None or (state is _SETTLING and self.is_lost_at(self._clock.elapsed())):
+            next_state = TRANSITIONS.get((self.state, event))
+            if next_state is None:
                 return False
-            self.state = state
-            callback, self._on_settling_ended = self._on_settling_ended, None
+            if next_state is _SETTLING and self.is_lost_at(self._clock.elapsed()):
+                return False
+            self.state = next_state
+            callback = self._on_settlement_ended
+            self._on_settlement_ended = None
         if callback is not None:
             callback()
         return True
@@ -172,51 +178,53 @@ class Claim:
     def try_begin_settlement(self) -> bool:
         """Acquires the right to settle. Returns False if the message is lost, settled or already
         being settled."""
-        return self._transition("hold")
+        return self._transition("begin_settlement")
 
     def confirm_settlement(self) -> None:
         """Records that the database has confirmed the settlement."""
-        self._transition("confirm")
+        self._transition("confirm_settlement")
 
     def abort_settling(self) -> None:
         """Records that the settlement has failed and can be retried."""
-        self._transition("unhold")
+        self._transition("abort_settlement")
 
     def give_up_settling(self) -> None:
         """Records that the settlement has failed permanently."""
-        self._transition("give_up")
+        self._transition("give_up_settlement")
 
     def hand_over_to_supervisor(self) -> None:
-        """Records, in a child process, that the supervisor will settle the message."""
-        self._transition("hand_over")
+        """Records, in a child process, that its parent (the supervisor) will settle the message."""
+        self._transition("hand_over_to_supervisor")
 
     def record_handler_settlement(self, outcome: Outcome, *, dead: bool) -> None:
-        self.outcome, self.is_dead_lettered = outcome, dead
+        """Records, in the supervisor, that a handler in a child process settled the message."""
+        self.outcome = outcome
+        self.is_dead_lettered = dead
         self.confirm_settlement()
 
-    def set_taken_from_handler(self, interrupted: bool = True) -> None:
-        """Forbids the handler to settle the message, as after a timeout. `set_taken_from_handler(False)` allows
-        it again."""
-        self.taken_from_handler = interrupted
+    def set_taken_from_handler(self, taken: bool = True) -> None:
+        """Forbids the handler to settle the message, or allows it again. The state is unchanged."""
+        self.taken_from_handler = taken
+
+    def take_from_handler(self, outcome: Outcome) -> bool:
+        """Begins a settlement with `outcome`, although the handler has not ended. Returns False,
+        and changes nothing, if `try_begin_settlement` fails."""
+        if not self.try_begin_settlement():
+            return False
+        self.taken_from_handler = True
+        self.outcome = outcome
+        return True
 
     def cancel(self) -> bool:
-        """Records that the job was canceled. Returns the result of `mark_lost`."""
+        """Records that the job was canceled. Returns whether this changed the state to `LOST`."""
         self.canceled = True
         return self.mark_lost()
 
     def record_renewal_refused(self, retry_at: int) -> None:
         """Records that the database has refused the renewal. `retry_at` is the time of the next
         renewal request, which is sent only for a canceled job; see `wants_renewal`."""
-        self.renewal_refused, self.renew_at = True, retry_at
-
-    def take_from_handler(self, outcome: Outcome) -> bool:
-        """Takes the message away from its handler. Returns whether the calling code now has the
-        right to settle it with `outcome`."""
-        if not self.try_begin_settlement():
-            return False
-        self.taken_from_handler = True
-        self.outcome = outcome
-        return True
+        self.renewal_refused = True
+        self.renew_at = retry_at
 
     @property
     def settled(self) -> bool:
@@ -233,7 +241,7 @@ class Claim:
         with self._lock:
             if self.state is not ClaimState.SETTLING:
                 return False
-            self._on_settling_ended = callback
+            self._on_settlement_ended = callback
             return True
 
     def mark_lost(self) -> bool:
@@ -242,7 +250,7 @@ class Claim:
         The state does not change if the message is already lost or settled. Nor does it change
         during a settlement, because the settlement will detect the loss itself.
         """
-        if not self._transition("lose"):
+        if not self._transition("mark_lost"):
             return False
         if self.on_lost is not None:
             self.on_lost(self)
@@ -258,7 +266,7 @@ class Claim:
         self.on_lost = self.blocked_settlement = self.batch = None
 
     @contextmanager
-    def settling(self, outcome: Outcome) -> Generator[None]:
+    def settlement_by_handler(self, outcome: Outcome) -> Generator[None]:
         """Wraps a settlement that the handler makes itself.
 
         Raises LockLost if the message is lost or already settled. After any other error the handler
@@ -280,7 +288,6 @@ class Claim:
         self.confirm_settlement()
 
     def raise_if_lost(self) -> None:
-        """Raises LockLost if the lease is lost."""
         if self.lost:
             raise LockLost(f"{self} {self._loss_reason()}")
 
@@ -297,15 +304,12 @@ class Claim:
         return "is already settled" if settled else "is no longer locked for this handler"
 
     def __str__(self) -> str:
-        return f"message {self.lease[0]} of {self.queue!r}"
+        seq_number, _ = self.lease
+        return f"message {seq_number} of {self.queue!r}"
 
 
 class Batch:
-    """The messages for one handler call; a single message unless the handler takes batches.
-
-    `claimed` is when the batch was received. `began_at` is when its handler started, and is None until
-    then.
-    """
+    """The messages for one handler call; a single message unless the handler takes lists."""
 
     __slots__ = (
         "at_most_once",
@@ -321,11 +325,12 @@ class Batch:
         "timeout_ms",
     )
 
-    def __init__(self, lane: QueueLane, claims: list[Claim], claimed: int) -> None:
+    def __init__(self, lane: QueueLane, claims: list[Claim], claimed_at: int) -> None:
         self.lane = lane
         self.claims = claims
-        self.claimed_at = claimed
+        self.claimed_at = claimed_at
         self.began_at: int | None = None
+        """When the handler started; None until then."""
         self.ended_at_ms = 0
         """When the handler returned. Set only if it ran in a child process."""
         route = claims[0].route if claims else None
@@ -333,7 +338,7 @@ class Batch:
         self.at_most_once = route is not None and not route.may_restart_after_crash
         """Whether the job must never be started twice."""
         self.max_attempts = route.reported_max_attempts if route else 0
-        """The task's number of attempts, for reports; 0 if the queue's limit applies."""
+        """The limit on attempts that reports show; 0 if the queue's own limit applies."""
         self.forced_error: Exception | None = None
         """If set, the attempt fails with this error, whatever the handler returns."""
         self.thread_id = 0
@@ -347,21 +352,24 @@ class Batch:
 
     @property
     def all_leases_lost(self) -> bool:
-        """Whether all messages of the batch are lost."""
         return all(claim.lost for claim in self.claims)
 
 
 class WorkerStamp(msgspec.Struct, array_like=True):
-    """Identifies the worker in attempt reports. Adding `epoch_ms` to a time of `Clock.elapsed`
-    gives the store's time."""
+    """What a report of a handler call needs to know about the worker."""
 
     id: str = ""
     epoch_ms: int = 0
+    """The offset that converts a time of `Clock.elapsed` to the database's time."""
 
 
 class QueueLane:
-    """The state of one queue in one process. The dispatcher's `InFlight` object changes the
-    counters, while it holds its own lock."""
+    """One queue's settings and counters in one process.
+
+    The counters decide when the dispatcher receives more messages, and it changes them only under
+    its lock. Capacity is counted in slots, one for each batch. If handlers are quick, the lane gets
+    more slots than handlers, so it prefetches: it receives messages before a handler is free.
+    """
 
     group: LaneGroup
 
@@ -376,12 +384,12 @@ class QueueLane:
         self.draining = False
         """Whether the worker is shutting down."""
         self.slots_in_use = 0
-        """The number of slots in use: reserved for a receive request, or holding a batch."""
+        """The slots that hold a batch, or are reserved for a receive request."""
         self.unsettled_count = 0
         """The number of messages whose handlers have ended, but which are not settled yet."""
         self.recent_end_times: deque[int] = deque(maxlen=self.concurrency + settings.prefetch)
         """The times at which the latest handlers ended. The more handlers have ended recently, the
-        more messages the lane prefetches (receives before a handler is free)."""
+        more messages the lane prefetches."""
         self.refill_threshold = 0
         """The lane receives more messages when `slots_in_use` has fallen to this number."""
         self.no_backlog = False
@@ -395,11 +403,13 @@ class QueueLane:
         lowest rank. With `strict_order`, the rank is the lane's index in its group. Otherwise each
         received batch adds `1 / weight`, so a higher weight gets more turns."""
         self.partial_batch: Batch | None = None
-        """A partial batch that waits for more messages."""
+        """A batch that is not full yet, and waits for more messages."""
         self.batch_blocking_receive: Batch | None = None
-        """A batch that must start before the lane receives again. It is the last batch of a receive
-        that may have used up a message's final delivery. A handler for a newer message could
-        otherwise crash the process before that message has run."""
+        """A batch that must start before the lane receives again.
+
+        This protects a message that may be on its last allowed delivery. If the handler of a newer
+        message crashed the process first, that message would be dead-lettered without having run.
+        """
 
 
 class LaneGroup:
@@ -409,7 +419,7 @@ class LaneGroup:
     def __init__(self, lanes: Sequence[QueueLane], pool: PoolSettings, executor: Executor) -> None:
         self.lanes = {lane.queue: lane for lane in lanes}
         self.executor = executor
-        self.max_running = pool.max_running or NEVER  # NEVER is a huge number: no limit
+        self.max_running = pool.max_running or UNLIMITED
         self.capacity = min(sum(lane.concurrency for lane in lanes), self.max_running)
         self.strict_order = pool.strict_order
         weights = {lane.settings.weight for lane in lanes}
@@ -430,16 +440,17 @@ class LaneGroup:
         self.unavailable_reason = ""
         """Why the executor cannot run jobs; empty if it can."""
         for index, lane in enumerate(lanes):
-            lane.group, lane.rank = self, index if pool.strict_order else 0
+            lane.group = self
+            lane.rank = index if pool.strict_order else 0
 
 
 class Executor(Protocol):
-    """Runs handlers: in this process (`LocalExecutor`), or in child processes
-    (`mqlite.supervisor`)."""
+    """Runs handlers for the dispatcher: in the same process (`LocalExecutor`), or in child
+    processes (`mqlite.supervisor`)."""
 
     @property
     def runs_in_dispatcher_process(self) -> bool:
-        """Whether a handler that crashes its process also ends the dispatcher."""
+        """If true, a handler that crashes its process also ends the dispatcher."""
 
     def make_claims(self, lane: QueueLane, messages: Sequence[BaseMessage]) -> list[Claim]:
         """Wraps newly received messages in claims."""

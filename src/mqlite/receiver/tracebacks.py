@@ -54,7 +54,9 @@ def describe_failure(result: HandlerResult, *, with_traceback: bool) -> Exceptio
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     text = _format_traceback(outer_error) if with_traceback and outer_error.__traceback__ else ""
-    return ExceptionDetails(_storable(_type_name(error)), _storable(location_of(error)), text)
+    return ExceptionDetails(
+        _replace_surrogates(_type_name(error)), _replace_surrogates(location_of(error)), text
+    )
 
 
 def _cause_of(error: BaseException) -> BaseException:
@@ -136,6 +138,6 @@ def _format_traceback(error: BaseException) -> str:
     return data.decode(errors="ignore")
 
 
-def _storable(text: str) -> str:
+def _replace_surrogates(text: str) -> str:
     """Replaces lone surrogates, which a file name may contain but the database cannot store."""
     return text.encode(errors="replace").decode()

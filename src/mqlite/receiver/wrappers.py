@@ -11,7 +11,9 @@ import ast
 import inspect
 from collections.abc import Iterator
 from contextlib import suppress
+from enum import Enum, auto
 from functools import lru_cache
+from itertools import takewhile
 from types import CodeType, FunctionType, MethodType
 from typing import Any, Final, NamedTuple
 
@@ -21,7 +23,11 @@ _READ_ONLY_DICT_METHODS: Final = ("get", "items", "keys", "values")
 
 
 class Forwarding(NamedTuple):
-    """What a wrapper passes to the wrapped function."""
+    """What a wrapper passes to the wrapped function.
+
+    For `return wrapped(session, 1, *args, user=name, **kwargs)`, `positional` is `("session", "")`
+    and `keywords` is `(("user", "name"),)`.
+    """
 
     positional: tuple[str, ...] = ()
     """The positional arguments before `*args`. Each is the name of a variable, or "" for any other
@@ -36,7 +42,29 @@ class Forwarding(NamedTuple):
     is_exhaustive: bool = False
     """False if the wrapper might supply arguments other than those listed here."""
     returns_result: bool = False
-    """Whether the wrapper returns the function's result, such as a coroutine, unchanged."""
+    """Whether the wrapper returns the wrapped function's result, such as a coroutine, unchanged."""
+
+
+class _WrappedCall(NamedTuple):
+    """A place in the wrapper's source that calls the wrapped function."""
+
+    node: ast.Call
+    positional: list[ast.expr]
+    """The positional arguments that the wrapped function receives, including any `*args`."""
+
+
+class _KwargsChanges(NamedTuple):
+    """What a wrapper does to its `**kwargs` dict."""
+
+    removed_keys: tuple[str, ...]
+    set_keys: tuple[str, ...]
+    may_set_other_keys: bool
+
+
+class _DictAccess(Enum):
+    READ = auto()
+    SET = auto()
+    REMOVE = auto()
 
 
 def python_function_of(wrapper: Any) -> Any:
@@ -51,68 +79,52 @@ def python_function_of(wrapper: Any) -> Any:
 def analyze_wrapper(wrapper: Any) -> Forwarding | None:
     """Returns what the wrapper passes on; None if it has no source or no recognizable call of its
     `__wrapped__`."""
-    function = python_function_of(wrapper)
-    definition = function and _definition(function.__code__)
-    if not definition:
+    wrapper_function = python_function_of(wrapper)
+    if wrapper_function is None:
         return None
-    wrapped_names = _names_of_wrapped(wrapper, function)
-    calls = [
-        (node, arguments)
-        for node in ast.walk(definition)
-        if isinstance(node, ast.Call)
-        and (arguments := _forwarded_arguments(node, wrapped_names)) is not None
-    ]
+    code = wrapper_function.__code__
+    definition = _parse_definition(code, code.co_filename)
+    if definition is None:
+        return None
+    wrapped_names = _names_of_wrapped(wrapper, wrapper_function)
+    calls = [*_find_wrapped_calls(definition, wrapped_names)]
     if not calls:
         return None
-    # A wrapper can call the function in several places, as in both branches of an `if`. Use the
-    # call with the most arguments: it shows which ones the wrapper can supply.
-    call, arguments = max(calls, key=lambda each: len(each[1]) + len(each[0].keywords))
-    keywords_of_every_call = set.intersection(
-        *({each.arg for each in node.keywords} for node, _ in calls)
-    )
-    star_indexes = [n for n, each in enumerate(arguments) if isinstance(each, ast.Starred)]
-    parameters = definition.args
-    consumed, optional, sets_no_other_keys = _kwargs_usage(
-        definition, parameters.kwarg.arg if parameters.kwarg else ""
-    )
-    unpacked_names = [_variable_name(arguments[n].value) for n in star_indexes]  # type: ignore[attr-defined]
-    unpacked_names += [_variable_name(each.value) for each in call.keywords if each.arg is None]
+
+    # A wrapper can make the call in several places, as in both branches of an `if`. Use the call
+    # with the most arguments: it shows which ones the wrapper can supply.
+    fullest_call = max(calls, key=lambda call: len(call.positional) + len(call.node.keywords))
+    before_star = takewhile(lambda node: not isinstance(node, ast.Starred), fullest_call.positional)
+    keywords = _explicit_keywords(fullest_call)
+    always_passed = set(keywords).intersection(*map(_explicit_keywords, calls))
+    sometimes_passed = [name for name in keywords if name not in always_passed]
+    kwargs_changes = _find_kwargs_changes(definition)
+    direct_calls = [call for call in calls if ast.unparse(call.node.func) in wrapped_names]
     return Forwarding(
-        positional=tuple(
-            map(_variable_name, arguments[: star_indexes[0]] if star_indexes else arguments)
+        positional=tuple(map(_variable_name, before_star)),
+        keywords=tuple((name, value) for name, value in keywords.items() if name in always_passed),
+        removed_keywords=kwargs_changes.removed_keys,
+        optional_keywords=(*kwargs_changes.set_keys, *sometimes_passed),
+        is_exhaustive=(
+            not kwargs_changes.may_set_other_keys
+            and _unpacks_only_own_arguments(definition, fullest_call)
         ),
-        keywords=tuple(
-            (each.arg, _variable_name(each.value))
-            for each in call.keywords
-            if each.arg and each.arg in keywords_of_every_call
-        ),
-        removed_keywords=consumed,
-        optional_keywords=(
-            *optional,
-            *(k.arg for k in call.keywords if k.arg and k.arg not in keywords_of_every_call),
-        ),
-        # The analysis is certain if all of these hold: the wrapper sets no unknown key in `kwargs`;
-        # the call unpacks exactly the wrapper's own `*args` and `**kwargs`; no positional argument
-        # follows `*args`; and the wrapper never reassigns `args`.
-        is_exhaustive=sets_no_other_keys
-        and unpacked_names == [each.arg for each in (parameters.vararg, parameters.kwarg) if each]
-        and star_indexes in ([], [len(arguments) - 1])
-        and not (parameters.vararg and _is_assigned(definition, parameters.vararg.arg)),
-        returns_result=any(
-            ast.unparse(each.func) in wrapped_names and _is_returned(definition, each)
-            for each, _ in calls
-        ),
+        returns_result=any(_is_returned(definition, call.node) for call in direct_calls),
     )
 
 
 @lru_cache(maxsize=256)
-def _parse_definition(code: CodeType, file: str) -> _Definition | None:
-    """Returns the syntax tree of a function; None if its source is missing or ambiguous."""
+def _parse_definition(code: CodeType, filename: str) -> _Definition | None:
+    """Returns the syntax tree of a function; None if its source is missing or ambiguous.
+
+    `filename` is only part of the cache key: equal code objects can come from different files.
+    """
     try:
-        lines, first_line = inspect.getsourcelines(code)
-        # An indented definition does not parse on its own, so put it in an `if 1:` block.
-        indented = lines[0][0].isspace()
-        tree = ast.parse("if 1:\n" * indented + "".join(lines))
+        lines, first_line_number = inspect.getsourcelines(code)
+        source = "".join(lines)
+        if source[0].isspace():  # an indented definition parses only inside a block
+            source = "if 1:\n" + source
+        tree = ast.parse(source)
     except Exception:  # the file might be missing, or have changed since the import
         return None
     candidates = [
@@ -120,39 +132,63 @@ def _parse_definition(code: CodeType, file: str) -> _Definition | None:
         for node in ast.walk(tree)
         if isinstance(node, _Definition) and getattr(node, "name", "<lambda>") == code.co_name
     ]
-    is_unambiguous = len(candidates) == 1 and first_line == code.co_firstlineno
+    is_unambiguous = len(candidates) == 1 and first_line_number == code.co_firstlineno
     return candidates[0] if is_unambiguous else None
 
 
-def _definition(code: CodeType) -> _Definition | None:
-    # The file is part of the cache key, because equal code objects can come from different files.
-    return _parse_definition(code, code.co_filename)
-
-
-def _names_of_wrapped(wrapper: Any, function: Any) -> set[str]:
-    """Returns the expressions by which the wrapper's code can refer to the wrapped function."""
-    code: CodeType = function.__code__
-    visible = {name: function.__globals__.get(name) for name in code.co_names}
-    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+def _names_of_wrapped(wrapper: Any, wrapper_function: Any) -> set[str]:
+    """Returns the expressions by which the wrapper's code can refer to the wrapped function: global
+    variables, closure variables, and attributes such as `self.func`."""
+    code: CodeType = wrapper_function.__code__
+    value_by_name = {name: wrapper_function.__globals__.get(name) for name in code.co_names}
+    for name, cell in zip(code.co_freevars, wrapper_function.__closure__ or (), strict=True):
         with suppress(ValueError):  # a variable that is not assigned yet
-            visible[name] = cell.cell_contents
-    # If the wrapper is a callable object, its `__call__` can use an attribute such as `self.func`.
-    if isinstance(function, MethodType) and code.co_argcount:
-        attributes = getattr(wrapper, "__dict__", {})
-        visible |= {f"{code.co_varnames[0]}.{name}": value for name, value in attributes.items()}
-    return {name for name, value in visible.items() if value is wrapper.__wrapped__}
+            value_by_name[name] = cell.cell_contents
+    if isinstance(wrapper_function, MethodType) and code.co_argcount:  # a callable object
+        self_name = code.co_varnames[0]
+        for name, value in getattr(wrapper, "__dict__", {}).items():
+            value_by_name[f"{self_name}.{name}"] = value
+    return {name for name, value in value_by_name.items() if value is wrapper.__wrapped__}
 
 
-def _forwarded_arguments(call: ast.Call, names: set[str]) -> list[ast.expr] | None:
-    """Returns the positional arguments that `f(...)` or a call such as `to_thread(f, *args)` passes
-    to the wrapped function `f`, which has one of the `names`. None for an unrelated call."""
-    if ast.unparse(call.func) in names:
-        return call.args
-    for index, argument in enumerate(call.args):
-        rest = call.args[index + 1 :]
-        if ast.unparse(argument) in names and any(isinstance(a, ast.Starred) for a in rest):
-            return rest
-    return None
+def _find_wrapped_calls(definition: _Definition, wrapped_names: set[str]) -> Iterator[_WrappedCall]:
+    """Yields the direct calls, `wrapped(...)`, and indirect ones such as
+    `to_thread(wrapped, *args)`."""
+    for node in ast.walk(definition):
+        if not isinstance(node, ast.Call):
+            continue
+        if ast.unparse(node.func) in wrapped_names:
+            yield _WrappedCall(node, positional=node.args)
+            continue
+        for index, argument in enumerate(node.args):
+            later_arguments = node.args[index + 1 :]
+            if ast.unparse(argument) in wrapped_names and _has_star(later_arguments):
+                yield _WrappedCall(node, positional=later_arguments)
+                break
+
+
+def _has_star(arguments: list[ast.expr]) -> bool:
+    return any(isinstance(argument, ast.Starred) for argument in arguments)
+
+
+def _explicit_keywords(call: _WrappedCall) -> dict[str, str]:
+    """Maps each keyword that the call spells out to the name of the variable that it passes."""
+    keywords = call.node.keywords
+    return {keyword.arg: _variable_name(keyword.value) for keyword in keywords if keyword.arg}
+
+
+def _unpacks_only_own_arguments(definition: _Definition, call: _WrappedCall) -> bool:
+    """Returns whether the call unpacks exactly the wrapper's own `*args` and `**kwargs`, with
+    `*args` unchanged and as the last positional argument."""
+    star_args, star_kwargs = definition.args.vararg, definition.args.kwarg
+    own_names = [parameter.arg for parameter in (star_args, star_kwargs) if parameter]
+    unpacked = [node.value for node in call.positional if isinstance(node, ast.Starred)]
+    unpacked += [keyword.value for keyword in call.node.keywords if keyword.arg is None]
+    if [_variable_name(node) for node in unpacked] != own_names:
+        return False
+    if _has_star(call.positional[:-1]):
+        return False
+    return star_args is None or not _is_assigned(definition, star_args.arg)
 
 
 def _variable_name(node: ast.expr) -> str:
@@ -168,7 +204,7 @@ def _is_assigned(definition: _Definition, name: str) -> bool:
 
 
 def _is_returned(definition: _Definition, call: ast.Call) -> bool:
-    """Returns whether the function returns the call's result, directly or through a variable that
+    """Returns whether the wrapper returns the call's result, directly or through a variable that
     is assigned only once."""
     if isinstance(definition, ast.Lambda):
         return definition.body is call
@@ -179,10 +215,10 @@ def _is_returned(definition: _Definition, call: ast.Call) -> bool:
         if isinstance(node, ast.Assign) and node.value is call
         for target in node.targets
     }
-    assignments = [n for n in nodes if isinstance(n, ast.Name) and type(n.ctx) is ast.Store]
-    assigned_once = {
-        name for name in result_variables if [each.id for each in assignments].count(name) == 1
-    }
+    assigned_names = [
+        node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)
+    ]
+    assigned_once = {name for name in result_variables if assigned_names.count(name) == 1}
     return any(
         isinstance(node, ast.Return)
         and node.value is not None
@@ -199,33 +235,49 @@ def _own_nodes(node: ast.AST) -> Iterator[ast.AST]:
             yield from _own_nodes(child)
 
 
-def _kwargs_usage(
-    definition: _Definition, kwargs_name: str
-) -> tuple[tuple[str, ...], tuple[str, ...], bool]:
-    """Analyzes how a wrapper uses its `**kwargs`.
-
-    Returns the keys that it removes, the keys that it sets, and whether it certainly sets no
-    others.
-    """
-    removed_keys, set_keys, sets_no_other_keys = [], [], True
+def _find_kwargs_changes(definition: _Definition) -> _KwargsChanges:
+    kwargs_name = definition.args.kwarg.arg if definition.args.kwarg else ""
     parents = {child: node for node in ast.walk(definition) for child in ast.iter_child_nodes(node)}
-    for node, parent in parents.items():
+    removed_keys = []
+    set_keys = []
+    may_set_other_keys = False
+    for node in parents:
         if not (isinstance(node, ast.Name) and node.id == kwargs_name):
             continue
-        key, may_write = None, False
-        if isinstance(parent, ast.Subscript):  # kwargs[key]
-            key, may_write = parent.slice, isinstance(parent.ctx, ast.Store)
-        elif isinstance(parent, ast.Attribute):  # kwargs.method(key, ...)
-            key = next(iter(getattr(parents[parent], "args", ())), None)
-            may_write = parent.attr not in (*_READ_ONLY_DICT_METHODS, "pop")
-        elif not isinstance(parent, ast.Compare | ast.FormattedValue):
-            # Any other use might change the dict, except unpacking it as `**kwargs`.
-            may_write = not (isinstance(parent, ast.keyword) and parent.arg is None)
-        # Unless the key is a string literal, a write might set any key.
-        if not (isinstance(key, ast.Constant) and isinstance(key.value, str)):
-            sets_no_other_keys &= not may_write
-        elif may_write:
-            set_keys.append(key.value)
-        elif getattr(parent, "attr", "") == "pop" or type(getattr(parent, "ctx", 0)) is ast.Del:
-            removed_keys.append(key.value)
-    return tuple(removed_keys), tuple(set_keys), sets_no_other_keys
+        access, key = _classify_dict_use(node, parents)
+        if isinstance(key, ast.Constant) and isinstance(key.value, str):
+            if access is _DictAccess.SET:
+                set_keys.append(key.value)
+            elif access is _DictAccess.REMOVE:
+                removed_keys.append(key.value)
+        elif access is _DictAccess.SET:  # the key is not a string literal, so it could be any
+            may_set_other_keys = True
+    return _KwargsChanges(tuple(removed_keys), tuple(set_keys), may_set_other_keys)
+
+
+def _classify_dict_use(
+    variable: ast.Name, parents: dict[ast.AST, ast.AST]
+) -> tuple[_DictAccess, ast.expr | None]:
+    """Returns what one use of a dict variable does, and the expression of the key, if there is one.
+    An unrecognized use counts as `SET`, because it might change the dict."""
+    parent = parents[variable]
+    match parent:
+        case ast.Subscript(slice=key, ctx=ast.Store()):  # kwargs[key] = value
+            return _DictAccess.SET, key
+        case ast.Subscript(slice=key, ctx=ast.Del()):  # del kwargs[key]
+            return _DictAccess.REMOVE, key
+        case ast.Subscript(slice=key):  # kwargs[key]
+            return _DictAccess.READ, key
+        case ast.Attribute(attr=method):  # kwargs.method(key, ...)
+            method_arguments = getattr(parents[parent], "args", ())
+            first_argument = next(iter(method_arguments), None)
+            if method == "pop":
+                return _DictAccess.REMOVE, first_argument
+            if method in _READ_ONLY_DICT_METHODS:
+                return _DictAccess.READ, first_argument
+            return _DictAccess.SET, first_argument
+        case ast.Compare() | ast.FormattedValue():  # key in kwargs, or f"{kwargs}"
+            return _DictAccess.READ, None
+        case ast.keyword(arg=None):  # **kwargs
+            return _DictAccess.READ, None
+    return _DictAccess.SET, None

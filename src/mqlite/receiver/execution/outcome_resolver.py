@@ -1,0 +1,137 @@
+"""Decides what happens to each message after its handler has ended.
+
+A handler ends with an `Outcome`, such as `Complete` or `Reject`, or with an exception. The resolver
+reports an exception and turns it into an outcome, usually a retry. It also stores the job's return
+value, the reply and the error details on the message's `Claim` (the record of its lease), from
+which they are later sent to the database.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from traceback import format_exception_only
+
+from mqlite.durations import to_ms
+from mqlite.errors import Unavailable
+from mqlite.receiver.outcomes import (
+    Abandon,
+    Complete,
+    HandlerResult,
+    InvalidPayload,
+    Outcome,
+    Reject,
+)
+from mqlite.receiver.replies import build_reply
+from mqlite.receiver.reports import HANDLER_FAILED
+from mqlite.receiver.results import encode_result
+from mqlite.receiver.state import Claim, QueueLane
+from mqlite.receiver.tracebacks import describe_failure
+from mqlite.types.limits import MAX_ERROR_BYTES
+
+
+class OutcomeResolver:
+    """Resolves the handler results of one queue, whose settings and reporter are in `lane`."""
+
+    def __init__(self, lane: QueueLane) -> None:
+        self._retry_delay = lane.settings.retry_delay
+        self._reporter = lane.reporter
+        self._records_traceback_text = lane.settings.tracebacks
+        self._keeps_traceback_objects = lane.settings.on_error is not None
+        """Whether exceptions keep their `__traceback__`, for the application's `on_error` callback
+        to inspect."""
+
+    def outcomes(
+        self, claims: Sequence[Claim], results: Sequence[HandlerResult]
+    ) -> list[tuple[Claim, Outcome]]:
+        """Returns the outcome of each message, given the handler's result for it."""
+        # If a handler fails for a whole list of messages, each of them has the same exception
+        # object. Both loops skip such repeats, so that it is formatted and reported only once.
+        previous_result = error_details = None
+        for claim, result in zip(claims, results, strict=False):
+            if not isinstance(result, Complete):
+                if result is not previous_result:
+                    error_details = describe_failure(
+                        result, with_traceback=self._records_traceback_text
+                    )
+                claim.exception_details = error_details
+            previous_result = result
+
+        outcomes = []
+        previous_result = None
+        for claim, result in zip(claims, results, strict=False):
+            outcome = self._resolve_one(claim, result, already_reported=result is previous_result)
+            outcomes.append((claim, outcome))
+            previous_result = result
+
+        for result in results:  # an `Outcome` is an exception too, so it can have a traceback
+            if result.__traceback__ is not None and not self._keeps_traceback_objects:
+                _drop_tracebacks(result)
+        return outcomes
+
+    def _resolve_one(
+        self, claim: Claim, result: HandlerResult, *, already_reported: bool
+    ) -> Outcome:
+        message = claim.message
+        # The handler may have failed only because the database was locked when it tried to settle
+        # the message itself. Its work is then done, so use the outcome that it had chosen.
+        blocked = claim.blocked_settlement
+        if blocked is not None and result is blocked.error:
+            result = blocked.outcome
+        if message.job_id and isinstance(result, Complete):
+            try:
+                claim.result = encode_result(message, result.answer)
+            except Unavailable as error:  # transient, so the job is retried
+                result = error
+            except Exception as error:  # any type: encoding can run application code
+                result = Reject("InvalidResult", str(error))  # a retry would fail the same way
+        if message.reply_to and isinstance(result, Complete) and claim.is_unsettled_or_completed:
+            claim.reply = build_reply(message, result)
+        if isinstance(result, InvalidPayload):
+            # Do not log it here: it is logged when the message is dead-lettered.
+            self._reporter.call_on_error(result, message)
+        if isinstance(result, Outcome):
+            return result
+        # A handler that has lost its lease is expected to fail, so that is not worth a report.
+        if not (already_reported or claim.lost):
+            self._reporter.report_message_error(HANDLER_FAILED, result, message)
+        return self._outcome_for_exception(claim, result)
+
+    def _outcome_for_exception(self, claim: Claim, error: BaseException) -> Outcome:
+        """Returns a retry after the queue's `retry_delay`, unless the message has its own retry
+        policy (in `claim.route`), as a task's job does."""
+        message = claim.message
+        delay = self._retry_delay
+        try:
+            if claim.route is not None and claim.route.decide_failure_outcome is not None:
+                return claim.route.decide_failure_outcome(message, error)
+            delay_ms = to_ms(delay(message) if callable(delay) else delay, "retry_delay")
+        except Exception as callback_error:
+            self._reporter.report_message_error("retry_delay failed", callback_error, message)
+            delay_ms = 0
+        return Abandon(delay=delay_ms / 1000, error=describe_exception(error))
+
+
+def describe_exception(error: BaseException) -> str:
+    """Returns the type and text of an exception, as in the last line of a traceback.
+
+    A long text is cut one character beyond the limit for stored errors, so that the code that
+    stores it still sees that it is too long.
+    """
+    text = "".join(format_exception_only(error)).strip()[: MAX_ERROR_BYTES + 1]
+    return text.encode(errors="replace").decode()
+
+
+def _drop_tracebacks(error: BaseException | None) -> None:
+    """Removes the tracebacks of an exception and of those chained to it.
+
+    A traceback keeps the handler's local variables alive, often in a reference cycle that lasts
+    until the garbage collector runs. Exceptions such as SystemExit stop the worker, so they keep
+    their traceback.
+    """
+    pending: list[BaseException | None] = [error] if isinstance(error, Exception) else []
+    while pending:
+        if (error := pending.pop()) is not None and error.__traceback__ is not None:
+            error.__traceback__ = None
+            pending += [error.__cause__, error.__context__]
+            if isinstance(error, BaseExceptionGroup):
+                pending += error.exceptions

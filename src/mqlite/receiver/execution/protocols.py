@@ -1,0 +1,60 @@
+"""The callbacks through which the code that runs handlers reports back.
+
+An attempt is one call of a handler, and a `Batch` holds the leased messages for that call. The
+thread pool and the task runner report to the executor that owns them, and the executor reports to
+its listener.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from contextvars import Context
+from typing import Protocol
+
+from mqlite.receiver.attempts import QueueHandler
+from mqlite.receiver.outcomes import HandlerResult, Outcome
+from mqlite.receiver.state import Batch, Claim
+
+
+class AttemptListener(Protocol):
+    """Receives an executor's events. Any thread can call these methods.
+
+    The listener is the dispatcher or, in a child process, the object that reports to the parent.
+    """
+
+    def begin_attempt(self, batch: Batch) -> bool:
+        """Records that a handler is about to start. Returns False if it must not be called."""
+
+    def end_attempt(self, batch: Batch) -> bool:
+        """Records that an attempt has ended. Returns False if that was already recorded, as after a
+        timeout. Otherwise the executor calls `submit_outcomes` next."""
+
+    def submit_outcomes(self, batch: Batch, outcomes: Sequence[tuple[Claim, Outcome]]) -> None:
+        """Accepts each message's outcome, such as `Complete`, to be sent to the database."""
+        ...
+
+    def stop_with_error(self, error: BaseException) -> None:
+        """Stops the worker because of this error."""
+
+
+class OwningExecutor(Protocol):
+    """The part of `LocalExecutor` that its thread pools and its task runner use."""
+
+    lock: threading.Lock
+    """Guards the executor's concurrency counts, and the batches that wait to be run."""
+    context: Context
+    """The context variables of which each handler call gets a copy."""
+
+    @property
+    def listener(self) -> AttemptListener: ...
+
+    def queue_handler_for(self, batch: Batch) -> QueueHandler:
+        """Returns the object that calls the handler of the batch's queue."""
+
+    def finish_attempt(self, batch: Batch, results: Sequence[HandlerResult], /) -> bool:
+        """Passes the handler's results on to the listener. Returns False if the attempt had already
+        ended."""
+
+    def free_capacity(self, batch: Batch) -> None:
+        """Stops counting the batch toward the concurrency limits. The caller holds `lock`."""

@@ -1,0 +1,141 @@
+"""Translates between a handler's outcome and the database request that carries it out.
+
+Such a request *settles* a message: it ends the lease by completing, retrying, dead-lettering,
+deferring or releasing the message. Outcomes and requests share their class names, so the requests
+are written with their module here: `Abandon` is the outcome, and `settling.Abandon` the request.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from mqlite.durations import to_ms
+from mqlite.errors import Unsupported
+from mqlite.receiver.outcomes import (
+    COMPLETE,
+    RELEASE,
+    Abandon,
+    Defer,
+    Outcome,
+    Reject,
+    Release,
+    Snooze,
+)
+from mqlite.requests import settling
+from mqlite.requests.base import run_requests
+from mqlite.requests.settling import Settlement
+from mqlite.types.messages import Lease
+from mqlite.types.times import Duration
+
+if TYPE_CHECKING:
+    from mqlite.api.operations import BaseMQ
+    from mqlite.types.activity import AttemptReport
+
+
+def outcome_for_settlement(request: Settlement[Any]) -> Outcome:
+    """Returns the outcome that corresponds to a settlement that the handler requested itself."""
+    match request:
+        case settling.Abandon():
+            delay = request.delay_ms / 1000
+            return Snooze(delay) if request.snooze else Abandon(delay, request.error)
+        case settling.Reject():
+            return Reject(request.dead_letter_reason, request.dead_letter_description)
+        case settling.Defer():
+            return Defer()
+        case settling.Release():
+            return Release(request.after_ms / 1000) if request.after_ms else RELEASE
+        case _:
+            return COMPLETE
+
+
+def settle(
+    mq: BaseMQ,
+    queue: str,
+    lease: Lease,
+    outcome: Outcome,
+    result: Any,
+    attempt: AttemptReport | None = None,
+) -> bool:
+    """Settles one message, and returns whether it became a dead letter.
+
+    `result` is the encoded return value of a completed job. `attempt` has the timings and the error
+    to record in the message's history.
+    """
+    if attempt is not None:
+        request = _snooze_defer_or_release_request(queue, lease, outcome, attempt)
+        if request is not None:
+            # An older broker accepts no attempt report with these requests. The message is then
+            # settled below, without the report.
+            with suppress(Unsupported):
+                return bool(run_requests(mq, request))
+    seq_number, lock_token = lease
+    is_dead_letter = False
+    match outcome:
+        case Abandon(delay=delay, error=error):
+            is_dead_letter = mq.abandon(
+                queue, seq_number, lock_token, delay=delay, error=error, attempt=attempt
+            )
+        case Snooze(delay=delay):
+            is_dead_letter = _snooze(mq, queue, lease, delay)
+        case Reject(reason=reason, description=text):
+            mq.reject(
+                queue, seq_number, lock_token, reason=reason, description=text, attempt=attempt
+            )
+            is_dead_letter = True
+        case Defer():
+            mq.defer(queue, seq_number, lock_token)
+        case Release(delay=delay):
+            is_dead_letter = _release(mq, queue, lease, delay)
+        case _:
+            mq.complete(queue, seq_number, lock_token, result=result, attempt=attempt)
+    return is_dead_letter
+
+
+def _snooze_defer_or_release_request(
+    queue: str, lease: Lease, outcome: Outcome, attempt: AttemptReport
+) -> Settlement[Any] | None:
+    """Returns the request for one of these three outcomes, with the attempt report; None for any
+    other outcome.
+
+    The request is built directly, because `mq.defer` and `mq.release` take no attempt report.
+    """
+    seq_number, lock_token = lease
+    common_fields: Any = {
+        "queue": queue,
+        "seq_number": seq_number,
+        "lock_token": lock_token,
+        "attempt": attempt,
+    }
+    match outcome:
+        case Snooze(delay=delay):
+            return settling.Abandon(**common_fields, delay_ms=to_ms(delay, "delay"), snooze=True)
+        case Defer():
+            return settling.Defer(**common_fields)
+        case Release(delay=delay):
+            attempt.reason = outcome._reason
+            return settling.Release(**common_fields, after_ms=to_ms(delay, "delay"))
+    return None
+
+
+def _snooze(mq: BaseMQ, queue: str, lease: Lease, delay: Duration) -> bool:
+    """Redelivers the message later without counting a failure. Returns whether it became a dead
+    letter instead."""
+    try:
+        return mq.abandon(queue, *lease, delay=delay, snooze=True)
+    except Unsupported:
+        # An older broker has no snooze. It counts deliveries and not failures, so a plain abandon
+        # has the same effect there.
+        return mq.abandon(queue, *lease, delay=delay)
+
+
+def _release(mq: BaseMQ, queue: str, lease: Lease, delay: Duration) -> bool:
+    """Returns the message to its queue. The return value is whether it became a dead letter, which
+    can happen only with an older broker."""
+    try:
+        mq.release(queue, *lease, delay)
+    except Unsupported:
+        # The broker is too old for this release. Snooze or abandon the message instead, so that its
+        # redelivery need not wait for the lease to end.
+        return _snooze(mq, queue, lease, delay) if delay else mq.abandon(queue, *lease)
+    return False
