@@ -1,11 +1,14 @@
-"""`mqlite worker`: a supervisor that claims, renews and settles, and child processes that run
-handlers.
+"""`mqlite worker` runs as a supervisor process, which receives messages, renews their leases and
+stores their outcomes, and as child processes, which run the handlers.
 
-- `supervise` runs the dispatcher, with one executor (`pool`) for each of `--processes`.
-- `monitor` starts, checks and ends a pool's children. `children` and `child_state` hold their
-  state, and `processes` has the platform code.
-- `crashes` decides what happens to the jobs of a child that died.
-- `child` runs the handlers in a child process.
+In the supervisor:
 
-The two sides exchange the messages in `protocol`, and share the memory in `slots`.
+- `supervise` has the entry points. It creates one `pool` for each of `--processes`.
+- `pool` decides which child runs which messages.
+- `monitor` starts and reaps a pool's children, with the help of `child_reports` and
+  `health_checks`.
+- `crash_recovery` deals with the jobs of a child that has died.
+
+In a child, `child` runs the handlers. The two sides exchange the frames in `protocol` over a
+socket, and share the memory in `slots`.
 """

@@ -1,5 +1,9 @@
-"""Lets the dispatcher's loop wait for its timers and for the sockets of all child processes at the
-same time."""
+"""Lets one thread of a worker's supervisor wait for its timers and for the sockets of all child
+processes at the same time.
+
+That thread runs the dispatcher's loop, which receives messages and stores their outcomes. The
+children run the handlers, and report resource outcome over their socket or through shared memory.
+"""
 
 from __future__ import annotations
 
@@ -17,67 +21,69 @@ _POLL_INTERVAL_S: Final = 0.001
 
 
 class ChildSelector(ThreadWakeupEvent):
-    """The loop's wake-up event, which also calls a child's reader whenever its socket is ready.
+    """The event on which the loop sleeps. While it sleeps, it also reads from the children.
 
-    Only the loop's thread uses the selector, because changing a selector during a wait is not safe
-    on every system.
+    `_is_set` is the event's flag, which the base class defines.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.read_callbacks: dict[ChildHandle, Callable[[ChildHandle], object]] = {}
-        """For each child, the function that reads its reports."""
+        """For resource child, the function that reads what it has sent."""
         self.polled_children: set[ChildHandle] = set()
-        """The children that have prefetched jobs. They are polled at a short interval, because
-        waking up for each report would cost more than the jobs themselves."""
+        """The children that have a backlog of jobs. They are polled at a short interval, because
+        waking up for the end of each job would cost more than the job itself."""
         self._selector = selectors.DefaultSelector()
-        self._wake_reader, self._wake_writer = socket.socketpair()
-        self._wake_writer.setblocking(False)
-        self._selector.register(self._wake_reader, selectors.EVENT_READ)
+        self._wakeup_read_socket, self._wakeup_write_socket = socket.socketpair()
+        self._wakeup_write_socket.setblocking(False)
+        self._selector.register(self._wakeup_read_socket, selectors.EVENT_READ)
         self._registered: dict[ChildHandle, selectors.SelectorKey] = {}
         self._needs_update = self._sleeping = False
 
     def set(self) -> None:
-        self._set = True
+        self._is_set = True
         if self._sleeping:
             self._sleeping = False
             with suppress(OSError):
-                self._wake_writer.send(b"!")
+                self._wakeup_write_socket.send(b"!")
 
     def clear(self) -> None:
-        self._set = False
+        self._is_set = False
 
     def request_update(self) -> None:
-        """Updates the selector before the next wait. Call it when `read_callbacks` has changed, or a
-        child's `connected` or `unsent_bytes`."""
+        """Has the loop's thread update the selector before its next wait. Changing a selector
+        during a wait is not safe on every system.
+
+        Call this after changing `read_callbacks`, or a child's `connected` or `unsent_bytes`.
+        """
         self._needs_update = True
         self.set()
 
     def sleep(self, timeout: float | None) -> None:
-        """Waits for a socket, a wake-up or the timeout, and then calls the readers of the ready and
-        the polled children."""
+        """Waits for a socket, a wake-up or the timeout, and then calls the read callbacks of the
+        ready and the polled children."""
         if self._needs_update:
             self._needs_update = False
-            self._register()
-        children = [*self.polled_children]
-        if children and timeout != 0 and not self._set:
+            self._update_registrations()
+        children_to_read = [*self.polled_children]
+        if children_to_read and timeout != 0 and not self._is_set:
             time.sleep(_POLL_INTERVAL_S)
             timeout = 0
         self._sleeping = True
-        with suppress(OSError):  # the watchdog may have just closed a socket
-            for key, _ in self._selector.select(0 if self._set else timeout):
+        with suppress(OSError):  # another thread may have just closed a socket
+            for key, _ in self._selector.select(0 if self._is_set else timeout):
                 if key.data is None:  # the wake-up socket
-                    self._wake_reader.recv(4096)
-                elif key.data not in children:
-                    children.append(key.data)
+                    self._wakeup_read_socket.recv(4096)
+                elif key.data not in children_to_read:
+                    children_to_read.append(key.data)
         self._sleeping = False
-        for child in children:
+        for child in children_to_read:
             if (read := self.read_callbacks.get(child)) is not None:
                 read(child)
 
-    def _register(self) -> None:
-        """Updates the registered sockets. Old ones are removed first, because a new socket may
-        reuse a descriptor."""
+    def _update_registrations(self) -> None:
+        """Unregisters outdated sockets, and then registers new ones. The order matters, because a
+        new socket may reuse a descriptor."""
         events_by_child = {
             child: selectors.EVENT_READ | (selectors.EVENT_WRITE if child.unsent_bytes else 0)
             for child in [*self.read_callbacks]
@@ -94,5 +100,5 @@ class ChildSelector(ThreadWakeupEvent):
                 )
 
     def close(self) -> None:
-        for each in (self._selector, self._wake_reader, self._wake_writer):
-            each.close()
+        for resource in (self._selector, self._wakeup_read_socket, self._wakeup_write_socket):
+            resource.close()

@@ -1,7 +1,8 @@
-"""The state machine of a child process, which also decides when the supervisor ends the child.
+"""The state machine that a worker's supervisor keeps for each child process that runs handlers. It
+decides when the supervisor tells the child to exit, or kills it.
 
-This module reads no clock and touches no process. The caller passes in the time and its
-observations, and carries out the result of `next_action`.
+This module reads no clock and touches no process. The caller passes in the time and what it has
+observed, and carries out the result of `next_action`.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class ChildState(StrEnum):
 _STARTING, _READY, _STALLED, _RETIRED, _EXITING, _KILLED = ChildState
 
 TRANSITIONS: Final = {
-    (_STARTING, "greet"): _READY,
+    (_STARTING, "become_ready"): _READY,
     (_READY, "stall"): _STALLED,
     (_STALLED, "respond"): _READY,
     (_STARTING, "retire"): _RETIRED,
@@ -56,7 +57,9 @@ class ChildLifecycle:
 
     def __init__(self, now: int) -> None:
         self.state = _STARTING
-        self.started_at = self.last_message_at = now
+        self.started_at = now
+        self.last_heard_at = now
+        """When the child last sent something, or stalled if that was later."""
         self.ready_at: int | None = None
         """When the child reported that it is ready; None until then."""
         self.connected = True
@@ -71,9 +74,9 @@ class ChildLifecycle:
         self.exceeded_memory_limit = False
         """Whether a kill was scheduled because the running jobs use too much memory."""
         self.has_overdue_handler = False
-        """Whether a handler has failed to stop within its grace period."""
-        self.had_other_jobs_when_overdue = False
-        """Whether other jobs were running when a handler failed to stop."""
+        """Whether a handler was asked to stop, and still runs after its grace period."""
+        self.overdue_handler_affected_others = False
+        """Whether an overdue handler has blocked or endangered other jobs in this child."""
 
     @property
     def available(self) -> bool:
@@ -96,24 +99,26 @@ class ChildLifecycle:
     def _transition(self, event: str) -> bool:
         """Applies an event of `TRANSITIONS`. Returns False if it has no effect in the current
         state."""
-        state = TRANSITIONS.get((self.state, event))
-        self.state = state or self.state
-        return state is not None
+        next_state = TRANSITIONS.get((self.state, event))
+        if next_state is None:
+            return False
+        self.state = next_state
+        return True
 
     def mark_ready(self, now: int) -> None:
-        """Records the child's first message, which says that it is ready."""
+        """Records that the child has loaded the application."""
         self.ready_at = now
-        self._transition("greet")
+        self._transition("become_ready")
 
     def record_message(self, now: int) -> None:
-        """Records any message from the child, which ends a stall."""
-        self.last_message_at = now
+        """Records that the child has sent something, which ends a stall."""
+        self.last_heard_at = now
         self._transition("respond")
 
     def record_stall(self, now: int) -> None:
         """Records that the child has failed to start a job in time. `UNRESPONSIVE_MS` counts from
         now."""
-        self.last_message_at = now
+        self.last_heard_at = now
         self._transition("stall")
 
     def retire(self) -> bool:
@@ -126,50 +131,47 @@ class ChildLifecycle:
         if at < self.kill_at:
             self.kill_at, self.kill_reason = at, reason
 
-    def note_overdue(self, overdue: bool, *, may_cancel_kill: bool) -> None:
-        """Records whether a handler is overdue: still running after its grace period.
+    def schedule_immediate_kill(self, reason: str) -> None:
+        self.schedule_kill(at=0, reason=reason)
 
-        An overdue handler causes a kill to be scheduled. If the handler has stopped after all, and
-        `may_cancel_kill` is set, that kill is canceled so that the child's other jobs can finish.
+    def note_overdue(self, is_overdue: bool, *, may_cancel_kill: bool) -> None:
+        """Updates `has_overdue_handler`.
+
+        The caller schedules a kill when a handler becomes overdue. If the handler stops after all,
+        this method cancels the kill, so that the child's other jobs can finish.
         """
-        if (
-            self.has_overdue_handler
-            and not overdue
-            and may_cancel_kill
-            and not self.is_exiting_or_killed
-        ):
+        stopped_after_all = self.has_overdue_handler and not is_overdue
+        if stopped_after_all and may_cancel_kill and not self.is_exiting_or_killed:
             self.kill_at = NEVER
-        self.has_overdue_handler = overdue
+        self.has_overdue_handler = is_overdue
 
     def schedule_kill_if_over_memory(
-        self, now: int, used: int, needed: int, cap: int, grace_ms: int
+        self, now: int, used_bytes: int, bytes_in_new_child: int, limit_bytes: int, grace_ms: int
     ) -> None:
-        """Schedules a kill if the running jobs would exceed the memory `cap` even in a new child.
+        """Schedules a kill if the running jobs would exceed the memory limit even in a new child.
 
-        `used` is the number of bytes that this child uses, and `needed` is an estimate of what the
-        jobs would use in a new child. The jobs get `grace_ms` to finish, unless they need at least
-        twice the cap.
+        The jobs get `grace_ms` to finish, unless they would use at least twice the limit.
         """
-        if needed > cap:
+        if bytes_in_new_child > limit_bytes:
             self.jobs_may_have_caused_kill = self.exceeded_memory_limit = True
+            delay_ms = grace_ms if bytes_in_new_child < 2 * limit_bytes else 0
             self.schedule_kill(
-                now + (grace_ms if needed < 2 * cap else 0),
-                f"it used {used / 2**20:.1f} MiB of memory, and --max-memory-per-child is"
-                f" {cap >> 20} MiB",
+                now + delay_ms,
+                f"it used {used_bytes / 2**20:.1f} MiB of memory, and --max-memory-per-child is"
+                f" {limit_bytes >> 20} MiB",
             )
 
     def next_action(
         self, now: int, *, is_running_handler: bool, has_pending_work: bool
     ) -> Literal["exit", "kill", None]:
-        """Returns what the caller must do with the process now, if anything.
+        """Advances the state machine, and returns what the caller must now do with the process.
 
-        `is_running_handler` says whether a handler is running, and `needed` whether the child still has jobs
-        or log records to process.
+        `has_pending_work` says whether the child still has jobs to run or log records to write.
         """
         if (
             self.state is _STALLED
             and not is_running_handler
-            and now - self.last_message_at > UNRESPONSIVE_MS
+            and now - self.last_heard_at > UNRESPONSIVE_MS
         ):
             self.schedule_kill(now, "it does not respond")
         if not (self.connected or self.is_exiting_or_killed):
@@ -177,13 +179,14 @@ class ChildLifecycle:
             self.schedule_kill(
                 now + DISCONNECTED_GRACE_MS, "it has closed its connection to the supervisor"
             )
-        # The "exit" transition succeeds only for a retired child.
-        should_exit = self.connected and not has_pending_work and self._transition("exit")
-        if should_exit:
+        action: Literal["exit", "kill", None] = None
+        if self.state is _RETIRED and self.connected and not has_pending_work:
+            self._transition("exit")
+            action = "exit"
             # A child that is still starting does not read the order to exit, so kill it at once.
-            self.schedule_kill(
-                now + (0 if self.ready_at is None else EXIT_GRACE_MS), "it did not exit in time"
-            )
-        if now >= self.kill_at and self._transition("kill"):
-            return "kill"
-        return "exit" if should_exit else None
+            grace_ms = 0 if self.ready_at is None else EXIT_GRACE_MS
+            self.schedule_kill(now + grace_ms, "it did not exit in time")
+        if now >= self.kill_at and self.state in (_RETIRED, _EXITING):
+            self._transition("kill")
+            action = "kill"
+        return action

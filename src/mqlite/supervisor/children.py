@@ -1,14 +1,15 @@
-"""The supervisor's record of one child: its socket, and the batches that it was sent.
+"""The handle through which a worker's supervisor process talks to one child process.
 
-A batch is the leased messages (claims) of one handler call. Its ticket is the index of its record
-in `shared_records`, the memory that the supervisor shares with the child.
+The supervisor sends the child batches, each of which holds the leased messages for one handler
+call. The handle tracks every batch as an `Assignment` until the child has reported on it. Times are
+milliseconds of the monotonic clock.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -16,30 +17,30 @@ from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.state import Batch, Claim
 from mqlite.supervisor import protocol
 from mqlite.supervisor.child_state import ChildLifecycle
+from mqlite.supervisor.encoding import READ_BYTES, FrameDecoder, encode_frame
 from mqlite.supervisor.processes import Process
-from mqlite.supervisor.protocol import FrameDecoder, ToChild, ToSupervisor
+from mqlite.supervisor.protocol import ToChild, ToSupervisor
 from mqlite.supervisor.slots import SharedBatchSlots
 
 
 class ChildOptions(NamedTuple):
-    """How to start a child, which calls `main` of the module `entry_module` and is then sent `arguments`.
-
-    `environment` is the environment with which the worker command was started, before the
-    application could change it. Each child therefore reads the application's settings afresh.
-
-    `max_jobs` and `max_memory_bytes` (in bytes) are the limits at which a child is replaced; 0 means no
-    limit.
-    """
+    """How to start a child, and when to replace it."""
 
     entry_module: str
+    """The module whose `main` function the child calls."""
     arguments: Any
+    """The worker command's arguments, which the child gets in its first frame."""
     environment: Mapping[str, str]
+    """The environment of the worker command, before the application could change it. Each child
+    therefore reads the application's settings afresh."""
     max_jobs: int = 0
+    """The child is replaced after this many handler calls; 0 means no limit."""
     max_memory_bytes: int = 0
+    """The child is replaced when it uses more memory than this; 0 means no limit."""
 
 
 class Assignment:
-    """A batch that was sent to a child. Messages to and from that child identify it by `slot_index`."""
+    """A batch that was sent to a child."""
 
     __slots__ = (
         "batch",
@@ -47,34 +48,42 @@ class Assignment:
         "deferred_report",
         "grace_deadline_ms",
         "prior_failure",
-        "response_deadline_ms",
         "sent_at_ms",
         "slot_index",
+        "timeout_ack_deadline_ms",
     )
 
     def __init__(self, batch: Batch, child: ChildHandle, now: int) -> None:
         self.batch = batch
         self.child = child
-        self.slot_index = child.shared_records.allocate(lease_deadline(batch))
+        self.slot_index = child.shared_slots.allocate(lease_deadline(batch))
+        """The batch's slot in shared memory. Frames also identify the batch by this index."""
         self.sent_at_ms = now
-        """When the batch was sent to the child."""
         self.prior_failure: Exception | None = None
         """If set, the attempt has already failed with this error in another child. This child does
-        not run the handler, and only decides the outcome of that failure."""
+        not call the handler, and only applies the application's retry rules to the error."""
         self.grace_deadline_ms = NEVER
         """When the handler's grace period ends. It is NEVER until the handler is asked to stop."""
-        self.response_deadline_ms = NEVER
-        """When the child must have responded to the timeout message, or NEVER if no response is
-        awaited. If the child misses this time, a job is assumed to hold the GIL."""
-        self.deferred_report: protocol.DoneFrame | None = None
-        """The handler's report, if it left threads or processes running. It is applied only after
-        the child has ended."""
+        self.timeout_ack_deadline_ms = NEVER
+        """When the child must have acknowledged a `TimeOut` frame, or NEVER if none is pending. If
+        the child misses this time, a job is assumed to hold the GIL."""
+        self.deferred_report: protocol.AttemptEnded | None = None
+        """The report of an interrupted handler that left threads or processes running. The
+        supervisor applies it only after the child has ended."""
+
+    def is_waiting_for_handler(self) -> bool:
+        """Returns whether the child is to call the handler, and has not done so yet."""
+        return self.prior_failure is None and not self.child.shared_slots.started_at(
+            self.slot_index
+        )
 
     def is_overdue(self, now: int) -> bool:
-        """Returns whether the handler's grace period is over. Even if that period is very short,
-        the result is False while the child still has time to report where the handler hangs."""
-        awaits_response = now < self.response_deadline_ms < NEVER
-        return self.grace_deadline_ms <= now and not awaits_response
+        """Returns whether the handler was asked to stop, and has run out of time to do so."""
+        # Even after a very short grace period, let the child report where the handler hangs.
+        ack_is_pending = self.timeout_ack_deadline_ms != NEVER
+        if ack_is_pending and now < self.timeout_ack_deadline_ms:
+            return False
+        return self.grace_deadline_ms <= now
 
 
 def lease_deadline(batch: Batch) -> int:
@@ -84,11 +93,7 @@ def lease_deadline(batch: Batch) -> int:
 
 
 class ChildHandle(ChildLifecycle):
-    """Starts a child process, and communicates with it. Raises OSError.
-
-    An `isolated` child runs one batch at a time. `joins_running_worker` is true if the worker is already running;
-    the child then leaves the stored schedules unchanged.
-    """
+    """A child process, with its socket and its shared memory."""
 
     def __init__(
         self,
@@ -98,37 +103,42 @@ class ChildHandle(ChildLifecycle):
         isolated: bool = False,
         joins_running_worker: bool = True,
     ) -> None:
+        """Starts the process. Raises OSError.
+
+        A child that joins a running worker does not write the application's schedules to the
+        database, because a newer release may have updated them.
+        """
         super().__init__(now)
-        self.shared_records = SharedBatchSlots()
+        self.shared_slots = SharedBatchSlots()
         try:
             self.process = Process(
-                options.entry_module, self.shared_records.memory_handle, options.environment
+                options.entry_module, self.shared_slots.memory_handle, options.environment
             )
         finally:
-            self.shared_records.close_descriptor()
+            self.shared_slots.close_descriptor()
         self.process.socket.setblocking(False)
         self.isolated = isolated
+        """Whether the child runs only one batch at a time, because the batch might crash it."""
         self.hello: protocol.Hello | None = None
-        """The child's first message; None until it is ready."""
+        """The child's description of the application; None until the child is ready."""
         self.startup_failure: protocol.Failed | None = None
-        """Why the child could not start."""
         self.assignments: dict[int, Assignment] = {}
-        """The batches that the child has not reported on yet, by ticket, oldest first."""
+        """The batches that the child has not reported on yet, by slot index, oldest first."""
         self.claims_being_settled: dict[str, Claim] = {}
-        """The claims that handlers are settling themselves, by lock token."""
+        """The leased messages that handlers are settling themselves, by lock token."""
         self.remaining_batches = options.max_jobs or NEVER
-        """How many more batches the child may be sent before it is replaced."""
+        """How many more batches the child may be sent before it is replaced. Without a limit, this
+        starts at the huge number NEVER."""
         self.initial_memory_bytes = 0
-        """The child's memory use in bytes when it became ready."""
+        """The child's memory use when it became ready."""
         self.last_batch_ended_at_ms = 0
-        """When the child's most recent job ended."""
         self.unsent_bytes = bytearray()
         """The bytes that did not fit into the socket's buffer yet."""
-        self._frames: FrameDecoder[ToSupervisor] = FrameDecoder(ToSupervisor)
+        self._frame_decoder: FrameDecoder[ToSupervisor] = FrameDecoder(ToSupervisor)
         self.send(
             protocol.Launch(
                 options.arguments,
-                self.shared_records.memory_handle,
+                self.shared_slots.memory_handle,
                 options.max_memory_bytes,
                 joins_running_worker,
             )
@@ -137,60 +147,38 @@ class ChildHandle(ChildLifecycle):
     def running_assignments(self) -> list[Assignment]:
         """Returns the assignments whose handlers have started."""
         return [
-            each
-            for each in self.assignments.values()
-            if self.shared_records.started_at(each.slot_index)
+            assignment
+            for assignment in self.assignments.values()
+            if self.shared_slots.started_at(assignment.slot_index)
         ]
 
-    def send(self, message: ToChild) -> None:
-        """Sends a message without blocking, because a child in a long C call does not read. Data
-        that does not fit stays in `unsent_bytes` until `flush` is called."""
+    def send(self, frame: ToChild) -> None:
+        """Sends a frame without blocking, because a child in a long C call does not read. Data that
+        does not fit stays in `unsent_bytes` until `flush` is called."""
         if self.connected:
-            self.unsent_bytes += protocol.encode_frame(message)
+            self.unsent_bytes += encode_frame(frame)
             self.flush()
 
     def flush(self) -> None:
         try:
             while self.unsent_bytes:
-                del self.unsent_bytes[: self.process.socket.send(self.unsent_bytes)]
+                sent_count = self.process.socket.send(self.unsent_bytes)
+                del self.unsent_bytes[:sent_count]
         except BlockingIOError:
             pass
         except OSError:  # the child has ended, which `read` will detect
             self.unsent_bytes.clear()
 
     def read(self, *, detect_close: bool = True) -> Iterator[ToSupervisor]:
-        """Yields the messages that have arrived. `detect_close` also detects a closed socket, at the
+        """Yields the frames that have arrived. `detect_close` also detects a closed socket, at the
         cost of one more system call."""
         with suppress(BlockingIOError):
             try:
-                while self.connected and (data := self.process.socket.recv(protocol.READ_BYTES)):
-                    yield from self._frames.feed(data)
-                    if len(data) < protocol.READ_BYTES and not detect_close:
+                while self.connected and (data := self.process.socket.recv(READ_BYTES)):
+                    yield from self._frame_decoder.feed(data)
+                    if len(data) < READ_BYTES and not detect_close:
                         return
             # The data can be invalid, because a job may write to any file descriptor.
             except (ConnectionError, msgspec.DecodeError):
                 pass
             self.connected = False
-
-
-class ChildControl(Protocol):
-    """The part of `monitor.Monitor` that a pool uses. `Monitor` documents the members."""
-
-    children: list[ChildHandle]
-    main: ChildHandle | None
-    killing_all: bool
-    stopped: bool
-
-    @property
-    def is_waiting_for_exit(self) -> bool: ...
-
-    @property
-    def wake(self) -> Callable[[], None]: ...
-
-    def send(self, child: ChildHandle, message: ToChild) -> None: ...
-
-    def retire(self, child: ChildHandle, reason: str, *, keep_work: bool = False) -> None: ...
-
-    def poll_if_prefetched(self) -> None: ...
-
-    def kill_busy_children(self) -> None: ...

@@ -1,179 +1,139 @@
-"""Decides what happens to the jobs that a child process was running when it died or was killed.
+"""Works out which jobs caused a worker's child process to die or to be killed.
 
-A job that caused the child's end fails, and so does one that must not start twice. If one of the
-others might be the cause, each reruns in its own process. Otherwise they return to their queues.
-
-A *batch* is the *claims* (leased messages) of one handler call. An *assignment* is a batch that was
-sent to a child.
+The child can no longer report, so the supervisor relies on its own records and on the memory that
+it shared with the child. The unit is a batch: the leased messages of one handler call. This module
+only classifies the batches, and `crash_recovery` acts on the result.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Collection, Sequence
-from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
-from mqlite.errors import LockLost, MqliteError, WorkerCrashed
-from mqlite.receiver.attempt_reports import build_attempt_report
-from mqlite.receiver.dispatcher.lease_renewal import Renewer
-from mqlite.receiver.state import Batch, Claim, ClaimState
-from mqlite.requests.receiving import WaitForMessages
-from mqlite.requests.settling import Renew
+from mqlite.errors import WorkerCrashed
+from mqlite.receiver.state import Batch, ClaimState
 from mqlite.supervisor.children import Assignment, ChildHandle
 from mqlite.supervisor.processes import describe_exit
-from mqlite.types.limits import MAX_RENEW_BATCH
 
-if TYPE_CHECKING:
-    from mqlite.api.operations import BaseMQ
-
-_KEEPS_GIL: Final = "it or another job in its process kept the GIL"
+_GIL_EXPLANATION: Final = "it or another job in its process kept the GIL"
 
 
-class InterruptedBatch(NamedTuple):
-    """A batch that is not known to have caused the end of its child. If it must not be started
-    again, it fails with `error`."""
-
+class BatchWithError(NamedTuple):
     batch: Batch
     error: Exception
 
 
 class CrashAnalysis(NamedTuple):
-    """The batches of a dead child, grouped by what happens to them.
+    """The batches that were running when a child ended."""
 
-    - `failed`: the batches that fail, each with its error.
-    - `canceled`: the batches whose job was canceled or whose lease has expired.
-    - `interrupted`: all other batches that were running.
-    - `job_may_be_cause`: whether one of the interrupted batches might have caused the child's end.
-    - `cause`: a description of how the process ended.
-    """
-
-    failed: list[tuple[Batch, Exception]]
+    failed: list[BatchWithError]
+    """The batches that timed out by their own fault, or caused the child's end."""
     canceled: list[Batch]
-    interrupted: list[InterruptedBatch]
+    """The batches whose job was canceled or whose lease has expired."""
+    interrupted: list[BatchWithError]
+    """All other batches. Each fails with its error only if it must not be started twice."""
     job_may_be_cause: bool
+    """Whether one of the interrupted batches might have caused the child's end."""
     exit_description: str
 
 
-def analyze_crash(child: ChildHandle, code: int, now: int) -> CrashAnalysis:
-    """Classifies the batches that were running in a child that has ended with this exit code."""
-    # An assignment with a `report` has already ended, and its outcome is known.
+def analyze_crash(child: ChildHandle, exit_code: int, now: int) -> CrashAnalysis:
+    """Classifies the batches that were running in a child that has ended. Also updates the child's
+    `overdue_handler_affected_others`."""
+    # A handler with a `deferred_report` had already returned, so its outcome is known.
     running = [
         assignment
         for assignment in child.running_assignments()
         if assignment.deferred_report is None
     ]
-    cause = f"was killed: {child.kill_reason}" if child.killed else describe_exit(code)
-    # A job is starved if another job was blocking the event loop when it timed out. It had no
-    # chance to stop, so its timeout does not prove it guilty.
-    starved = [
-        assignment
-        for assignment in running
-        if child.shared_records.was_event_loop_blocked(assignment.slot_index) and len(running) > 1
-    ]
-    # Likewise, no job can stop while one holds the GIL. The child then fails to acknowledge a
-    # timeout before `response_deadline_ms`. If that happened to only one job, that job is assumed to hold
-    # the GIL. If it happened to several, the culprit is unknown.
-    unresponsive = [assignment for assignment in running if assignment.response_deadline_ms <= now]
-    gil_blocked = unresponsive if len(unresponsive) > 1 else []
-    # Bystanders are jobs that were held up by another job.
-    child.had_other_jobs_when_overdue |= bool(starved or gil_blocked)
-    may_be_caused_by_job = (
-        child.jobs_may_have_caused_kill or bool(starved or gil_blocked) or not child.killed
-    )
-    findings = CrashAnalysis([], [], [], may_be_caused_by_job, f"its process {cause}")
+    how_it_ended = f"was killed: {child.kill_reason}" if child.killed else describe_exit(exit_code)
+    # A job that another job blocked had no chance to stop, so its timeout may not be its fault.
+    blocked_by_event_loop = _find_blocked_by_event_loop(child, running)
+    blocked_by_gil = _find_blocked_by_gil(running, now)
+    any_job_was_blocked = bool(blocked_by_event_loop or blocked_by_gil)
+    child.overdue_handler_affected_others |= any_job_was_blocked
+    died_by_itself = not child.killed
+    job_may_be_cause = child.jobs_may_have_caused_kill or any_job_was_blocked or died_by_itself
+
+    failed, canceled, interrupted = [], [], []
     for assignment in running:
         batch = assignment.batch
+        timeout_error = batch.forced_error
+        ran_alone = len(running) == 1 and not _another_job_may_have_used_the_memory(child, batch)
         if is_canceled_or_expired(batch):
-            findings.canceled.append(batch)
-        elif assignment in gil_blocked:
-            timeout = TimeoutError(f"{batch.forced_error}; {_KEEPS_GIL}")
-            findings.interrupted.append(InterruptedBatch(batch, timeout))
-        elif batch.forced_error is not None and assignment not in starved:
-            # The job timed out by its own fault.
-            findings.failed.append((batch, batch.forced_error))
-        elif findings.job_may_be_cause and len(running) == 1 and not _may_share_blame(child, batch):
-            # A job might have caused the end, and this one was running alone.
-            findings.failed.append((batch, WorkerCrashed(f"the job's process {cause}")))
+            canceled.append(batch)
+        elif assignment in blocked_by_gil:
+            gil_error = TimeoutError(f"{timeout_error}; {_GIL_EXPLANATION}")
+            interrupted.append(BatchWithError(batch, gil_error))
+        elif timeout_error is not None and assignment not in blocked_by_event_loop:
+            failed.append(BatchWithError(batch, timeout_error))
+        elif job_may_be_cause and ran_alone:
+            crash_error = WorkerCrashed(f"the job's process {how_it_ended}")
+            failed.append(BatchWithError(batch, crash_error))
         else:
-            error = WorkerCrashed(
-                f"the process that ran this job and others {cause}; the job may not"
+            crash_error = WorkerCrashed(
+                f"the process that ran this job and others {how_it_ended}; the job may not"
                 " be the cause, but it has only one attempt"
             )
-            findings.interrupted.append(InterruptedBatch(batch, error))
-    return findings
-
-
-def describe_overdue(child: ChildHandle, overdue: Sequence[Assignment], now: int) -> str:
-    """Returns the reason for ending a child whose `overdue` jobs did not stop in time. It
-    preferably names a job that was not blocked by another."""
-    culprit = min(
-        overdue,
-        key=lambda assignment: child.shared_records.was_event_loop_blocked(assignment.slot_index),
+            interrupted.append(BatchWithError(batch, crash_error))
+    return CrashAnalysis(
+        failed, canceled, interrupted, job_may_be_cause, f"its process {how_it_ended}"
     )
-    claim = culprit.batch.claims[0]
-    other_cause = "its cancellation" if claim.canceled else "the loss of its lease"
-    reason = f"{claim} has not stopped after {'a timeout' if culprit.batch.forced_error else other_cause}"
-    if child.shared_records.was_event_loop_blocked(culprit.slot_index):
-        return f"{reason}, because another job blocks the event loop"
-    if culprit.response_deadline_ms <= now and len(child.running_assignments()) > 1:
-        return f"{reason}; {_KEEPS_GIL}"
-    return reason
 
 
-def _may_share_blame(child: ChildHandle, batch: Batch) -> bool:
-    """Returns whether the child was killed for memory use that might be due to another job, one
-    that ended after this batch started."""
+def _find_blocked_by_event_loop(
+    child: ChildHandle, running: Sequence[Assignment]
+) -> list[Assignment]:
+    """Returns the jobs that timed out while another job was blocking the event loop."""
+    if len(running) <= 1:
+        return []
+    return [
+        assignment
+        for assignment in running
+        if child.shared_slots.was_event_loop_blocked(assignment.slot_index)
+    ]
+
+
+def _find_blocked_by_gil(running: Sequence[Assignment], now: int) -> list[Assignment]:
+    """Returns the jobs that timed out while another job might have held the GIL.
+
+    While a job holds the GIL, the child cannot acknowledge any timeout. If only one timeout is
+    unacknowledged, that job is assumed to be the holder. If there are several, it could be any.
+    """
+    unacknowledged = [
+        assignment for assignment in running if assignment.timeout_ack_deadline_ms <= now
+    ]
+    return unacknowledged if len(unacknowledged) > 1 else []
+
+
+def _another_job_may_have_used_the_memory(child: ChildHandle, batch: Batch) -> bool:
+    """Returns whether the child exceeded its memory limit, and another job overlapped with this
+    batch."""
     return child.exceeded_memory_limit and child.last_batch_ended_at_ms > (batch.began_at or 0)
 
 
-def find_single_attempt_queues(mq: BaseMQ, queues: Collection[str]) -> Collection[str]:
-    """Returns those of the named queues that never deliver a message twice. It sends a
-    `WaitForMessages` request only because the response lists them.
-
-    If the request fails, all the names are returned. An interrupted attempt then counts as a
-    failure, and the queue's own settings decide whether it is retried.
-    """
-    try:
-        return mq.do(WaitForMessages(queues=[*queues])).single_attempt
-    except MqliteError:
-        return queues
-
-
-def refresh_leases(renewer: Renewer, batches: Sequence[Batch]) -> bool:
-    """Renews the leases to detect those that are gone, for example because a handler finished its
-    message in its own transaction. Returns whether every renewal got a response."""
-    by_queue: dict[str, list[Claim]] = defaultdict(list)
-    for batch in batches:
-        by_queue[batch.lane.queue] += held_claims(batch)
-    return all(
-        renewer.renew(claims[at : at + MAX_RENEW_BATCH])
-        for claims in by_queue.values()
-        for at in range(0, len(claims), MAX_RENEW_BATCH)
-    )
-
-
-def record_interrupted(mq: BaseMQ, batches: Sequence[Batch], reason: str) -> None:
-    """Adds the interrupted attempts to the history of their jobs, which will rerun under the same
-    lease.
-
-    Each attempt is reported as part of a lease renewal, because the lease continues.
-    Errors are ignored, so that they cannot prevent the rerun.
-    """
-    with suppress(MqliteError):
-        for batch in batches:
-            for claim in [claim for claim in held_claims(batch) if claim.message.job_id]:
-                report = build_attempt_report(batch, claim.message, batch.ended_at_ms, None)
-                report.reason = reason
-                seq, token = claim.lease
-                with suppress(LockLost):
-                    mq.do(
-                        Renew(queue=claim.queue, seq_number=seq, lock_token=token, attempt=report)
-                    )
+def describe_overdue(child: ChildHandle, overdue: Sequence[Assignment], now: int) -> str:
+    """Returns the reason for ending a child whose `overdue` jobs did not stop when asked to."""
+    was_blocked = child.shared_slots.was_event_loop_blocked
+    # If possible, name a job that was not blocked by another.
+    named_job = min(overdue, key=lambda assignment: was_blocked(assignment.slot_index))
+    claim = named_job.batch.claims[0]
+    if named_job.batch.forced_error:
+        stop_cause = "a timeout"
+    elif claim.canceled:
+        stop_cause = "its cancellation"
+    else:
+        stop_cause = "the loss of its lease"
+    reason = f"{claim} has not stopped after {stop_cause}"
+    if was_blocked(named_job.slot_index):
+        return f"{reason}, because another job blocks the event loop"
+    if named_job.timeout_ack_deadline_ms <= now and len(child.running_assignments()) > 1:
+        return f"{reason}; {_GIL_EXPLANATION}"
+    return reason
 
 
 def is_canceled_or_expired(batch: Batch) -> bool:
-    """Returns whether the handler must stop, because its job was canceled or its lease has expired.
+    """Returns whether each message of the batch was canceled or has an expired lease.
 
     A lease that the database refused to renew does not count: the handler may have completed the
     message in its own transaction.
@@ -184,8 +144,3 @@ def is_canceled_or_expired(batch: Batch) -> bool:
         or (auto_renew and claim.state is ClaimState.LOST and not claim.renewal_refused)
         for claim in batch.claims
     )
-
-
-def held_claims(batch: Batch) -> list[Claim]:
-    """Returns the batch's claims that are still leased and unfinished."""
-    return [claim for claim in batch.claims if claim.state is ClaimState.HELD]

@@ -1,8 +1,9 @@
-"""Passes the supervisor's log records to a child, because only children have the application's
-logging configuration.
+"""Passes the log records of a worker's supervisor process to one of its child processes. Only the
+children import the application, so only they have its logging configuration.
 
-The supervisor logs most when children hang or die, so nothing here blocks. A record that a child
-does not acknowledge is offered to another child, and is finally written to standard error.
+The supervisor logs most when children hang or die, so nothing here blocks. The relay holds each
+record until a child acknowledges that it has written it. Otherwise the relay offers the record to
+another child, and finally writes it to standard error.
 """
 
 from __future__ import annotations
@@ -20,16 +21,13 @@ from mqlite.runtime.locks import new_rlock
 from mqlite.supervisor import protocol
 from mqlite.supervisor.children import ChildHandle
 
-_RESPONSE_MS: Final = 1000
-"""How long a child has to acknowledge an *offer*, which is a list of records that was sent to
-it."""
+_ACK_TIMEOUT_MS: Final = 1000
+"""How long a child has to write and acknowledge the records that it was sent."""
 _HOLD_MS: Final = 10_000
 """How long a record waits for a child, such as the replacement of one that has crashed."""
-_SHORT_HOLD_MS: Final = 250
-"""How long a record waits at most after a child has failed to start."""
-_MAX_OFFERED: Final = 200
-"""The maximum number of records in one offer."""
-_MAX_HELD: Final = 10_000
+_HOLD_AFTER_FAILED_START_MS: Final = 250
+_MAX_RECORDS_PER_FRAME: Final = 200
+_MAX_HELD_RECORDS: Final = 10_000
 """If more records than this are waiting, the oldest go to the fallback handler."""
 _COPIED_ATTRIBUTES: Final = (
     "created",
@@ -40,40 +38,39 @@ _COPIED_ATTRIBUTES: Final = (
     *JOB_LOG_ATTRIBUTES,
 )
 
-_now: Final = SystemClock().elapsed
+_now_ms: Final = SystemClock().elapsed
 _formatter: Final = logging.Formatter()
 
 
 class _HeldRecord:
-    """A record that waits for a child. At the time `until`, it goes to the fallback handler
-    instead."""
+    """A record that waits for a child to write it."""
 
     def __init__(self, record: logging.LogRecord) -> None:
         self.record = record
-        self.until = _now() + _HOLD_MS
+        self.fallback_at_ms = _now_ms() + _HOLD_MS
+        """When the record goes to the fallback handler instead."""
         self.written = False
         """Whether a child has acknowledged writing the record."""
-        self.fields = _fields_of(record)
+        self.fields = _encode_record(record)
 
 
 class LogRelay(logging.Handler):
-    """A thread-safe log handler that holds records until `offer_held_records` finds a child for them.
-
-    The callbacks in `wakers` are called when a record arrives and none was held.
-    """
+    """A thread-safe log handler that holds records until `offer_held_records` sends them."""
 
     def __init__(self, fallback: logging.Handler) -> None:
         super().__init__()
-        self.wakers: list[Callable[[], object]] = []
+        self.wakeup_callbacks: list[Callable[[], object]] = []
+        """Called when a record arrives and none was held."""
         self._fallback = fallback
         self._held: deque[_HeldRecord] = deque()
-        self._offers_lock = new_rlock()
-        self._offers: dict[ChildHandle, list[_HeldRecord]] = {}
-        """The records that each child has not acknowledged yet. A child gets no new offer until it
-        has acknowledged the last."""
+        self._state_lock = new_rlock()
+        self._unacknowledged: dict[ChildHandle, list[_HeldRecord]] = {}
+        """The records that each child has not acknowledged yet. A child gets no more records until
+        it has."""
         self._awaited_child: ChildHandle | None = None
-        """The child that has the latest offer. No other offer is made before `_awaited_until`."""
-        self._awaited_until = 0
+        """The child that was sent records last. No other child gets any until this one acknowledges
+        them or `_ack_deadline_ms` passes, which preserves their order."""
+        self._ack_deadline_ms = 0
 
     @property
     def has_held_records(self) -> bool:
@@ -85,55 +82,60 @@ class LogRelay(logging.Handler):
         except Exception:
             self.handleError(record)
         if len(self._held) == 1:
-            for wake in self.wakers:
+            for wake in self.wakeup_callbacks:
                 wake()
 
     def offer_held_records(self, children: Iterable[ChildHandle], now: int) -> None:
-        """Offers the oldest records to the first of these children that can take them. Only one
-        offer is awaited at a time, which preserves the order."""
+        """Sends the oldest records to the first of these children that can take them. Records that
+        have waited too long go to the fallback handler."""
         if not self._held:
             return
-        with self._offers_lock:
-            if now < self._awaited_until:
+        with self._state_lock:
+            if now < self._ack_deadline_ms:
                 return
-            while self._held and (self._held[0].until <= now or len(self._held) > _MAX_HELD):
+            while self._held and (
+                self._held[0].fallback_at_ms <= now or len(self._held) > _MAX_HELD_RECORDS
+            ):
                 self._write_to_fallback(self._held.popleft())
-            child = next(filter(self._can_take, children), None)
+            child = next(filter(self._can_take_records, children), None)
             if child is not None and self._held:
-                offer = self._offers[child] = [*islice(self._held.copy(), _MAX_OFFERED)]
-                self._awaited_child, self._awaited_until = child, now + _RESPONSE_MS
-                child.send(protocol.LogRecords([e.fields for e in offer], self._awaited_until))
+                records = [*islice(self._held.copy(), _MAX_RECORDS_PER_FRAME)]
+                self._unacknowledged[child] = records
+                self._awaited_child = child
+                self._ack_deadline_ms = now + _ACK_TIMEOUT_MS
+                fields = [held.fields for held in records]
+                child.send(protocol.LogRecords(fields, until=self._ack_deadline_ms))
 
-    def _can_take(self, child: ChildHandle) -> bool:
+    def _can_take_records(self, child: ChildHandle) -> bool:
         ready = child.hello is not None and child.connected
-        return ready and not (child.is_exiting_or_killed or child in self._offers)
+        return ready and not (child.is_exiting_or_killed or child in self._unacknowledged)
 
     def needs_child(self, child: ChildHandle, now: int, *, is_last_child: bool) -> bool:
-        """Returns whether the child must stay alive to write records. `is_last_child` means that no other
-        child will replace this one."""
-        if is_last_child and self._held and self._can_take(child):
+        """Returns whether the child must stay alive to write records. `is_last_child` means that no
+        other child will replace this one."""
+        if is_last_child and self._held and self._can_take_records(child):
             return True
-        return child is self._awaited_child and now < self._awaited_until
+        return child is self._awaited_child and now < self._ack_deadline_ms
 
-    def record_acknowledgement(self, child: ChildHandle, written: int) -> None:
-        """Notes that the child has written the first `written` records of its offer. The others
-        stay held for another offer. The caller passes 0 for a child that has ended."""
-        with self._offers_lock:
-            for each in self._offers.pop(child, [])[:written]:
-                each.written = True
+    def record_acknowledgement(self, child: ChildHandle, written_count: int) -> None:
+        """Notes that the child has written the first `written_count` of the records that it was
+        sent. The others stay held, and are sent again."""
+        with self._state_lock:
+            for held in self._unacknowledged.pop(child, [])[:written_count]:
+                held.written = True
             while self._held and self._held[0].written:
                 self._held.popleft()
             if child is self._awaited_child:
-                self._awaited_child, self._awaited_until = None, 0
+                self._awaited_child, self._ack_deadline_ms = None, 0
 
     def shorten_hold(self, now: int) -> None:
         """Shortens the wait of the held records, because a child failed to start and no replacement
         is expected soon."""
-        for each in self._held.copy():
-            each.until = min(each.until, now + _SHORT_HOLD_MS)
+        for held in self._held.copy():
+            held.fallback_at_ms = min(held.fallback_at_ms, now + _HOLD_AFTER_FAILED_START_MS)
 
     def close(self) -> None:
-        with self._offers_lock:
+        with self._state_lock:
             while self._held:
                 self._write_to_fallback(self._held.popleft())
         super().close()
@@ -143,23 +145,23 @@ class LogRelay(logging.Handler):
             self._fallback.handle(held.record)
 
 
-def _fields_of(record: logging.LogRecord) -> protocol.RecordFields:
-    trace = record.exc_text
-    if record.exc_info and not trace:
-        trace = _formatter.formatException(record.exc_info)
+def _encode_record(record: logging.LogRecord) -> protocol.RecordFields:
+    traceback_text = record.exc_text
+    if record.exc_info and not traceback_text:
+        traceback_text = _formatter.formatException(record.exc_info)
     copied = {
         name: _serializable(vars(record)[name])
         for name in _COPIED_ATTRIBUTES
         if name in vars(record)
     }
     return protocol.RecordFields(
-        record.name,
-        record.levelno,
-        _serializable(record.pathname),
-        record.lineno,
-        record.funcName,
-        _serializable(record.getMessage()),
-        copied | {"exc_text": _serializable(trace)},
+        logger=record.name,
+        level=record.levelno,
+        path=_serializable(record.pathname),
+        line=record.lineno,
+        function=record.funcName,
+        text=_serializable(record.getMessage()),
+        attributes=copied | {"exc_text": _serializable(traceback_text)},
     )
 
 
@@ -170,24 +172,24 @@ def _serializable(value: Any) -> Any:
     return str(value).encode(errors="backslashreplace").decode()
 
 
-def log_relayed_records(offer: protocol.LogRecords) -> int:
-    """Runs in a child: logs the records until the offer expires, and returns how many it logged."""
-    for written, each in enumerate(offer.records):
-        if _now() >= offer.until:
-            return written
-        logger = logging.getLogger(each.logger)
+def log_relayed_records(frame: protocol.LogRecords) -> int:
+    """Runs in a child: logs the records until the frame's deadline. Returns how many it logged."""
+    for written_count, fields in enumerate(frame.records):
+        if _now_ms() >= frame.until:
+            return written_count
+        logger = logging.getLogger(fields.logger)
         with suppress(Exception):  # a filter or handler of the application may raise
-            if logger.isEnabledFor(each.level):
+            if logger.isEnabledFor(fields.level):
                 record = logger.makeRecord(
-                    each.logger,
-                    each.level,
-                    each.path,
-                    each.line,
-                    each.text,
-                    (),
-                    None,
-                    each.function,
+                    fields.logger,
+                    fields.level,
+                    fields.path,
+                    fields.line,
+                    fields.text,
+                    (),  # args
+                    None,  # exc_info
+                    fields.function,
                 )
-                vars(record).update(each.attributes)
+                vars(record).update(fields.attributes)
                 logger.handle(record)
-    return len(offer.records)
+    return len(frame.records)

@@ -1,8 +1,8 @@
-"""Starts, measures and kills a child process and its descendants, on each platform.
+"""Starts, measures and kills the child processes in which a worker's supervisor runs handlers.
 
-A child leads a process group, or on Windows belongs to a job object. On Linux and Windows the
-system kills that group when the supervisor dies, even if the child is in a C call. Elsewhere the
-child kills the group itself when its socket closes.
+A child and its descendants form a group: a process group on Unix, and a Job Object on Windows. On
+Linux and Windows the system kills that group when the supervisor dies, even if the child is in a C
+call. Elsewhere the child kills the group itself when its socket closes.
 """
 
 from __future__ import annotations
@@ -22,10 +22,15 @@ import psutil
 from mqlite.runtime.locks import new_lock
 
 SOCKET_ENV_VAR: Final = "MQLITE_CHILD_SOCKET"
-_PATH_VARIABLE: Final = "MQLITE_CHILD_PATH"
-_BOOTSTRAP: Final = (
-    f"import os, sys; sys.path[:] = os.environ.pop({_PATH_VARIABLE!r}).split(os.pathsep); "
-    + (f"import {__name__}; {__name__}.adopt_socket(); " if sys.platform == "win32" else "")
+"""Tells a child which descriptor is its socket to the supervisor."""
+_SYS_PATH_ENV_VAR: Final = "MQLITE_CHILD_PATH"
+_BOOTSTRAP_CODE: Final = (
+    f"import os, sys; sys.path[:] = os.environ.pop({_SYS_PATH_ENV_VAR!r}).split(os.pathsep); "
+    + (
+        f"import {__name__}; {__name__}.receive_shared_socket(); "
+        if sys.platform == "win32"
+        else ""
+    )
     + "import {0}; {0}.main()"
 )
 """The child's program. It restores the parent's `sys.path`, and calls `main` of the module
@@ -40,32 +45,34 @@ _spawn_lock: Final = new_lock()
 
 
 class Process:
-    """A new interpreter that calls `main` of the module `entry`. As with multiprocessing's `spawn`,
-    it inherits no Python state.
+    """A new Python interpreter that calls `main` of `entry_module`. As with multiprocessing's
+    `spawn`, it inherits no Python state."""
 
-    `memory` is the descriptor of the shared memory that the child inherits, or its tag on Windows.
-    `variables` is the child's environment. Raises OSError.
-    """
-
-    def __init__(self, entry: str, memory: int | str, variables: Mapping[str, str]) -> None:
+    def __init__(
+        self, entry_module: str, shared_memory_handle: int | str, environment: Mapping[str, str]
+    ) -> None:
+        """Starts the process. On Unix it inherits `shared_memory_handle`, which is then a file
+        descriptor. Raises OSError."""
         self.socket, child_socket = socket.socketpair()
         flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
-        command = [sys.executable, *flags, "-c", _BOOTSTRAP.format(entry)]
-        environment = {**variables} | {
+        command = [sys.executable, *flags, "-c", _BOOTSTRAP_CODE.format(entry_module)]
+        child_environment = {**environment} | {
             SOCKET_ENV_VAR: str(child_socket.fileno()),
-            _PATH_VARIABLE: os.pathsep.join(map(str, sys.path)),
+            _SYS_PATH_ENV_VAR: os.pathsep.join(map(str, sys.path)),
         }
         try:
             with child_socket, _spawn_lock:
-                # `_group_handle` is a pipe's write end, or on Windows a job object. On Linux and
+                # `_group_handle` is a pipe's write end, or on Windows a Job Object. On Linux and
                 # Windows, closing it kills the child's group.
-                self._popen, self._group_handle = _spawn(command, environment, child_socket, memory)
+                self._popen, self._group_handle = _spawn(
+                    command, child_environment, child_socket, shared_memory_handle
+                )
                 _child_pids.add(self._popen.pid)
         except BaseException:
             self.socket.close()
             raise
         self.pid = self._popen.pid
-        """The process id. The monitor replaces it with the id that the child reports, because on
+        """The process id. The supervisor replaces it with the id that the child reports, because on
         Windows the process that was started might be only a launcher."""
 
     def poll(self) -> int | None:
@@ -75,10 +82,11 @@ class Process:
     def resident_memory_bytes(self) -> int:
         return resident_memory_bytes(self.pid)
 
-    def has_descendants_since(self, seconds_ago: float) -> bool:
-        since = time.time() - seconds_ago - 1  # a second's margin, as start times are coarse
+    def has_descendants_started_within(self, seconds: float) -> bool:
+        """Returns whether a live descendant was started in the last `seconds`."""
+        since = time.time() - seconds - 1  # a second's margin, as start times are coarse
         with suppress(psutil.Error):
-            return any(each.create_time() >= since for each in self._descendants())
+            return any(descendant.create_time() >= since for descendant in self._descendants())
         return False
 
     def _descendants(self) -> list[psutil.Process]:
@@ -90,26 +98,28 @@ class Process:
         """Kills the process and all its descendants, including those that have left its group."""
         descendants = self._descendants() if self.poll() is None else []
         self._popen.kill()
-        for each in descendants:
+        for descendant in descendants:
             with suppress(psutil.Error):
-                each.kill()
+                descendant.kill()
 
     def close(self) -> None:
         """Waits for the process to exit, and kills the rest of its group."""
         self._popen.wait()
         _child_pids.discard(self._popen.pid)
         self.socket.close()
-        _end_group(self._popen.pid, self._group_handle)
+        _kill_group(self._popen.pid, self._group_handle)
 
 
 def reap_orphans() -> None:
     """Reaps orphaned processes if the supervisor is process 1, as it can be in a container. Process
-    1 inherits the processes that jobs leave behind, and they stay zombies until it reaps them."""
+    1 inherits the processes that handlers leave behind, and they stay zombies until it reaps
+    them."""
     if sys.platform == "linux" and os.getpid() == 1:
         with _spawn_lock, suppress(ChildProcessError):
             # WNOWAIT only looks at an ended process, without reaping it.
             while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-                if ended.si_pid in _child_pids:  # left to its `Process`; a later call goes on
+                if ended.si_pid in _child_pids:
+                    # Its `Process` must reap it. Until then, `waitid` would keep returning it.
                     return
                 os.waitpid(ended.si_pid, os.WNOHANG)
 
@@ -132,13 +142,15 @@ def describe_exit(code: int) -> str:
     return f"exited with code {code:#x}" if code > 0xFFFF else f"exited with code {code}"
 
 
+# Each platform has its own `_spawn`, `_kill_group` and `kill_own_process_group`. `_spawn` returns
+# the new process, and the group handle that `_kill_group` takes.
 if sys.platform == "win32":
     import ctypes
     import msvcrt
     from ctypes import wintypes
 
-    _kernel: Final = ctypes.WinDLL("kernel32", use_last_error=True)
-    _kernel.CreateJobObjectW.restype = wintypes.HANDLE
+    _kernel32: Final = ctypes.WinDLL("kernel32", use_last_error=True)
+    _kernel32.CreateJobObjectW.restype = wintypes.HANDLE
     # The information class, size and layout of JOBOBJECT_EXTENDED_LIMIT_INFORMATION.
     _EXTENDED_LIMITS: Final = 9
     _LIMITS_BYTES: Final = 144 if sys.maxsize > 2**32 else 112
@@ -150,19 +162,23 @@ if sys.platform == "win32":
         command: list[str],
         environment: dict[str, str],
         child_socket: socket.socket,
-        memory: int | str,
+        shared_memory_handle: int | str,
     ) -> tuple[subprocess.Popen[bytes], Any]:
         # Winsock does not support inherited sockets everywhere, so the socket is shared instead. A
         # shared socket is valid for only one process id, so bypass the launcher of a virtual
         # environment, as multiprocessing does.
-        if (interpreter := getattr(sys, "_base_executable", command[0])) != command[0]:
-            environment["__PYVENV_LAUNCHER__"], command[0] = command[0], interpreter
+        launcher = command[0]
+        interpreter = getattr(sys, "_base_executable", launcher)
+        if interpreter != launcher:
+            environment["__PYVENV_LAUNCHER__"] = launcher
+            command[0] = interpreter
         # If the standard streams are passed explicitly, Popen adds them to the inherited handles.
         streams: list[Any] = [
             # A stream can be closed, for example with --reload.
             subprocess.DEVNULL if stream is None or stream.closed else stream
             for stream in (sys.__stdin__, sys.__stdout__, sys.__stderr__)
         ]
+        stdin, stdout, stderr = streams
         read_fd, write_fd = os.pipe()
         with open(read_fd, "rb"), open(write_fd, "wb") as pipe:
             handle = msvcrt.get_osfhandle(read_fd)
@@ -170,9 +186,9 @@ if sys.platform == "win32":
             popen = subprocess.Popen(
                 command,
                 env=environment | {SOCKET_ENV_VAR: str(handle)},
-                stdin=streams[0],
-                stdout=streams[1],
-                stderr=streams[2],
+                stdin=stdin,
+                stdout=stdout,
+                stderr=stderr,
                 startupinfo=subprocess.STARTUPINFO(lpAttributeList={"handle_list": [handle]}),
                 creationflags=subprocess.CREATE_NEW_PROCESS_GROUP | _CREATE_SUSPENDED,
             )
@@ -181,25 +197,25 @@ if sys.platform == "win32":
             except BaseException:
                 popen.kill()
                 raise
-        # The child was created suspended, so that it is in the job object before it can start
+        # The child was created suspended, so that it is in the Job Object before it can start
         # processes of its own.
-        job = wintypes.HANDLE(_kernel.CreateJobObjectW(None, None))
+        job_object = wintypes.HANDLE(_kernel32.CreateJobObjectW(None, None))
         limits = (ctypes.c_uint32 * (_LIMITS_BYTES // 4))()
         limits[_LIMIT_FLAGS_INDEX] = _KILL_ON_CLOSE
-        _kernel.SetInformationJobObject(job, _EXTENDED_LIMITS, limits, _LIMITS_BYTES)
-        _kernel.AssignProcessToJobObject(job, wintypes.HANDLE(int(popen._handle)))  # type: ignore[attr-defined]
+        _kernel32.SetInformationJobObject(job_object, _EXTENDED_LIMITS, limits, _LIMITS_BYTES)
+        _kernel32.AssignProcessToJobObject(job_object, wintypes.HANDLE(int(popen._handle)))  # type: ignore[attr-defined]
         psutil.Process(popen.pid).resume()
-        return popen, job
+        return popen, job_object
 
-    def adopt_socket() -> None:
+    def receive_shared_socket() -> None:
         """Runs in a child: reads the shared socket from the pipe in `SOCKET_ENV_VAR`, and stores
         the socket's handle there instead."""
         handle = int(os.environ[SOCKET_ENV_VAR])
         with open(msvcrt.open_osfhandle(handle, os.O_RDONLY), "rb") as pipe:
             os.environ[SOCKET_ENV_VAR] = str(socket.fromshare(pipe.read()).detach())
 
-    def _end_group(pid: int, group_handle: Any) -> None:
-        _kernel.CloseHandle(group_handle)
+    def _kill_group(pid: int, group_handle: Any) -> None:
+        _kernel32.CloseHandle(group_handle)
 
     def kill_own_process_group() -> None:
         os._exit(1)
@@ -211,17 +227,18 @@ else:
         command: list[str],
         environment: dict[str, str],
         child_socket: socket.socket,
-        memory: int | str,
+        shared_memory_handle: int | str,
     ) -> tuple[subprocess.Popen[bytes], Any]:
         read_fd, write_fd = os.pipe()
         try:
-            inherited = child_socket.fileno(), int(memory), read_fd
+            inherited = child_socket.fileno(), int(shared_memory_handle), read_fd
             popen = subprocess.Popen(
                 command, env=environment, pass_fds=inherited, start_new_session=True
             )
             if (set_signal := getattr(fcntl, "F_SETSIG", None)) is not None:
-                # Have Linux send SIGKILL to the child's group when the pipe becomes readable. Nothing
-                # is ever written, so that happens only when this process closes its end or dies.
+                # Have Linux send SIGKILL to the child's group when the pipe becomes readable.
+                # Nothing is ever written, so that happens only when this process closes its end or
+                # dies.
                 with suppress(OSError):
                     fcntl.fcntl(read_fd, fcntl.F_SETOWN, -popen.pid)
                     fcntl.fcntl(read_fd, set_signal, signal.SIGKILL)
@@ -233,7 +250,7 @@ else:
             os.close(read_fd)
         return popen, write_fd
 
-    def _end_group(pid: int, group_handle: Any) -> None:
+    def _kill_group(pid: int, group_handle: Any) -> None:
         with suppress(OSError):
             os.killpg(pid, signal.SIGKILL)
         os.close(group_handle)

@@ -1,102 +1,102 @@
-"""The *frames* that a worker's supervisor exchanges with a child, the process that runs handlers.
-Each frame is MessagePack, prefixed with its length.
+"""The frames that a worker's supervisor and its child processes exchange over a socket.
 
-The supervisor never imports the application, so frames hold only plain data. These fields recur:
-
-- `ticket`: the number that identifies a batch, the messages of one handler call.
-- `token`: a message's lock token, which identifies its lease.
-- `error`: an exception's class name and text.
+The supervisor receives queue messages, and a child runs the handlers for them. Only children import
+the application, so frames hold only plain data. A batch is the messages of one handler call.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any, Final, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
-from mqlite import errors
-from mqlite.api.messages import BaseMessage, Message
 from mqlite.durations import to_ms
 from mqlite.receiver.options import PoolSettings, ReceiverSettings
-from mqlite.receiver.outcomes import Abandon, Complete, Defer, Outcome, Reject, Release, Snooze
 from mqlite.receiver.state import WorkerStamp
 from mqlite.receiver.tracebacks import ExceptionDetails
 from mqlite.types.messages import OutMessage
 
-T = TypeVar("T")
-
+SlotIndex = int
+"""Identifies a batch: the index of its slot in the memory that the two processes share."""
+LockToken = str
+"""Identifies one leased message."""
 EncodedMessage = tuple[Any, ...]
-"""The field values of a queue's message, without the handle through which it was received."""
+"""The field values of a queue message."""
+EncodedOutcome = tuple[str, dict[str, Any]]
+"""The class name and attributes of an outcome, such as `Complete` or `Reject`."""
+EncodedError = tuple[str, str]
+"""The class name and text of an exception."""
 
 
 class _Frame(msgspec.Struct, tag=True, array_like=True, gc=False):
-    """The base class of all frames."""
+    """A frame is encoded as an array: its `tag` (by default the class name), then its fields."""
 
-    pass
+
+# Frames from the supervisor to a child
 
 
 class Launch(_Frame):
-    """The first frame to a child. `arguments` say what to load, and `memory` names the shared
-    memory.
-
-    `joins` is true if the worker is already running; the child then leaves the stored schedules
-    unchanged.
-    """
+    """The first frame: load the application."""
 
     arguments: Any
+    """The worker command's arguments, which name the application."""
     memory: int | str
+    """The file descriptor of the shared memory, or its name on Windows."""
     max_memory: int
+    """--max-memory-per-child in bytes, or 0 for no limit."""
     joins: bool
+    """Whether the child joins a worker that is already running. It must then not write the
+    application's schedules, because a newer release may have updated them."""
 
 
 class StartJobs(_Frame):
-    """Run the handler of this queue once for each of the `jobs`: a ticket and its messages."""
+    """Call this queue's handler once for each batch in `jobs`."""
 
     queue: str
-    jobs: list[tuple[int, list[EncodedMessage]]]
+    jobs: list[tuple[SlotIndex, list[EncodedMessage]]]
     worker: WorkerStamp
 
 
-class JudgeFrame(_Frame):
-    """Decide the outcome of an attempt that failed when another child died."""
+class DecideOutcome(_Frame, tag="JudgeFrame"):
+    """This batch failed with `error` when another child died. Apply the application's retry rules,
+    without calling the handler."""
 
     queue: str
-    ticket: int
+    ticket: SlotIndex
     messages: list[EncodedMessage]
-    error: tuple[str, str]
+    error: EncodedError
 
 
 class Revoke(_Frame):
     """These batches were withdrawn and must not start. Report them as `Skipped` now."""
 
-    tickets: list[int]
+    tickets: list[SlotIndex]
 
 
-class LostFrame(_Frame):
+class LeaseLost(_Frame, tag="LostFrame"):
     """This message's lease was lost, or its job was canceled."""
 
-    ticket: int
-    token: str
+    ticket: SlotIndex
+    token: LockToken
     canceled: bool
 
 
 class TimeOut(_Frame):
     """This batch's handler has exceeded its timeout: interrupt it."""
 
-    ticket: int
+    ticket: SlotIndex
 
 
-class Report(_Frame):
-    """Pass this error to the `on_error` of the queue."""
+class CallOnError(_Frame, tag="Report"):
+    """Pass this error to the queue's `on_error` callback."""
 
     queue: str
-    error: tuple[str, str]
+    error: EncodedError
     message: EncodedMessage | None
 
 
-class CutOff(_Frame):
-    """The drain timeout has expired: cancel all asyncio tasks."""
+class CancelHandlerTasks(_Frame, tag="CutOff"):
+    """The shutdown can wait no longer: cancel the asyncio tasks of all handlers."""
 
 
 class RecordFields(msgspec.Struct, array_like=True):
@@ -112,55 +112,58 @@ class RecordFields(msgspec.Struct, array_like=True):
 
 
 class LogRecords(_Frame):
-    """Log these records with the application's logging. Stop at `until`, a time of the monotonic
-    clock, because the supervisor then sends the remaining records elsewhere."""
+    """Log these records with the application's logging configuration."""
 
     records: list[RecordFields]
     until: int
+    """When to stop, in milliseconds of the monotonic clock. The supervisor then sends the remaining
+    records elsewhere."""
 
 
 class Exit(_Frame):
     """Run the stop hooks and exit."""
 
-    pass
-
 
 ToChild = (
     Launch
     | StartJobs
-    | JudgeFrame
+    | DecideOutcome
     | Revoke
-    | LostFrame
+    | LeaseLost
     | TimeOut
-    | Report
-    | CutOff
+    | CallOnError
+    | CancelHandlerTasks
     | LogRecords
     | Exit
 )
 
 
-class Declared(msgspec.Struct):
-    """Describes a queue's handler to the supervisor. `settings` omits types and callbacks, which
-    only a child can use.
+# Frames from a child to the supervisor
 
-    If `judges` is true, a child must decide the outcome of a failure. If `reports` is true, the
-    handler has an `on_error`, to which errors are forwarded.
-    """
+
+class HandlerDescription(msgspec.Struct):
+    """Describes a queue's handler to the supervisor."""
 
     name: str
     settings: dict[str, Any]
+    """The fields of `ReceiverSettings`, without the application's types and callbacks."""
     judges: bool
+    """Whether the outcome of a failure depends on application code; see `DecideOutcome`."""
     reports: bool
+    """Whether the queue has an `on_error` callback; see `CallOnError`."""
 
     @classmethod
-    def from_settings(cls, name: str, settings: ReceiverSettings, *, routed: bool) -> Declared:
-        """Describes a handler. `routed` says that the handler and its retry rules are chosen for
-        each message. The supervisor cannot make that choice, so a child must decide each
-        failure."""
-        delay, reports = settings.retry_delay, settings.on_error is not None
+    def from_settings(
+        cls, name: str, settings: ReceiverSettings, *, routed: bool
+    ) -> HandlerDescription:
+        """`routed` means that the application selects a handler and retry rules for each
+        message."""
+        delay = settings.retry_delay
+        has_on_error = settings.on_error is not None
         plain_settings = msgspec.structs.asdict(settings) | {"type": None, "on_error": None}
         plain_settings["retry_delay"] = 0 if callable(delay) else to_ms(delay, "retry_delay") / 1000
-        return cls(name, plain_settings, routed or reports or callable(delay), reports)
+        failures_need_application = routed or has_on_error or callable(delay)
+        return cls(name, plain_settings, judges=failures_need_application, reports=has_on_error)
 
     @property
     def queue(self) -> str:
@@ -168,91 +171,88 @@ class Declared(msgspec.Struct):
 
 
 class Hello(_Frame):
-    """The child is ready. `store` holds the settings with which the supervisor can open the same
-    database as the child."""
+    """The child has loaded the application, and is ready for work."""
 
     pid: int
-    queues: list[Declared]
+    queues: list[HandlerDescription]
     pool: PoolSettings
     store: Any
+    """The connection settings with which the supervisor can open the child's database."""
 
     def has_same_queues_and_pool(self, other: Hello) -> bool:
         return (self.queues, self.pool) == (other.queues, other.pool)
 
 
 class Failed(_Frame):
-    """The child cannot start, for this `reason`. If the error was Unavailable, `unavailable` holds
-    that error's reason code, such as "database_locked"."""
+    """The child cannot start."""
 
     reason: str
     unavailable: str = ""
+    """If the error was `Unavailable`, its reason code, such as "database_locked"."""
 
 
-EncodedOutcome = tuple[str, dict[str, Any]]
-"""An outcome: the name of its class, and its attributes."""
+class MessageCompleted(_Frame, tag="Completed"):
+    """The handler has succeeded for a single message. This is a compact form of `AttemptEnded` for
+    the most common case."""
+
+    ticket: SlotIndex
+    ended: int
+    """When the handler returned, in milliseconds of the monotonic clock."""
+    result: bytes | None = None
 
 
-class Result(msgspec.Struct, array_like=True):
-    """How one message of a batch is to be settled. `raised` describes the handler's exception."""
+class MessageOutcome(msgspec.Struct, array_like=True):
+    """How the attempt ended for one message of a batch."""
 
-    token: str
+    token: LockToken
     outcome: EncodedOutcome
     result: bytes | None
     reply: OutMessage | None
     raised: ExceptionDetails | None
 
 
-class Completed(_Frame):
-    """An attempt completed its only message at the time `ended`. `result` is the job's result, if
-    any."""
+class AttemptEnded(_Frame, tag="DoneFrame"):
+    """The handler has returned or raised. This is also the response to `DecideOutcome`."""
 
-    ticket: int
+    ticket: SlotIndex
     ended: int
-    result: bytes | None = None
-
-
-class DoneFrame(_Frame):
-    """An attempt has ended in a way that `Completed` cannot describe. `leftover` is true if threads
-    that the handler may have started are still running."""
-
-    ticket: int
-    ended: int
-    results: list[Result]
+    """When the handler ended, in milliseconds of the monotonic clock."""
+    results: list[MessageOutcome]
     leftover: bool
+    """Whether the handler might have left threads running."""
 
 
-class HungAt(_Frame):
-    """The response to `TimeOut`, which says where the handler is. It is sent immediately, because
-    the child may soon be killed.
+class TimeoutLocation(_Frame, tag="HungAt"):
+    """The response to `TimeOut`. The child sends it immediately, because it may soon be killed."""
 
-    `blocker` describes another job that occupies the event loop, if there is one.
-    """
-
-    ticket: int
+    ticket: SlotIndex
     raised: ExceptionDetails | None
+    """A TimeoutError whose traceback shows where the handler hangs."""
     blocker: str
+    """Describes another job that blocks the event loop; empty if there is none."""
 
 
 class Skipped(_Frame):
     """This batch was not started, and will not be."""
 
-    ticket: int
+    ticket: SlotIndex
 
 
-class SettlingFrame(_Frame):
-    """A handler is about to settle its message itself."""
+class SettlementStarted(_Frame, tag="SettlingFrame"):
+    """A handler is about to settle (for example, complete) its message itself."""
 
-    ticket: int
-    token: str
+    ticket: SlotIndex
+    token: LockToken
 
 
-class SettledFrame(_Frame):
-    """A handler has settled its message itself. If `outcome` is None, the settlement failed. `dead`
-    is true if the message became a dead letter."""
+class SettlementEnded(_Frame, tag="SettledFrame"):
+    """Follows `SettlementStarted`."""
 
-    token: str
+    token: LockToken
     outcome: EncodedOutcome | None
+    """None if the settlement failed."""
     dead: bool
+    """Whether the message became a dead letter."""
 
 
 class Retire(_Frame):
@@ -276,102 +276,13 @@ class Logged(_Frame):
 ToSupervisor = (
     Hello
     | Failed
-    | Completed
-    | DoneFrame
-    | HungAt
+    | MessageCompleted
+    | AttemptEnded
+    | TimeoutLocation
     | Skipped
-    | SettlingFrame
-    | SettledFrame
+    | SettlementStarted
+    | SettlementEnded
     | Retire
     | StopWorker
     | Logged
 )
-
-READ_BYTES: Final = 1 << 16
-"""The size of one read from the socket. Each read allocates this much, and the allocator would map
-and unmap a larger block every time, which is slow."""
-_HEADER_BYTES: Final = 4
-_MESSAGE_FIELD_COUNT: Final = len(BaseMessage.__struct_fields__)
-_encode: Final = msgspec.msgpack.Encoder().encode
-
-
-def encode_frame(message: ToChild | ToSupervisor) -> bytes:
-    data = _encode(message)
-    return len(data).to_bytes(_HEADER_BYTES) + data
-
-
-class FrameDecoder(Generic[T]):
-    """Splits a stream of bytes into frames, and decodes them as the type `kind`."""
-
-    def __init__(self, kind: Any) -> None:
-        self._decode = msgspec.msgpack.Decoder(kind).decode
-        self._buffer = bytearray()
-
-    def feed(self, data: bytes) -> Iterator[T]:
-        """Adds data, and yields the frames that are now complete. Raises msgspec.DecodeError."""
-        buffer = self._buffer
-        buffer += data
-        while len(buffer) >= (end := _HEADER_BYTES + int.from_bytes(buffer[:_HEADER_BYTES])):
-            body = buffer[_HEADER_BYTES:end]
-            del buffer[:end]
-            yield self._decode(body)
-
-
-def encode_message(message: BaseMessage) -> EncodedMessage:
-    return msgspec.structs.astuple(message)[:_MESSAGE_FIELD_COUNT]
-
-
-def decode_message(fields: EncodedMessage) -> Message:
-    return Message(*fields)
-
-
-_OUTCOMES: Final = {
-    kind.__name__: kind for kind in (Complete, Abandon, Snooze, Reject, Defer, Release)
-}
-_OUTCOME_ATTRIBUTES: Final = {
-    name: [
-        attribute
-        for base in kind.__mro__
-        for attribute in getattr(base, "__annotations__", {})
-        if attribute not in ("answer", "counted_as")
-    ]
-    for name, kind in _OUTCOMES.items()
-}
-"""The attributes to send for each outcome class. `answer` is sent separately, as the result or the
-reply, and `counted_as` is a class constant."""
-
-
-def encode_outcome(outcome: Outcome) -> EncodedOutcome:
-    """Encodes an outcome. An application's subclass is encoded as the built-in outcome that it
-    derives from."""
-    name = next(name for name, kind in _OUTCOMES.items() if isinstance(outcome, kind))
-    values = {attribute: getattr(outcome, attribute) for attribute in _OUTCOME_ATTRIBUTES[name]}
-    if "delay" in values:
-        values["delay"] = to_ms(values["delay"], "delay") / 1000
-    return name, values
-
-
-def decode_outcome(decision: EncodedOutcome) -> Outcome:
-    """Rebuilds an outcome from `encode_outcome`, without calling its constructor."""
-    kind = _OUTCOMES[decision[0]]
-    outcome = kind.__new__(kind)
-    vars(outcome).update(decision[1])
-    return outcome
-
-
-def encode_error(error: BaseException) -> tuple[str, str]:
-    """Returns an error's class name and text, the form in which frames carry it."""
-    return type(error).__name__, str(error)
-
-
-def decode_error(fields: tuple[str, str]) -> Exception:
-    """Rebuilds one of mqlite's errors or a TimeoutError from its class name and text. Other errors
-    become MqliteError."""
-    name, text = fields
-    if name == "TimeoutError":
-        return TimeoutError(text)
-    try:
-        error: Exception = getattr(errors, name)(text)
-    except (AttributeError, TypeError):
-        return errors.MqliteError(f"{name}: {text}")
-    return error

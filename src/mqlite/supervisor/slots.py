@@ -1,8 +1,9 @@
-"""Memory that a supervisor shares with one child.
+"""Memory that a worker's supervisor process shares with one child process, which runs handlers.
 
-It has a slot of a few integers for each batch (one handler call) that was sent to the child. The
-slot's index is called the batch's ticket. Unlike the socket, this memory stays usable while the
-child is in a long C call, and after the child was killed.
+Unlike the socket between them, this memory stays usable while the child is in a long C call, and
+after the child was killed. It holds a slot of a few integers for each batch (the messages of one
+handler call) that was sent to the child. Times are milliseconds of the monotonic clock, which all
+processes share.
 """
 
 from __future__ import annotations
@@ -23,188 +24,184 @@ SLOT_COUNT: Final = 32_768
 
 # The memory is an array of 64-bit integers: the slots, then a ring buffer, then two flags.
 # These are the offsets of the fields within a slot.
-_BEGAN: Final = 0
-"""When the handler started, on the monotonic clock that all processes share; 0 until then."""
-_TIMEOUT: Final = 1
-"""The handler's timeout in milliseconds."""
-_ONCE: Final = 2
+_STARTED_AT_MS: Final = 0
+"""When the handler started; 0 until then."""
+_TIMEOUT_MS: Final = 1
+_AT_MOST_ONCE: Final = 2
 """1 if the job must never be started twice."""
 _REVOKED: Final = 3
 """1 if the supervisor has withdrawn the batch."""
-_DEADLINE: Final = 4
-"""The time until which the lease is known to be valid."""
+_LEASE_DEADLINE_MS: Final = 4
 _MAX_ATTEMPTS: Final = 5
-"""How many attempts the job is allowed."""
-_MEMORY: Final = 6
-"""The child's memory use in bytes before the handler started."""
-_STARVED: Final = 7
-"""1 if another task occupied the event loop when the handler timed out."""
+_MEMORY_BYTES_AT_START: Final = 6
+"""The child's memory use before the handler started. Set only if there is a memory limit."""
+_EVENT_LOOP_BLOCKED: Final = 7
+"""1 if another task blocked the event loop when the handler timed out."""
 _FIELDS_PER_SLOT: Final = 8
-_RING: Final = _FIELDS_PER_SLOT * SLOT_COUNT
-"""The offset of a ring buffer of plain completions: attempts that succeeded without a result.
 
-Each entry is one integer, so that it is written atomically. Its low `_TICKET_BITS` bits hold
-`ticket + 1`, and the others hold the end time. Adding 1 keeps every entry distinct from 0, which
-marks an empty entry.
+_RING_OFFSET: Final = _FIELDS_PER_SLOT * SLOT_COUNT
+"""The start of a ring buffer in which the child reports handlers that succeeded without a result.
+
+Each entry is one integer, so that it is written atomically. Its low bits hold `slot_index + 1`, and
+the others hold the end time. Adding 1 keeps every entry distinct from 0, which marks an empty one.
 """
-_TICKET_BITS: Final = 16
-_POLLED: Final = _RING + SLOT_COUNT
-"""The offset of the flag that says that the supervisor is polling the ring buffer."""
-_DRAINING: Final = _POLLED + 1
-"""The offset of the flag that says that the worker is shutting down."""
-_SIZE: Final = 8 * (_DRAINING + 1)
+_SLOT_INDEX_BITS: Final = 16
+_POLLING_FLAG_OFFSET: Final = _RING_OFFSET + SLOT_COUNT
+"""This flag is set while the supervisor polls the ring buffer."""
+_DRAINING_FLAG_OFFSET: Final = _POLLING_FLAG_OFFSET + 1
+"""This flag is set once the worker is shutting down."""
+_SIZE_BYTES: Final = 8 * (_DRAINING_FLAG_OFFSET + 1)
+
 _WRITE_VISIBILITY_S: Final = 0.001
-"""How long to wait until the other process can be assumed to see a write; see `SharedBatchSlots.revoke`."""
+"""How long it takes until the other process can be assumed to see a write."""
 
 
 class SharedBatchSlots:
-    """Creates the shared memory, or opens it by `name`: an inherited file descriptor, or a tag on
-    Windows."""
+    """One process's view of the shared memory."""
 
-    def __init__(self, name: int | str | None = None) -> None:
-        self.memory_handle = _create() if name is None else name
+    def __init__(self, memory_handle: int | str | None = None) -> None:
+        """The supervisor passes nothing, which creates the memory. The child passes the
+        `memory_handle` of the supervisor's object: a file descriptor, or a name on Windows."""
+        self.memory_handle = _create_memory() if memory_handle is None else memory_handle
         if sys.platform == "win32":
-            self._memory = mmap.mmap(-1, _SIZE, str(self.memory_handle))
+            self._mapping = mmap.mmap(-1, _SIZE_BYTES, str(self.memory_handle))
         else:
-            self._memory = mmap.mmap(int(self.memory_handle), _SIZE)
-        self._numbers = memoryview(self._memory).cast("q")
-        self._free_tickets: list[int] = []
-        self._next_unused_ticket = 0
+            self._mapping = mmap.mmap(int(self.memory_handle), _SIZE_BYTES)
+        self._int64s = memoryview(self._mapping).cast("q")
+        self._freed_slots: list[int] = []
+        self._next_unused_slot = 0
         self._ring_index = 0
         """The next entry of the ring buffer to write (in the child) or to read (in the
         supervisor)."""
         self._ring_lock = new_lock()
 
     def close_descriptor(self) -> None:
-        """Closes the file descriptor once it is no longer needed to open the memory. The mapping
-        stays valid."""
+        """Closes the file descriptor. The mapping stays valid."""
         if isinstance(self.memory_handle, int):
             os.close(self.memory_handle)
 
+    # Called by the supervisor
+
     @property
     def free_count(self) -> int:
-        return SLOT_COUNT - self._next_unused_ticket + len(self._free_tickets)
+        return SLOT_COUNT - self._next_unused_slot + len(self._freed_slots)
 
-    def allocate(self, deadline: int) -> int:
-        """Allocates a slot and returns its ticket, which stays in use until the child has reported
-        on it. `deadline` is the end of the batch's lease."""
-        if self._free_tickets:
-            ticket = self._free_tickets.pop()
+    def allocate(self, lease_deadline_ms: int) -> int:
+        """Allocates a slot for a batch, and returns its index."""
+        if self._freed_slots:
+            slot_index = self._freed_slots.pop()
         else:
-            ticket, self._next_unused_ticket = (
-                self._next_unused_ticket,
-                self._next_unused_ticket + 1,
-            )
-        offset = ticket * _FIELDS_PER_SLOT
-        self._numbers[offset + _BEGAN] = self._numbers[offset + _REVOKED] = 0
-        self._numbers[offset + _STARVED] = 0
-        self._numbers[offset + _DEADLINE] = deadline
-        return ticket
+            slot_index = self._next_unused_slot
+            self._next_unused_slot += 1
+        offset = slot_index * _FIELDS_PER_SLOT
+        self._int64s[offset + _STARTED_AT_MS] = 0
+        self._int64s[offset + _REVOKED] = 0
+        self._int64s[offset + _EVENT_LOOP_BLOCKED] = 0
+        self._int64s[offset + _LEASE_DEADLINE_MS] = lease_deadline_ms
+        return slot_index
 
-    def free(self, ticket: int) -> None:
-        self._free_tickets.append(ticket)
+    def free(self, slot_index: int) -> None:
+        """Allows a slot to be reused. Call it only after the child has reported on the batch."""
+        self._freed_slots.append(slot_index)
+
+    def revoke(self, slot_indexes: list[int]) -> list[int]:
+        """Revokes batches, and returns the slots of those that have not started and now never will.
+
+        The child may be in `try_record_start` at the same moment. This method writes `_REVOKED` and
+        then reads `_STARTED_AT_MS`, while the child does the reverse, so at least one side sees the
+        other's write. The sleep substitutes for a memory barrier, which Python lacks.
+        """
+        for slot_index in slot_indexes:
+            self._int64s[slot_index * _FIELDS_PER_SLOT + _REVOKED] = 1
+        if slot_indexes:
+            time.sleep(_WRITE_VISIBILITY_S)
+        return [slot_index for slot_index in slot_indexes if not self.started_at(slot_index)]
+
+    def set_lease_deadline(self, slot_index: int, deadline_ms: int) -> None:
+        self._int64s[slot_index * _FIELDS_PER_SLOT + _LEASE_DEADLINE_MS] = deadline_ms
+
+    def set_supervisor_polling(self, is_polling: bool) -> None:
+        self._int64s[_POLLING_FLAG_OFFSET] = is_polling
+
+    def mark_draining(self) -> None:
+        self._int64s[_DRAINING_FLAG_OFFSET] = 1
+
+    def pop_completions(self) -> Iterator[tuple[int, int]]:
+        """Empties the ring buffer, and yields the slot index and end time of each entry."""
+        int64s = self._int64s
+        while entry := int64s[_RING_OFFSET + self._ring_index]:
+            int64s[_RING_OFFSET + self._ring_index] = 0
+            self._ring_index = (self._ring_index + 1) % SLOT_COUNT
+            ended_at_ms, low_bits = divmod(entry, 1 << _SLOT_INDEX_BITS)
+            yield low_bits - 1, ended_at_ms
+
+    # Called by the child
 
     def try_record_start(
-        self, ticket: int, now: int, timeout_ms: int, once: bool, max_attempts: int
+        self, slot_index: int, now_ms: int, timeout_ms: int, at_most_once: bool, max_attempts: int
     ) -> bool:
-        """Records the start, in the child, right before it calls the handler. Returns False if the
-        batch was revoked."""
-        numbers, offset = self._numbers, ticket * _FIELDS_PER_SLOT
-        numbers[offset + _TIMEOUT], numbers[offset + _ONCE] = timeout_ms, once
-        numbers[offset + _MAX_ATTEMPTS] = min(max_attempts, 2**53)  # must fit in the field
-        numbers[offset + _BEGAN] = now
-        if numbers[offset + _REVOKED]:
-            numbers[offset + _BEGAN] = 0
+        """Records that the handler is about to be called. Returns False if the batch was
+        revoked."""
+        int64s = self._int64s
+        offset = slot_index * _FIELDS_PER_SLOT
+        int64s[offset + _TIMEOUT_MS] = timeout_ms
+        int64s[offset + _AT_MOST_ONCE] = at_most_once
+        int64s[offset + _MAX_ATTEMPTS] = min(max_attempts, 2**53)  # must fit in the field
+        int64s[offset + _STARTED_AT_MS] = now_ms
+        if int64s[offset + _REVOKED]:
+            int64s[offset + _STARTED_AT_MS] = 0
             return False
         return True
 
-    def try_report_completion(self, ticket: int, ended: int) -> bool:
-        """Reports a plain completion from the child, without a system call. Returns False if the
-        supervisor is not polling the ring buffer."""
-        if not self._numbers[_POLLED]:
+    def try_report_completion(self, slot_index: int, ended_at_ms: int) -> bool:
+        """Appends to the ring buffer, which needs no system call. Returns False if the supervisor
+        is not polling it."""
+        if not self._int64s[_POLLING_FLAG_OFFSET]:
             return False
         with self._ring_lock:
-            self._numbers[_RING + self._ring_index] = (ended << _TICKET_BITS) | (ticket + 1)
+            entry = (ended_at_ms << _SLOT_INDEX_BITS) | (slot_index + 1)
+            self._int64s[_RING_OFFSET + self._ring_index] = entry
             self._ring_index = (self._ring_index + 1) % SLOT_COUNT
         return True
 
-    def set_supervisor_polling(self, polled: bool) -> None:
-        self._numbers[_POLLED] = polled
+    def set_memory_bytes_at_start(self, slot_index: int, used_bytes: int) -> None:
+        self._int64s[slot_index * _FIELDS_PER_SLOT + _MEMORY_BYTES_AT_START] = used_bytes
+
+    def mark_event_loop_blocked(self, slot_index: int) -> None:
+        self._int64s[slot_index * _FIELDS_PER_SLOT + _EVENT_LOOP_BLOCKED] = 1
+
+    # Getters, for either process
 
     @property
     def draining(self) -> bool:
-        return bool(self._numbers[_DRAINING])
+        return bool(self._int64s[_DRAINING_FLAG_OFFSET])
 
-    def mark_draining(self) -> None:
-        self._numbers[_DRAINING] = 1
-
-    def drain_completions(self) -> Iterator[tuple[int, int]]:
-        """Yields the ticket and end time of each new completion, in the supervisor."""
-        numbers = self._numbers
-        while number := numbers[_RING + self._ring_index]:
-            numbers[_RING + self._ring_index] = 0
-            self._ring_index = (self._ring_index + 1) % SLOT_COUNT
-            ended, ticket = divmod(number, 1 << _TICKET_BITS)
-            yield ticket - 1, ended
-
-    def revoke(self, tickets: list[int]) -> list[int]:
-        """Revokes batches, and returns the tickets of those that have not started and now never
-        will.
-
-        The child may be calling `try_record_start` at the same moment. This method writes `_REVOKED` and then
-        reads `_BEGAN`, while `try_record_start` does the reverse, so at least one side sees the other's write.
-        The sleep substitutes for a memory barrier, which Python lacks.
-        """
-        for ticket in tickets:
-            self._numbers[ticket * _FIELDS_PER_SLOT + _REVOKED] = 1
-        if tickets:
-            time.sleep(_WRITE_VISIBILITY_S)
-        return [ticket for ticket in tickets if not self.started_at(ticket)]
-
-    def started_at(self, ticket: int) -> int:
+    def started_at(self, slot_index: int) -> int:
         """Returns when the handler started, or 0 if it has not."""
-        return self._numbers[ticket * _FIELDS_PER_SLOT + _BEGAN]
+        return self._int64s[slot_index * _FIELDS_PER_SLOT + _STARTED_AT_MS]
 
-    def timeout_ms(self, ticket: int) -> int:
-        return self._numbers[ticket * _FIELDS_PER_SLOT + _TIMEOUT]
+    def timeout_ms(self, slot_index: int) -> int:
+        return self._int64s[slot_index * _FIELDS_PER_SLOT + _TIMEOUT_MS]
 
-    def is_at_most_once(self, ticket: int) -> bool:
-        """Returns whether the job must never be started twice."""
-        return bool(self._numbers[ticket * _FIELDS_PER_SLOT + _ONCE])
+    def is_at_most_once(self, slot_index: int) -> bool:
+        return bool(self._int64s[slot_index * _FIELDS_PER_SLOT + _AT_MOST_ONCE])
 
-    def set_memory_bytes_at_start(self, ticket: int, size: int) -> None:
-        """Records the child's memory use. The child calls this before `try_record_start`."""
-        self._numbers[ticket * _FIELDS_PER_SLOT + _MEMORY] = size
+    def max_attempts(self, slot_index: int) -> int:
+        return self._int64s[slot_index * _FIELDS_PER_SLOT + _MAX_ATTEMPTS]
 
-    def memory_bytes_at_start(self, ticket: int) -> int:
-        """Returns the child's memory use before the handler started. It is recorded only with a
-        memory limit."""
-        return self._numbers[ticket * _FIELDS_PER_SLOT + _MEMORY]
+    def lease_deadline(self, slot_index: int) -> int:
+        return self._int64s[slot_index * _FIELDS_PER_SLOT + _LEASE_DEADLINE_MS]
 
-    def mark_event_loop_blocked(self, ticket: int) -> None:
-        """Records, in the child, that another task occupied the event loop when the handler timed
-        out."""
-        self._numbers[ticket * _FIELDS_PER_SLOT + _STARVED] = 1
+    def memory_bytes_at_start(self, slot_index: int) -> int:
+        return self._int64s[slot_index * _FIELDS_PER_SLOT + _MEMORY_BYTES_AT_START]
 
-    def was_event_loop_blocked(self, ticket: int) -> bool:
-        """Returns whether another task occupied the event loop when the handler timed out."""
-        return bool(self._numbers[ticket * _FIELDS_PER_SLOT + _STARVED])
-
-    def max_attempts(self, ticket: int) -> int:
-        return self._numbers[ticket * _FIELDS_PER_SLOT + _MAX_ATTEMPTS]
-
-    def lease_deadline(self, ticket: int) -> int:
-        """Returns the time until which the lease is known to be valid."""
-        return self._numbers[ticket * _FIELDS_PER_SLOT + _DEADLINE]
-
-    def set_lease_deadline(self, ticket: int, deadline: int) -> None:
-        """Records the lease's new end after a renewal."""
-        self._numbers[ticket * _FIELDS_PER_SLOT + _DEADLINE] = deadline
+    def was_event_loop_blocked(self, slot_index: int) -> bool:
+        return bool(self._int64s[slot_index * _FIELDS_PER_SLOT + _EVENT_LOOP_BLOCKED])
 
 
-def _create() -> int | str:
-    """Creates the memory and returns its name. On Windows it only chooses the name, and `mmap`
-    creates the memory."""
+def _create_memory() -> int | str:
+    """Creates the memory and returns its file descriptor. On Windows it only chooses a name, and
+    `mmap` creates the memory."""
     if sys.platform == "win32":
         return f"mqlite-{secrets.token_hex(16)}"
     if hasattr(os, "memfd_create"):  # needs no writable directory
@@ -212,5 +209,5 @@ def _create() -> int | str:
     else:
         with tempfile.TemporaryFile() as file:
             descriptor = os.dup(file.fileno())
-    os.ftruncate(descriptor, _SIZE)
+    os.ftruncate(descriptor, _SIZE_BYTES)
     return descriptor

@@ -1,69 +1,72 @@
-"""Decides when a pool starts its next child, and when it counts as unable to run jobs."""
+"""Delays the restart of a worker's child process after failed starts and early crashes.
+
+It also decides when the lack of a ready child makes the worker unhealthy. Times are milliseconds of
+the monotonic clock.
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
-_MAX_FAILURES: Final = 3
-_SLOW_START_MS: Final = 15_000
-_HEALTHY_MS: Final = 10_000
+_FAILED_STARTS_UNTIL_UNHEALTHY: Final = 3
+_MIN_START_TIMEOUT_MS: Final = 15_000
+_HEALTHY_LIFETIME_MS: Final = 10_000
 """A child that has lived this long is replaced without a backoff."""
-_FIRST_PAUSE_MS: Final = 250
-_LONGEST_PAUSE_MS: Final = 60_000
-_OUTAGE_PAUSE_MS: Final = 2000
+_MIN_BACKOFF_MS: Final = 250
+_MAX_BACKOFF_MS: Final = 60_000
+_DATABASE_OUTAGE_BACKOFF_MS: Final = 2000
+"""The backoff does not grow during an outage, so that the worker recovers quickly after it."""
 
 
 class ChildStartBackoff:
-    """Tracks failed starts and crashes, and backs off: no child may be started before `next_start_at_ms`.
+    """Exponential backoff for starting child processes."""
 
-    `usual_ms` is how long the worker's first child took to start.
-    """
-
-    def __init__(self, usual_ms: int) -> None:
-        self.next_start_at_ms = self._pause_ms = 0
-        self._start_timeout_ms = max(_SLOW_START_MS, 3 * usual_ms)
-        self._no_child_since: int | None = None
-        self._failures = 0
+    def __init__(self, first_start_duration_ms: int) -> None:
+        """`first_start_duration_ms` is how long the worker's first child took to start."""
+        self.next_start_at_ms = 0
+        """No child may be started before this time."""
+        self._backoff_ms = 0
+        self._start_timeout_ms = max(_MIN_START_TIMEOUT_MS, 3 * first_start_duration_ms)
+        self._no_ready_child_since: int | None = None
+        self._failed_starts = 0
         self._last_failure_reason = ""
 
     def record_ready(self) -> None:
         """Records that a child is ready."""
-        self._no_child_since, self._failures = None, 0
+        self._no_ready_child_since = None
+        self._failed_starts = 0
 
     def record_start_failure(self, reason: str, now: int, *, database_unavailable: bool) -> int:
-        """Records that a child ended before it was ready, and returns the backoff.
-
-        During a database `database_unavailable` the backoff stays short, so that the worker recovers quickly.
-        """
-        self._failures += 1
+        """Records that a child ended before it was ready. Returns the backoff in milliseconds."""
+        self._failed_starts += 1
         self._last_failure_reason = reason
         if database_unavailable:
-            self._pause_ms = _OUTAGE_PAUSE_MS // 2  # `_back_off` doubles it
-        return self._back_off(now)
+            return self._back_off(now, _DATABASE_OUTAGE_BACKOFF_MS)
+        return self._back_off(now, 2 * self._backoff_ms)
 
-    def record_crash(self, now: int, started: int, *, started_any_job: bool) -> int:
-        """Records that a ready child ended unexpectedly, and returns the backoff. `started_any_job` says
-        whether the child had started any job."""
-        if started_any_job or now - started > _HEALTHY_MS:
-            self._pause_ms = 0
+    def record_crash(self, now: int, started_at: int, *, started_any_job: bool) -> int:
+        """Records that a ready child ended unexpectedly. Returns the backoff in milliseconds."""
+        if started_any_job or now - started_at > _HEALTHY_LIFETIME_MS:
+            self._backoff_ms = 0
             return 0
-        return self._back_off(now)
+        return self._back_off(now, 2 * self._backoff_ms)
 
-    def _back_off(self, now: int) -> int:
-        self._pause_ms = min(max(2 * self._pause_ms, _FIRST_PAUSE_MS), _LONGEST_PAUSE_MS)
-        self.next_start_at_ms = now + self._pause_ms
-        return self._pause_ms
+    def _back_off(self, now: int, backoff_ms: int) -> int:
+        self._backoff_ms = min(max(backoff_ms, _MIN_BACKOFF_MS), _MAX_BACKOFF_MS)
+        self.next_start_at_ms = now + self._backoff_ms
+        return self._backoff_ms
 
     def check_start_problem(self, now: int) -> str:
-        """Returns why the pool cannot run jobs, or "" while this may still be an ordinary
-        replacement. Call it only while no child is ready."""
-        if self._no_child_since is None:
-            self._no_child_since = now
-        overdue = now - self._no_child_since >= self._start_timeout_ms
-        if self._failures >= _MAX_FAILURES or (self._failures and overdue):
+        """Returns why the worker is unhealthy, or "" while this may still be an ordinary restart.
+
+        Call it repeatedly while no child is ready. The first call starts the timeout.
+        """
+        if self._no_ready_child_since is None:
+            self._no_ready_child_since = now
+        timed_out = now - self._no_ready_child_since >= self._start_timeout_ms
+        failed_too_often = self._failed_starts >= _FAILED_STARTS_UNTIL_UNHEALTHY
+        if failed_too_often or (self._failed_starts and timed_out):
             return f"its child processes fail to start: {self._last_failure_reason}"
-        return (
-            f"no child process has started within {self._start_timeout_ms // 1000} s"
-            if overdue
-            else ""
-        )
+        if timed_out:
+            return f"no child process has started within {self._start_timeout_ms // 1000} s"
+        return ""

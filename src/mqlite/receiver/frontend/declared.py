@@ -1,4 +1,9 @@
-"""Defines `Worker`, a declared handler function with methods that send to its queue."""
+"""Defines `Worker`, the object that the `@workers.worker(queue)` decorator returns.
+
+Despite its name, a `Worker` is not a process. It is the decorated handler function, with added
+methods that send values to the handler's queue. Those methods check each value against the
+handler's declared type, so that the sender gets the error.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +36,7 @@ from mqlite.types.times import Duration, When
 if TYPE_CHECKING:
     from mqlite.api.operations import AsyncBaseMQ, AsyncOutboxOperations, BaseMQ, OutboxOperations
 
-A = TypeVar("A")
+AwaitedT = TypeVar("AwaitedT")
 """The result of an async handler, once it is awaited."""
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -60,9 +65,9 @@ class Worker(partial[Any], Generic[T, P, R_co]):
 
     It is a `partial` that wraps the handler function, which is its `func`.
 
-    Values are sent as JSON. A value that the handler's `type` would reject or change raises
-    InvalidArgument. `mq` is any handle, including a transaction or an outbox; with an async one,
-    await the result.
+    Values are sent as JSON. A value raises InvalidArgument if the handler's `type` would reject it,
+    or would change it, for example by dropping a field. `mq` is any handle, including a transaction
+    or an outbox; with an async one, await the result.
     """
 
     queue: str
@@ -84,7 +89,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     ) -> Awaitable[int]: ...
     def send(self, mq: Any, value: T, /, **options: Unpack[SendOptions]) -> Any:
         """Send a value to this handler's queue. Takes the options of `mq.send`."""
-        return mq.send(self.queue, json=self._validated(value, mq), **options)
+        return mq.send(self.queue, json=self._validate_and_encode(value, mq), **options)
 
     @overload
     def send_batch(
@@ -96,26 +101,31 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     ) -> Awaitable[list[int]]: ...
     def send_batch(self, mq: Any, values: Iterable[T], /, **options: Any) -> Any:
         """Send several values in one transaction. The options apply to each of them."""
-        timing = {name: options.pop(name) for name in ("at", "delay", "ttl") if name in options}
-        messages = [sending.message(json=self._validated(value, mq), **options) for value in values]
-        return mq.send_batch(self.queue, messages, **timing)
+        timing_options = {
+            name: options.pop(name) for name in ("at", "delay", "ttl") if name in options
+        }
+        messages = [
+            sending.message(json=self._validate_and_encode(value, mq), **options)
+            for value in values
+        ]
+        return mq.send_batch(self.queue, messages, **timing_options)
 
     @overload
     def call(
-        self: Worker[T, P, Coroutine[Any, Any, A]],
+        self: Worker[T, P, Coroutine[Any, Any, AwaitedT]],
         mq: BaseMQ,
         value: T,
         /,
         **options: Unpack[CallOptions],
-    ) -> A: ...
+    ) -> AwaitedT: ...
     @overload
     def call(
-        self: Worker[T, P, Coroutine[Any, Any, A]],
+        self: Worker[T, P, Coroutine[Any, Any, AwaitedT]],
         mq: AsyncBaseMQ,
         value: T,
         /,
         **options: Unpack[CallOptions],
-    ) -> Awaitable[A]: ...
+    ) -> Awaitable[AwaitedT]: ...
     @overload
     def call(self, mq: BaseMQ, value: T, /, **options: Unpack[CallOptions]) -> R_co: ...
     @overload
@@ -126,7 +136,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
         """Send a value and wait for the handler's return value, decoded to its declared return
         type. Takes the options of `mq.call`."""
         return mq.call(
-            self.queue, json=self._validated(value, mq), type=self._result_type, **options
+            self.queue, json=self._validate_and_encode(value, mq), type=self._result_type, **options
         )
 
     @overload
@@ -137,30 +147,30 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     ) -> Awaitable[Job]: ...
     def enqueue(self, mq: Any, value: T, /, **options: Unpack[JobOptions]) -> Any:
         """Enqueue a value as a job for this handler. Takes the options of `mq.enqueue`."""
-        return mq.enqueue(self.queue, json=self._validated(value, mq), **options)
+        return mq.enqueue(self.queue, json=self._validate_and_encode(value, mq), **options)
 
     def job(self, value: T, /, **options: Unpack[JobOptions]) -> OutJob:
         """Create a job for this handler without enqueueing it; see `mqlite.job`."""
-        return jobs.job(self.queue, json=self._validated(value, None), **options)
+        return jobs.job(self.queue, json=self._validate_and_encode(value, mq=None), **options)
 
     @overload
     def wait(
-        self: Worker[T, P, Coroutine[Any, Any, A]],
+        self: Worker[T, P, Coroutine[Any, Any, AwaitedT]],
         mq: BaseMQ,
         job: JobRef,
         /,
         *,
         timeout: Duration | None = None,
-    ) -> A: ...
+    ) -> AwaitedT: ...
     @overload
     def wait(
-        self: Worker[T, P, Coroutine[Any, Any, A]],
+        self: Worker[T, P, Coroutine[Any, Any, AwaitedT]],
         mq: AsyncBaseMQ,
         job: JobRef,
         /,
         *,
         timeout: Duration | None = None,
-    ) -> Awaitable[A]: ...
+    ) -> Awaitable[AwaitedT]: ...
     @overload
     def wait(self, mq: BaseMQ, job: JobRef, /, *, timeout: Duration | None = None) -> R_co: ...
     @overload
@@ -172,19 +182,20 @@ class Worker(partial[Any], Generic[T, P, R_co]):
         `mq.wait_job`."""
         return mq.wait_job(job, timeout=timeout, type=self._result_type)
 
-    def _validated(self, value: T, mq: Any) -> Any:
+    def _validate_and_encode(self, value: T, mq: Any) -> Any:
         """Returns the value to send as JSON. Raises if the handler's `type` would reject or change
         it, or if it is too large for `mq`."""
-        if self._decode is None:
+        if self._payload_decoder is None:
             return value
         data = to_json(value)
         check_size(len(data), max_body_bytes(mq))
-        return check_json_round_trip(self._decode, value, data)
+        return check_json_round_trip(self._payload_decoder, value, data)
 
     @cached_property
-    def _decode(self) -> Callable[[bytes], Any] | None:
-        kind = self.options.get("type")
-        return None if kind is None else make_decoder(kind)
+    def _payload_decoder(self) -> Callable[[bytes], Any] | None:
+        """Decodes a message body to the handler's `type`. None if it declares no type."""
+        payload_type = self.options.get("type")
+        return None if payload_type is None else make_decoder(payload_type)
 
     @cached_property
     def _result_type(self) -> Any:
@@ -192,14 +203,14 @@ class Worker(partial[Any], Generic[T, P, R_co]):
         annotation is missing or is not a type that JSON can be decoded to."""
         if "batch" in self.options:
             return None
-        kind = return_type_of(self.func)
-        if kind is Any:
+        return_type = return_type_of(self.func)
+        if return_type is Any:
             return None
         try:
-            make_decoder(kind)
+            make_decoder(return_type)  # only to check that the type can be decoded
         except (InvalidArgument, NameError, TypeError):
             return None
-        return kind
+        return return_type
 
     def __reduce__(self) -> str:
         """Pickles the handler by name, like a function."""

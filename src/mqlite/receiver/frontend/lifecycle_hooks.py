@@ -20,17 +20,17 @@ class Hooks:
 
     def __init__(self) -> None:
         self.around: list[AroundJob] = []
-        self._start: list[Handler] = []
-        self._stop: list[Handler] = []
+        self._start_hooks: list[Handler] = []
+        self._stop_hooks: list[Handler] = []
 
     def add_start(self, hook: Handler) -> None:
-        self._start.append(_check_signature(hook, "on_child_start", 0))
+        self._start_hooks.append(_check_signature(hook, "on_child_start", argument_count=0))
 
     def add_stop(self, hook: Handler) -> None:
-        self._stop.insert(0, _check_signature(hook, "on_child_stop", 0))
+        self._stop_hooks.insert(0, _check_signature(hook, "on_child_stop", argument_count=0))
 
     def add_around(self, hook: Handler) -> None:
-        _check_signature(hook, "around_job", 1)
+        _check_signature(hook, "around_job", argument_count=1)
         if is_async(hook) or inspect.isasyncgenfunction(inspect.unwrap(hook)):
             raise InvalidArgument("around_job takes a plain function, also for async handlers")
         self.around.append(contextmanager(hook) if is_generator(hook) else hook)
@@ -38,35 +38,35 @@ class Hooks:
     @property
     def needs_event_loop(self) -> bool:
         """Whether a start or stop hook is async, and so needs an event loop."""
-        return any(map(is_async, (*self._start, *self._stop)))
+        return any(map(is_async, (*self._start_hooks, *self._stop_hooks)))
 
     @contextmanager
     def lifespan(self) -> Iterator[None]:
         """Runs the start hooks on entry, and the stop hooks on exit."""
         if self.needs_event_loop:
             raise InvalidArgument("a hook is a coroutine function; use run_async")
-        for hook in self._start:
+        for hook in self._start_hooks:
             hook()
         try:
             yield
         finally:
-            for hook in self._stop:
+            for hook in self._stop_hooks:
                 with _log_stop_hook_error():
                     hook()
 
     @asynccontextmanager
     async def lifespan_async(self) -> AsyncIterator[None]:
-        for hook in self._start:
-            await _call(hook)
+        for hook in self._start_hooks:
+            await _call_sync_or_async(hook)
         try:
             yield
         finally:
-            for hook in self._stop:
+            for hook in self._stop_hooks:
                 with _log_stop_hook_error():
-                    await _call(hook)
+                    await _call_sync_or_async(hook)
 
 
-async def _call(hook: Handler) -> None:
+async def _call_sync_or_async(hook: Handler) -> None:
     if inspect.isawaitable(result := hook()):
         await result
 

@@ -1,8 +1,8 @@
 """The managed consumer of one queue: `mq.receiver(queue).run(handler)`.
 
-A receiver starts a `Dispatcher`, which is a running dispatcher: the threads that claim, renew and settle
-messages. The dispatcher's executor calls the handlers, and a `QueueLane` holds the dispatcher's
-state for one queue.
+A receiver is a thin wrapper around a `Dispatcher`, whose threads receive messages, renew their
+leases and store their outcomes. The dispatcher passes the messages to a `LocalExecutor`, which
+calls the handler.
 """
 
 from __future__ import annotations
@@ -28,49 +28,55 @@ if TYPE_CHECKING:
     from mqlite.api.operations import AsyncBaseMQ, BaseHandle, BaseMQ
 
 
+def _is_async_handle(mq: object) -> bool:
+    return hasattr(mq, "__aenter__")
+
+
 def require_sync_handle(mq: object, *, suggested_method: str) -> None:
-    """Raises InvalidArgument for an async handle, which is recognized by its `__aenter__`.
-    `suggested_method` names the function that the error message recommends."""
-    if hasattr(mq, "__aenter__"):
+    if _is_async_handle(mq):
         raise InvalidArgument(f"mq is async: await {suggested_method}")
 
 
 def require_async_handle(mq: object, *, suggested_method: str) -> None:
-    """Raises InvalidArgument for a sync handle. `suggested_method` names the function that the error message
-    recommends."""
-    if not hasattr(mq, "__aenter__"):
+    if not _is_async_handle(mq):
         raise InvalidArgument(f"mq is not async: call {suggested_method}, or pass an async handle")
 
 
 def start_dispatcher(
     mq: BaseHandle,
     queue_handlers: Sequence[QueueHandler],
-    pool: PoolSettings,
+    pool_settings: PoolSettings,
     on_starting: Callable[[Dispatcher], object],
     on_finished: Callable[[], object],
     *,
     wait_for_queues: bool = False,
+    stop_if_login_refused: bool = False,
 ) -> Dispatcher:
     """Starts a dispatcher whose handlers run in this process, and returns it.
 
     With an async handle, coroutine handlers run in the current event loop. `on_starting` is called
     with the dispatcher before its threads start, and `on_finished` after it has shut down.
-    """
-    is_async_handle = hasattr(mq, "__aenter__")
-    sync_mq = mq.blocking() if is_async_handle else cast("BaseMQ", mq)
-    executor = LocalExecutor(queue_handlers, pool, sync_mq, mq if is_async_handle else None)
-    group = LaneGroup([queue_handler.lane for queue_handler in queue_handlers], pool, executor)
-    # Only `mqlite worker` sets `wait_for_queues`. It exits if its credentials are refused, so that
-    # a process manager can restart it with new ones.
-    login = LoginRefusalTracker() if wait_for_queues else None
-    executor.listener = run = Dispatcher(
-        sync_mq, [group], wait_for_queues=wait_for_queues, login=login
-    )
 
-    def watch() -> None:
+    With `wait_for_queues`, the dispatcher waits for a queue that does not exist yet. With
+    `stop_if_login_refused`, it stops if the database keeps refusing its credentials.
+    """
+    is_async = _is_async_handle(mq)
+    sync_mq = mq.blocking() if is_async else cast("BaseMQ", mq)
+    async_mq = mq if is_async else None
+    executor = LocalExecutor(queue_handlers, pool_settings, sync_mq, async_mq)
+    # A lane holds the dispatcher's settings and counters for one queue.
+    lanes = [queue_handler.lane for queue_handler in queue_handlers]
+    lane_group = LaneGroup(lanes, pool_settings, executor)
+    login_refusals = LoginRefusalTracker() if stop_if_login_refused else None
+    dispatcher = Dispatcher(
+        sync_mq, [lane_group], wait_for_queues=wait_for_queues, login=login_refusals
+    )
+    executor.listener = dispatcher
+
+    def run_watchdog_and_clean_up() -> None:
         try:
-            run.run_watchdog()
-            if is_async_handle:
+            dispatcher.run_watchdog()  # enforces timeouts until the dispatcher has ended
+            if is_async:
                 # Close the sync handle that was created above. Closing waits for calls in progress,
                 # which may hang, so limit the wait.
                 closing_thread = new_daemon_thread(sync_mq.close, "mqlite closing")
@@ -79,11 +85,11 @@ def start_dispatcher(
         finally:
             on_finished()
 
-    mq._running_receivers.add(run)  # so that closing the handle ends the run
-    on_starting(run)
-    run.start()
-    new_daemon_thread(watch, "mqlite watchdog").start()
-    return run
+    mq._running_receivers.add(dispatcher)  # so that closing the handle ends the dispatcher
+    on_starting(dispatcher)
+    dispatcher.start()
+    new_daemon_thread(run_watchdog_and_clean_up, "mqlite watchdog").start()
+    return dispatcher
 
 
 class _Receiver:
@@ -93,8 +99,8 @@ class _Receiver:
         self._mq = mq
         self._lane = QueueLane(validate_receiver_options(queue, options), PoolSettings())
         self._pid = os.getpid()
-        self._run: Dispatcher | None = None
-        self._stopped = False
+        self._dispatcher: Dispatcher | None = None
+        self._stop_requested = False
 
     @property
     def counts(self) -> Counts:
@@ -104,50 +110,52 @@ class _Receiver:
     @property
     def running(self) -> int:
         """How many handlers are running."""
-        return 0 if self._run is None else self._run.running.total()
+        return 0 if self._dispatcher is None else self._dispatcher.running.total()
 
     @property
     def error(self) -> BaseException | None:
-        """The error that ended the run, or None."""
-        return None if self._run is None else self._run.error
+        """The error that stopped the receiver, or None."""
+        return None if self._dispatcher is None else self._dispatcher.error
 
     def stop(self) -> None:
         """Stop claiming messages. `run` returns when the running handlers finish or `drain_timeout`
         expires. Can be called from any thread, and returns immediately."""
-        self._check_process()
-        self._stopped = True
-        if self._run is not None:
-            self._run.stop()
+        self._raise_if_forked()
+        self._stop_requested = True
+        if self._dispatcher is not None:
+            self._dispatcher.stop()
 
     def abandon(self) -> None:
         """`stop` without waiting for handlers: their messages are returned to the queue
         immediately."""
-        self._check_process()
-        self._stopped = True
-        if self._run is not None:
-            self._run.abandon()
+        self._raise_if_forked()
+        self._stop_requested = True
+        if self._dispatcher is not None:
+            self._dispatcher.abandon()
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self._lane.queue!r}>"
 
-    def _check_process(self) -> None:
+    def _raise_if_forked(self) -> None:
         if os.getpid() != self._pid:
             raise WrongProcess("this receiver was created before a fork; create a new one")
 
     def begin(self, handler: Handler, finished: Callable[[], object]) -> Dispatcher:
-        """Starts the dispatcher's threads. For an async receiver, call this in the event loop that
-        will run the handlers."""
-        self._check_process()
-        if self._run is not None:
+        """Starts receiving in the background, and calls `finished` when that has ended. For an
+        async receiver, call this in the event loop that will run the handlers."""
+        self._raise_if_forked()
+        if self._dispatcher is not None:
             raise InvalidArgument("a receiver can run only once; create a new one")
         queue_handlers = [QueueHandler(self._lane, handler)]
-        return start_dispatcher(self._mq, queue_handlers, PoolSettings(), self._starting, finished)
+        return start_dispatcher(
+            self._mq, queue_handlers, PoolSettings(), self._attach_dispatcher, finished
+        )
 
-    def _starting(self, run: Dispatcher) -> None:
-        """Stores the run, and stops it if `stop` was called before it existed."""
-        self._run = run
-        if self._stopped:
-            run.stop()
+    def _attach_dispatcher(self, dispatcher: Dispatcher) -> None:
+        """Stores the dispatcher, and stops it if `stop` was called before it existed."""
+        self._dispatcher = dispatcher
+        if self._stop_requested:
+            dispatcher.stop()
 
 
 class Receiver(_Receiver):
@@ -190,5 +198,5 @@ def create_receiver(
     mq: BaseHandle, queue: str, options: ReceiverOptions
 ) -> Receiver | AsyncReceiver:
     """Returns a sync or async receiver, to match the handle."""
-    receiver_class = AsyncReceiver if hasattr(mq, "__aenter__") else Receiver
+    receiver_class = AsyncReceiver if _is_async_handle(mq) else Receiver
     return receiver_class(mq, queue, options)

@@ -1,5 +1,9 @@
-"""Request-reply (`mq.call`): sends a message and waits for the response in a temporary reply
-queue."""
+"""The caller's side of `mq.call`, which sends a request message and waits for the reply.
+
+The request names a temporary reply queue, and has a unique correlation id. The handle's
+`ReplyInbox` receives from that queue in the background, and passes each reply to the `PendingCall`
+with the same id.
+"""
 
 from __future__ import annotations
 
@@ -35,16 +39,13 @@ if TYPE_CHECKING:
 
 _REPLY_QUEUE_NAME: Final = re.compile(re.escape(REPLY_QUEUE_PREFIX) + "[0-9a-f]{16}")
 """Matches the names of reply queues. Any other queue belongs to the application."""
-_TICK_S: Final = 60
-"""The interval between ticks. A tick is a scheduled message that a process keeps in its reply queue
-to show that it is still alive; see `ReplyInbox`."""
+_HEARTBEAT_INTERVAL_S: Final = 60
 _MESSAGE_TTL: Final = "1h"
 """The TTL of messages in a reply queue. If the queue's process is suspended or disconnected for
-longer, its tick expires, and the empty queue counts as orphaned."""
-_CONCURRENCY: Final = 100
-"""How many replies an inbox handles concurrently."""
+longer, its heartbeat expires, and the empty queue counts as orphaned."""
+_MAX_CONCURRENT_REPLIES: Final = 100
 _MAX_ORPHAN_CHECKS: Final = 20
-"""How many other reply queues are checked for being orphaned, before a new one is created."""
+"""How many other reply queues a process checks for being orphaned, before it creates its own."""
 
 
 class PendingCall:
@@ -64,7 +65,7 @@ class PendingCall:
         self.reply: BaseMessage | BaseException | None = None
         """None until the call is resolved; then the reply, or the error that ended the wait."""
         self._queue = queue
-        self._decode = None if reply_type is None else make_decoder(reply_type)
+        self._decode_reply = None if reply_type is None else make_decoder(reply_type)
         self._on_reply = on_reply
 
     def resolve(self, reply: BaseMessage | BaseException) -> None:
@@ -87,12 +88,12 @@ class PendingCall:
             raise TimeoutError(f"no reply from {self._queue!r} within {limit}")
         if isinstance(reply, BaseException):
             raise reply
-        if why := reply.properties.get(ERROR_PROPERTY):
-            raise CallFailed(f"the call to {self._queue!r} failed: {why}")
-        if self._decode is None:
+        if error_text := reply.properties.get(ERROR_PROPERTY):
+            raise CallFailed(f"the call to {self._queue!r} failed: {error_text}")
+        if self._decode_reply is None:
             return reply.json() if reply.content_type == "application/json" else reply.body
         try:
-            return decode_body(self._decode, reply)
+            return decode_body(self._decode_reply, reply)
         except InvalidPayload as error:
             raise CallFailed(
                 f"the reply from {self._queue!r} does not match the expected type: {error}"
@@ -108,12 +109,13 @@ def call(
     reply_type: Any,
     fields: SendFields,
 ) -> Any:
-    """See `MQ.call`."""
+    """Sends a request, and returns the decoded reply. Implements `MQ.call`."""
     replied = InterruptibleEvent()
     pending = PendingCall(queue, timeout, reply_type, mq.clock, replied.set)
     options = pending.send_options(fields)
     with inbox.register_call(pending) as reply_queue:
-        mq.send(queue, body, reply_to=reply_queue or run_uninterrupted(inbox.open), **options)
+        reply_queue = reply_queue or run_uninterrupted(inbox.open)
+        mq.send(queue, body, reply_to=reply_queue, **options)
         while pending.reply is None and mq.clock.elapsed() < pending.deadline:
             wait_until(mq.clock, pending.deadline, replied)
     # The master process of a preforking server must not keep background threads, such as those of
@@ -132,7 +134,7 @@ async def call_async(
     reply_type: Any,
     fields: SendFields,
 ) -> Any:
-    """See `AsyncMQ.call`."""
+    """The async version of `call`."""
     replied = asyncio.Event()
     wake = partial(asyncio.get_running_loop().call_soon_threadsafe, replied.set)
     clock = mq.clock
@@ -150,13 +152,13 @@ class ReplyInbox:
     """Receives the replies to all calls of one handle (one open `mq`) in a reply queue. The queue
     is created by the first call, and deleted after a minute or two without calls.
 
-    The process always keeps one scheduled message, the tick, in its reply queue, and replaces it
-    every minute. An empty reply queue has therefore been orphaned by a crash, and any process is
+    The process always keeps one scheduled message, the heartbeat, in its reply queue, and replaces
+    it every minute. An empty reply queue has therefore been orphaned by a crash, and any process is
     allowed to delete it.
     """
 
     def __init__(self, mq: BaseHandle) -> None:
-        forks.reset_if_forked_and_get_pid()  # after a fork, this runs `_reset_all`
+        forks.reset_if_forked_and_get_pid()
         self._handle = mq
         self.reset()
         _inboxes.add(self)
@@ -165,87 +167,90 @@ class ReplyInbox:
         """Forgets the reply queue and the pending calls. A forked child must do so, because the
         parent would otherwise receive the replies to the child's calls."""
         self._receiver: Receiver | AsyncReceiver | None = None
-        self._calls: dict[str, PendingCall] = {}
+        self._pending_calls: dict[str, PendingCall] = {}
         """The calls that wait for a reply, by their correlation id."""
-        self._queue = ""
+        self._reply_queue = ""
         """The name of the reply queue; empty while there is none."""
-        self._called_since_tick = False
+        self._called_since_heartbeat = False
         self._lock = new_lock()
         self._open_lock = new_lock()
         """Held while the reply queue is created, so that concurrent calls create only one."""
-        self._deleted = InterruptibleEvent()
+        self._cleanup_finished = InterruptibleEvent()
         """Set when the receiver has ended and has tried to delete the reply queue."""
 
     @contextmanager
     def register_call(self, call: PendingCall) -> Generator[str]:
-        """Registers a call for its reply. Yields the name of the reply queue, or "" if there is
-        none yet."""
-        forks.reset_if_forked_and_get_pid()  # after a fork, this runs `_reset_all`
+        """Registers a call for its reply. Yields the name of the reply queue, or "" if the caller
+        must first create one with `open`."""
+        forks.reset_if_forked_and_get_pid()
         with self._lock:
-            self._calls[call.id] = call
-            self._called_since_tick = True
-            queue = self._queue
+            self._pending_calls[call.id] = call
+            self._called_since_heartbeat = True
+            queue = self._reply_queue
         try:
             yield queue
         finally:
             with self._lock:
-                self._calls.pop(call.id, None)
+                self._pending_calls.pop(call.id, None)
 
     def open(self) -> str:
         """Returns the name of the reply queue, and creates the queue if necessary."""
         with self._open_lock:
-            if not self._queue:
-                mq = self._handle.blocking()
+            if not self._reply_queue:
+                mq = self._handle.blocking()  # a separate sync handle, even if ours is async
                 try:
-                    self._queue = self._start_receiving(mq)
+                    self._reply_queue = self._start_receiving(mq)
                 except BaseException:
                     mq.close()
                     raise
-            return self._queue
+            return self._reply_queue
 
     def close(self) -> None:
         """Stops receiving, and waits briefly for the reply queue to be deleted."""
-        forks.reset_if_forked_and_get_pid()  # after a fork, this runs `_reset_all`
-        if self._queue and self._receiver is not None:
-            self._receiver.abandon()
-            self._deleted.wait(1)
+        forks.reset_if_forked_and_get_pid()
+        if self._reply_queue and self._receiver is not None:
+            self._receiver.abandon()  # stops without waiting for its handlers
+            self._cleanup_finished.wait(timeout=1)
 
     def _start_receiving(self, mq: BaseMQ) -> str:
         """Deletes orphaned reply queues, creates a new one and starts receiving from it."""
-        reply_queues = [each for each in mq.list_queues() if _REPLY_QUEUE_NAME.fullmatch(each.name)]
-        for other in random.sample(reply_queues, min(len(reply_queues), _MAX_ORPHAN_CHECKS)):
-            with suppress(MqliteError):  # it might be in use, or gone, by now
-                if not mq.peek(other.name, max_messages=1):
-                    mq.delete_queue(other.name, generation=other.generation)
+        _delete_orphaned_reply_queues(mq)
         queue = _create_reply_queue(mq)
-        self._deleted.clear()
-        options = ReceiverOptions(concurrency=_CONCURRENCY, on_error=lambda error, message: None)
+        self._cleanup_finished.clear()
+        options = ReceiverOptions(
+            concurrency=_MAX_CONCURRENT_REPLIES, on_error=lambda error, message: None
+        )
         self._receiver = receiver = create_receiver(self._handle, queue, options)
         on_message = partial(self._on_message, mq, queue)
         receiver.begin(on_message, partial(self._on_receiver_ended, mq, queue, receiver))
         return queue
 
     def _on_message(self, mq: BaseMQ, queue: str, message: BaseMessage) -> None:
-        if not message.correlation_id:  # only a tick has no correlation id
-            self._tick(mq, queue)
+        if not message.correlation_id:  # only a heartbeat has no correlation id
+            self._on_heartbeat(mq, queue)
             return
         with self._lock:
-            call = self._calls.pop(message.correlation_id, None)
+            call = self._pending_calls.pop(message.correlation_id, None)
         if call is not None:
             call.resolve(message)
 
-    def _tick(self, mq: BaseMQ, queue: str) -> None:
-        """Schedules the next tick, or stops the receiver if no call was made since the last one."""
+    def _on_heartbeat(self, mq: BaseMQ, queue: str) -> None:
+        """Schedules the next heartbeat, or stops the receiver if the inbox is idle."""
         now = mq.clock.elapsed()
         with self._lock:
             # Drop expired calls: a call that was interrupted might not have unregistered itself.
-            self._calls = {id: each for id, each in self._calls.items() if each.deadline > now}
-            if not self._called_since_tick and not self._calls and self._receiver is not None:
+            self._pending_calls = {
+                call_id: call
+                for call_id, call in self._pending_calls.items()
+                if call.deadline > now
+            }
+            is_idle = not self._called_since_heartbeat and not self._pending_calls
+            if is_idle and self._receiver is not None:
                 self._receiver.stop()
-                self._queue = ""
+                self._reply_queue = ""
                 return
-            self._called_since_tick = False
-        mq.send(queue, delay=_TICK_S)
+            self._called_since_heartbeat = False
+        mq.send(queue, delay=_HEARTBEAT_INTERVAL_S)
 
     def _on_receiver_ended(
         self, mq: BaseMQ, queue: str, receiver: Receiver | AsyncReceiver
@@ -253,45 +258,55 @@ class ReplyInbox:
         """Cleans up after the receiver has stopped, whether because it was idle or has failed."""
         calls: list[PendingCall] = []
         with self._lock:
-            # If `_tick` stopped the receiver, it has already cleared `_queue`. Any pending calls
-            # then belong to a newer reply queue, and must not fail.
-            if self._queue == queue:
-                self._queue = ""
-                calls, self._calls = list(self._calls.values()), {}
+            # If the receiver was idle, `_on_heartbeat` has already cleared `_reply_queue`. Any
+            # pending calls then belong to a newer reply queue, and must not fail.
+            if self._reply_queue == queue:
+                self._reply_queue = ""
+                calls = list(self._pending_calls.values())
+                self._pending_calls = {}
         for call in calls:
             call.resolve(receiver.error or Closed())
         with suppress(MqliteError):
             mq.delete_queue(queue, discard_messages=True)
         mq.close()
-        self._deleted.set()
+        self._cleanup_finished.set()
+
+
+def _delete_orphaned_reply_queues(mq: BaseMQ) -> None:
+    """Checks a random sample of the reply queues, and deletes the empty ones."""
+    reply_queues = [info for info in mq.list_queues() if _REPLY_QUEUE_NAME.fullmatch(info.name)]
+    for other in random.sample(reply_queues, min(len(reply_queues), _MAX_ORPHAN_CHECKS)):
+        with suppress(MqliteError):  # it might be in use, or gone, by now
+            if not mq.peek(other.name, max_messages=1):
+                mq.delete_queue(other.name, generation=other.generation)
 
 
 def _create_reply_queue(mq: BaseMQ) -> str:
-    """Creates a reply queue with its first tick, and returns its name."""
+    """Creates a reply queue with its first heartbeat, and returns its name."""
     while True:
         queue = REPLY_QUEUE_PREFIX + secrets.token_hex(8)
         mq.create_queue(queue, default_ttl=_MESSAGE_TTL, dead_letter_on_expire=False)
-        # Until the tick is sent, the queue is empty, so another process can delete it as orphaned.
-        # In that case, try again with a new queue.
+        # Until the heartbeat is sent, the queue is empty, so another process can delete it as
+        # orphaned. In that case, try again with a new queue.
         with suppress(NotFound):
-            mq.send(queue, delay=_TICK_S)
+            mq.send(queue, delay=_HEARTBEAT_INTERVAL_S)
             return queue
 
 
 _inboxes: Final[WeakSet[ReplyInbox]] = WeakSet()
 
 
-def _reset_all() -> None:
+def _reset_all_inboxes() -> None:
     for inbox in _inboxes:
         inbox.reset()
 
 
-def _close_all() -> None:
+def _close_all_inboxes() -> None:
     for inbox in list(_inboxes):
         inbox.close()
 
 
-forks.on_fork(_reset_all)
+forks.on_fork(_reset_all_inboxes)
 # After gevent's monkey patching, waiting on an older lock would block all greenlets. Start afresh.
-forks.before_gevent_patch(_close_all)
-forks.after_gevent_patch(_reset_all)
+forks.before_gevent_patch(_close_all_inboxes)
+forks.after_gevent_patch(_reset_all_inboxes)

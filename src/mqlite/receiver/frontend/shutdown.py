@@ -1,7 +1,7 @@
-"""Waits for a `Dispatcher` to end. A `Dispatcher` consists of the threads that claim and settle messages.
+"""Waits for a `Dispatcher`, whose threads receive messages and run their handlers, to end.
 
-The first SIGINT or SIGTERM stops the run, which lets running handlers finish. A second signal, or
-an exception in the waiting thread, abandons the run: the messages of the running handlers are
+The first SIGINT or SIGTERM stops the dispatcher, which lets running handlers finish. A second
+signal, or an exception in the waiting thread, abandons it: the messages of the running handlers are
 requeued immediately.
 """
 
@@ -23,8 +23,8 @@ from mqlite.receiver.dispatcher.run_loop import Dispatcher
 from mqlite.receiver.reports import log
 from mqlite.runtime.interrupts import run_uninterrupted
 
-StartRun = Callable[[Callable[[], object]], Dispatcher]
-"""Starts a run. Its argument is a callback that the run calls when it has ended."""
+DispatcherStarter = Callable[[Callable[[], object]], Dispatcher]
+"""Starts a dispatcher. Its argument is a callback for when the dispatcher has ended."""
 
 # Waits must time out regularly, because a signal does not always wake a waiting main thread. The
 # thread stays asleep if the signal arrives just before the wait, if the system delivers the signal
@@ -33,64 +33,64 @@ SIGNAL_POLL_S: Final = 0.2 if sys.platform == "win32" else 1.0
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 
-class _Waiter:
-    """Tracks one run and the signals received for it. `notify` wakes the thread or task that waits
-    for the run."""
+class _DispatcherWaiter:
+    """Tracks one dispatcher and the signals received for it. `notify` wakes the thread or task that
+    waits for the dispatcher."""
 
     def __init__(self, notify: Callable[[], object]) -> None:
-        self.run: Dispatcher | None = None
+        self.dispatcher: Dispatcher | None = None
         self._notify = notify
         self._ended = False
         self._signals_received = self._signals_processed = 0
 
     @property
     def is_running(self) -> bool:
-        return self.run is not None and not self._ended
+        return self.dispatcher is not None and not self._ended
 
-    def begin(self, begin: StartRun) -> None:
-        def ended() -> None:
+    def start(self, start_dispatcher: DispatcherStarter) -> None:
+        def on_ended() -> None:
             self._ended = True
             self._notify()
 
-        self.run = begin(ended)
+        self.dispatcher = start_dispatcher(on_ended)
 
     def on_signal_received(self) -> None:
-        """Counts a signal. Stopping the run is not safe in a signal handler, so `process_signals`
-        does that later."""
+        """Counts a signal. Stopping the dispatcher is not safe in a signal handler, so
+        `process_signals` does that later."""
         self._signals_received += 1
         self._notify()
 
     def process_signals(self) -> None:
-        """Acts on the signals that have been counted: the first stops the run, the second abandons
-        it, and later ones are ignored."""
-        while self.run is not None and self._signals_processed < self._signals_received:
+        """Acts on the signals that have been counted: the first stops the dispatcher, the second
+        abandons it, and later ones are ignored."""
+        while self.dispatcher is not None and self._signals_processed < self._signals_received:
             self._signals_processed += 1
-            running = self.run.running.total()
+            running_count = self.dispatcher.running.total()
             if self._signals_processed == 1:
-                hint = "; a second signal requeues their messages" if running else ""
-                log.info("stopping: waiting for %d running handlers%s", running, hint)
-                self.run.stop()
+                hint = "; a second signal requeues their messages" if running_count else ""
+                log.info("stopping: waiting for %d running handlers%s", running_count, hint)
+                self.dispatcher.stop()
             elif self._signals_processed == 2:
-                log.info("requeuing the messages of %d running handlers", running)
-                self.run.abandon()
+                log.info("requeuing the messages of %d running handlers", running_count)
+                self.dispatcher.abandon()
 
     def abandon(self) -> None:
-        if self.run is not None:
-            self.run.abandon()
+        if self.dispatcher is not None:
+            self.dispatcher.abandon()
 
     def result(self) -> bool:
-        """Returns whether every handler finished. Raises the error that ended the run, if any."""
-        assert self.run is not None
-        if self.run.error is not None:
-            raise self.run.error
-        return self.run.stopped_cleanly
+        """Returns whether every handler finished. Raises the dispatcher's error, if it has one."""
+        assert self.dispatcher is not None
+        if self.dispatcher.error is not None:
+            raise self.dispatcher.error
+        return self.dispatcher.stopped_cleanly
 
 
-def run_until_stopped(begin: StartRun, *, handle_signals: bool) -> bool:
-    """Starts a run and waits for its end. Returns whether every handler finished, or raises the
-    error that ended the run."""
+def run_until_stopped(start_dispatcher: DispatcherStarter, *, handle_signals: bool) -> bool:
+    """Starts a dispatcher and waits for its end. Returns whether every handler finished, or raises
+    the error that ended it."""
     wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
-    waiter = _Waiter(partial(wakeups.put, None))
+    waiter = _DispatcherWaiter(partial(wakeups.put, None))
 
     def wait() -> None:
         while waiter.is_running:
@@ -100,18 +100,20 @@ def run_until_stopped(begin: StartRun, *, handle_signals: bool) -> bool:
 
     with catch_stop_signals(waiter.on_signal_received) if handle_signals else nullcontext():
         try:
-            # An interrupt during the start would leave a run that cannot be stopped.
-            run_uninterrupted(partial(waiter.begin, begin))
+            # An interrupt during the start would leave a dispatcher that cannot be stopped.
+            run_uninterrupted(partial(waiter.start, start_dispatcher))
             wait()
         except BaseException:
             run_uninterrupted(waiter.abandon)
-            wait()  # `abandon` only asks the run to end
+            wait()  # `abandon` only asks the dispatcher to end
             raise
     return waiter.result()
 
 
-async def run_until_stopped_async(begin: StartRun, *, handle_signals: bool) -> bool:
-    """The async version of `run_until_stopped`. Canceling the task abandons the run."""
+async def run_until_stopped_async(
+    start_dispatcher: DispatcherStarter, *, handle_signals: bool
+) -> bool:
+    """The async version of `run_until_stopped`. Canceling the task abandons the dispatcher."""
     loop = asyncio.get_running_loop()
     wakeups: asyncio.Queue[None] = asyncio.Queue()
 
@@ -126,10 +128,10 @@ async def run_until_stopped_async(begin: StartRun, *, handle_signals: bool) -> b
                     await wakeups.get()
                 waiter.process_signals()
 
-    waiter = _Waiter(notify)
+    waiter = _DispatcherWaiter(notify)
     with catch_stop_signals(waiter.on_signal_received) if handle_signals else nullcontext():
         try:
-            waiter.begin(begin)
+            waiter.start(start_dispatcher)
             await wait()
         except BaseException:
             waiter.abandon()
@@ -138,49 +140,50 @@ async def run_until_stopped_async(begin: StartRun, *, handle_signals: bool) -> b
     return waiter.result()
 
 
-def run_with_watchdog_on_this_thread(run: Dispatcher) -> bool:
-    """Starts `run` and waits for its end, like `run_until_stopped`. While it waits, this thread
-    runs the watchdog that enforces the run's deadlines, so the supervisor process needs no separate
-    thread for the watchdog."""
+def run_with_watchdog_on_this_thread(dispatcher: Dispatcher) -> bool:
+    """Like `run_until_stopped`, but saves a thread: the waiting thread itself runs the dispatcher's
+    watchdog, the loop that enforces timeouts."""
 
-    def check(now: int) -> None:
+    def poll_signals(now: int) -> None:
         waiter.process_signals()
         timer.schedule_within_seconds(SIGNAL_POLL_S)
 
-    timer = run.watchdog.add(check)
-    waiter = _Waiter(timer.wake)
-    waiter.run = run
+    timer = dispatcher.watchdog.add(poll_signals)
+    waiter = _DispatcherWaiter(timer.wake)
+    waiter.dispatcher = dispatcher
     with catch_stop_signals(waiter.on_signal_received):
         timer.wake()
-        run.start()
-        run.run_watchdog()
+        dispatcher.start()
+        dispatcher.run_watchdog()
     return waiter.result()
 
 
-_replaced_handlers: Final[dict[object, dict[int, Any]]] = {}
-"""The signal handlers that each active `catch_stop_signals` block has replaced, oldest block first. A key is
-the block's own signal handler, and a value maps signal numbers to the previous handlers."""
+_HandlersBySignal = dict[int, Any]
+
+_replaced_handlers: Final[dict[object, _HandlersBySignal]] = {}
+"""The signal handlers that each active `catch_stop_signals` block has replaced, oldest block first.
+A block uses its own signal handler as its key."""
 
 
-def _restore(handlers: dict[int, Any]) -> None:
+def _restore_handlers(handlers: _HandlersBySignal) -> None:
     for number, handler in handlers.items():
         # None stands for a handler that was not installed from Python, which cannot be restored.
         signal.signal(number, signal.SIG_DFL if handler is None else handler)
 
 
-def _restore_in_child() -> None:
+def _restore_handlers_after_fork() -> None:
     """Restores the original signal handlers in a forked child.
 
-    The `on_signal` handler of `catch_stop_signals` also restores them, but only if it is called. After a fork
-    from a thread, Python 3.15 can miss a signal that has a Python handler, so the child does not
-    rely on `on_signal`.
+    This cannot wait until a signal arrives: after a fork from a thread, Python 3.15 can miss a
+    signal that has a Python handler.
     """
     while _replaced_handlers:
-        _restore(_replaced_handlers.popitem()[1])
+        _, previous_handlers = _replaced_handlers.popitem()
+        _restore_handlers(previous_handlers)
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_restore_in_child)
+    os.register_at_fork(after_in_child=_restore_handlers_after_fork)
 
 
 @contextmanager
@@ -193,7 +196,7 @@ def catch_stop_signals(notify_signal: Callable[[], object]) -> Generator[None]:
         yield
         return
     owner_pid = os.getpid()
-    previous_handlers: dict[int, Any] = {}
+    previous_handlers: _HandlersBySignal = {}
 
     def on_signal(number: int, frame: FrameType | None) -> None:
         if os.getpid() == owner_pid:
@@ -211,4 +214,4 @@ def catch_stop_signals(notify_signal: Callable[[], object]) -> Generator[None]:
         yield
     finally:
         _replaced_handlers.pop(on_signal, None)
-        _restore(previous_handlers)
+        _restore_handlers(previous_handlers)

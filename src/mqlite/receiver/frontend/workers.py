@@ -1,4 +1,9 @@
-"""The registry of handlers, which are declared by the name of their queue and run together."""
+"""Defines `Workers`, the registry in which an application declares one handler for each queue.
+
+Each declared handler is wrapped in a `Worker` object. `Workers.run` starts one dispatcher, which
+receives from all the queues and calls their handlers in this process. The `mqlite worker` command
+normally runs the same registry in child processes instead.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +34,11 @@ from mqlite.receiver.frontend.receivers import (
     require_sync_handle,
     start_dispatcher,
 )
-from mqlite.receiver.frontend.shutdown import StartRun, run_until_stopped, run_until_stopped_async
+from mqlite.receiver.frontend.shutdown import (
+    DispatcherStarter,
+    run_until_stopped,
+    run_until_stopped_async,
+)
 from mqlite.receiver.options import (
     ReceiverOptions,
     RunOptions,
@@ -60,12 +69,13 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class RunControl(Protocol):
-    """Controls the current run. It is the `Dispatcher` of the dispatcher, which receives the messages. In
-    a child process that only executes handlers, it is a stand-in for the parent process's run."""
+class DispatcherControl(Protocol):
+    """What `Workers` needs from the `Dispatcher` that receives its messages. In a child process of
+    `mqlite worker`, the dispatcher is in the parent process, and a proxy takes its place."""
 
     @property
-    def running(self) -> Mapping[str, int]: ...
+    def running(self) -> Mapping[str, int]:
+        """How many handlers are running, by queue."""
 
     def stop(self) -> None: ...
 
@@ -89,10 +99,10 @@ class Workers:
         """The declared handlers, by the name of their queue."""
         self._schedules: list[CronFunction] = []
         self._lanes: list[QueueLane] = []
-        """One lane for each queue of the current run. It holds its queue's state and counts."""
-        self._run: RunControl | None = None
+        """The settings and counters of each queue, once the handlers have been started."""
+        self._dispatcher: DispatcherControl | None = None
         self._pid = 0
-        """The process in which the current run was started."""
+        """The process in which the dispatcher was attached."""
 
     @overload
     def worker(
@@ -111,20 +121,24 @@ class Workers:
         """Declare the decorated function as the handler of a queue, and turn it into a `Worker`.
         Takes the options of `receiver`. Raises InvalidArgument, also if the queue already has a
         handler."""
-        validate_receiver_options(queue, options)  # only to validate them
+        validate_receiver_options(queue, options)
 
         def declare(handler: Handler) -> Worker[Any, ..., Any]:
             # Raises now if the handler cannot be called with these options.
             make_call_preparer(handler, options.get("type"), options.get("batch", 0))
             if queue in self._workers:
                 raise InvalidArgument(f"queue {queue!r} already has a worker")
-            if options.get("type") is None and (kind := annotated_payload_type(handler)):
-                text = "the handler of %r receives a message; for the decoded body, pass type=%s"
-                log.warning(text, queue, kind.__name__)
+            if options.get("type") is None and (annotated_type := annotated_payload_type(handler)):
+                template = (
+                    "the handler of %r receives a message; for the decoded body, pass type=%s"
+                )
+                log.warning(template, queue, annotated_type.__name__)
             worker: Worker[Any, ..., Any] = Worker(handler)
             update_wrapper(worker, handler)
-            worker.queue, worker.options = queue, options
-            worker.routed, worker.uses_loop = False, is_async(handler)
+            worker.queue = queue
+            worker.options = options
+            worker.routed = False
+            worker.uses_loop = is_async(handler)
             self._workers[queue] = worker
             return worker
 
@@ -136,7 +150,8 @@ class Workers:
         """Declare a queue whose messages go to different handlers. Set `uses_loop` if any of them
         is a coroutine function. Raises InvalidArgument."""
         worker = self.worker(queue, **options)(router)
-        worker.routed, worker.uses_loop = True, uses_loop
+        worker.routed = True
+        worker.uses_loop = uses_loop
 
     def on_child_start(self, hook: H) -> H:
         """Call the decorated function, sync or async, in each process that runs handlers, before
@@ -172,7 +187,9 @@ class Workers:
         when the workers start. Each run is handled once, however many processes run the workers.
         Its messages use a dedicated queue, `cron.<name>`. Raises InvalidArgument.
         """
-        Cron.parse(cron, settings.get("timezone", "UTC"))  # only to validate it
+        Cron.parse(
+            cron, settings.get("timezone", "UTC")
+        )  # raises for an invalid expression or time zone
 
         def declare(handler: H) -> H:
             config = build_schedule_config(name or getattr(handler, "__name__", ""), cron, settings)
@@ -182,7 +199,9 @@ class Workers:
                     f"there is already a cron function called {config.name!r}; give one of them"
                     " another name with cron(..., name=...)"
                 )
-            update_wrapper(self.worker(queue, timeout=timeout)(make_cron_handler(handler)), handler)
+            declare_worker = self.worker(queue, timeout=timeout)
+            worker = declare_worker(make_cron_handler(handler))
+            update_wrapper(worker, handler)
             self._schedules.append(
                 CronFunction(config, module_name_of(handler), has_explicit_name=bool(name))
             )
@@ -225,8 +244,8 @@ class Workers:
     @property
     def running(self) -> dict[str, int]:
         """How many handlers are running, by queue."""
-        running = self._run.running if self._run else {}
-        return {lane.queue: running.get(lane.queue, 0) for lane in self._lanes}
+        running_by_queue = self._dispatcher.running if self._dispatcher else {}
+        return {lane.queue: running_by_queue.get(lane.queue, 0) for lane in self._lanes}
 
     def run(self, mq: BaseMQ, *, handle_signals: bool = True) -> bool:
         """Run all handlers on a sync handle until they are stopped or a permanent error occurs; see
@@ -243,44 +262,44 @@ class Workers:
     def run_here(self, mq: BaseMQ, *, handle_signals: bool, wait_for_queues: bool = False) -> bool:
         """Create the schedules and run the handlers in this process.
 
-        With `wait_for_queues`, a queue that does not exist yet is waited for instead of ending the
-        run.
+        With `wait_for_queues`, a queue that does not exist yet is waited for instead of raising an
+        error.
         """
-        begin = self._run_starter(mq, wait_for_queues)
+        starter = self._make_dispatcher_starter(mq, wait_for_queues)
         base.run_requests(mq, self.establish(mq))
         with self.hooks.lifespan():
-            return run_until_stopped(begin, handle_signals=handle_signals)
+            return run_until_stopped(starter, handle_signals=handle_signals)
 
     async def run_here_async(
         self, mq: AsyncBaseMQ, *, handle_signals: bool, wait_for_queues: bool = False
     ) -> bool:
         """`run_here` for an async handle."""
-        begin = self._run_starter(mq, wait_for_queues)
+        starter = self._make_dispatcher_starter(mq, wait_for_queues)
         await base.run_requests_async(mq, self.establish(mq))
         async with self.hooks.lifespan_async():
-            return await run_until_stopped_async(begin, handle_signals=handle_signals)
+            return await run_until_stopped_async(starter, handle_signals=handle_signals)
 
     def establish(self, mq: BaseMQ | AsyncBaseMQ) -> base.RequestGenerator[None]:
-        """Create or update the declared schedules."""
-        # With no schedule declared, `establish` only warns of stored ones that have no function.
+        """Yield the requests that create or update the declared schedules."""
+        # If no schedule is declared, reconciling only warns of stored ones that have no function.
         # Skip that on a broker, where reading schedules requires an extra permission.
         if self._schedules or not mq.remote:
             yield from reconcile_cron_schedules(self._schedules)
 
     def stop(self) -> None:
-        """Stop the current run; see `Receiver.stop`."""
-        if run := self._current_run():
-            run.stop()
+        """Stop receiving messages; see `Receiver.stop`."""
+        if dispatcher := self._current_dispatcher():
+            dispatcher.stop()
 
     def abandon(self) -> None:
         """`stop`, without waiting for handlers; see `Receiver.abandon`."""
-        if run := self._current_run():
-            run.abandon()
+        if dispatcher := self._current_dispatcher():
+            dispatcher.abandon()
 
-    def _current_run(self) -> RunControl | None:
-        if self._run is not None and os.getpid() != self._pid:
+    def _current_dispatcher(self) -> DispatcherControl | None:
+        if self._dispatcher is not None and os.getpid() != self._pid:
             raise WrongProcess("these workers were started before a fork")
-        return self._run
+        return self._dispatcher
 
     def prepare(self) -> list[QueueHandler]:
         """Creates a `QueueHandler` for each queue, to run in this process. Raises
@@ -299,13 +318,18 @@ class Workers:
         self._lanes = [queue_handler.lane for queue_handler in queue_handlers]
         return queue_handlers
 
-    def attach(self, run: RunControl) -> None:
-        """Make `stop`, `abandon` and `running` refer to this run."""
-        self._run, self._pid = run, os.getpid()
+    def attach(self, dispatcher: DispatcherControl) -> None:
+        """Make `stop`, `abandon` and `running` refer to this dispatcher."""
+        self._dispatcher, self._pid = dispatcher, os.getpid()
 
-    def _run_starter(self, mq: BaseMQ | AsyncBaseMQ, wait_for_queues: bool) -> StartRun:
-        """Returns a function that starts a run of all handlers."""
+    def _make_dispatcher_starter(
+        self, mq: BaseMQ | AsyncBaseMQ, wait_for_queues: bool
+    ) -> DispatcherStarter:
+        """Returns a function that starts a dispatcher for all handlers."""
         queue_handlers = self.prepare()
+        # Only `mqlite worker` waits for queues. It also exits if its credentials are refused, so
+        # that a process manager can restart it with new ones.
+        is_worker_command = wait_for_queues
         return partial(
             start_dispatcher,
             mq,
@@ -313,4 +337,5 @@ class Workers:
             self.pool,
             self.attach,
             wait_for_queues=wait_for_queues,
+            stop_if_login_refused=is_worker_command,
         )

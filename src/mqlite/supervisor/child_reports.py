@@ -1,0 +1,191 @@
+"""Reads what a worker's child processes report, and applies it in the supervisor process.
+
+A child runs handlers, one call for each batch of leased messages (claims). It reports in frames
+over its socket (see `protocol`), and can report a plain success through shared memory. A frame's
+`ticket` is the batch's slot index in that memory. Callers must hold the pool's lock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import msgspec
+
+from mqlite.receiver.backoff import NEVER
+from mqlite.receiver.job_log_attributes import log_extra_for
+from mqlite.receiver.reports import log
+from mqlite.supervisor import protocol
+from mqlite.supervisor.children import Assignment, ChildHandle
+from mqlite.supervisor.crashes import is_canceled_or_expired
+from mqlite.supervisor.encoding import decode_outcome
+from mqlite.supervisor.pool import ChildPool
+from mqlite.supervisor.pool_context import ChildControl
+
+
+class ChildReportReader:
+    """Reads the reports of one pool's children."""
+
+    def __init__(
+        self, pool: ChildPool, monitor: ChildControl, on_child_ready: Callable[[ChildHandle], None]
+    ) -> None:
+        self._pool = pool
+        self._monitor = monitor
+        self._on_child_ready = on_child_ready
+        self._now = pool.mq.clock.elapsed
+
+    def read(self, child: ChildHandle, *, detect_close: bool = True) -> None:
+        """Handles the child's new reports. `detect_close` also detects a closed socket, at the cost
+        of one more system call."""
+        now = self._now()
+        was_connected = child.connected
+        completions = [
+            protocol.MessageCompleted(slot_index, ended_at_ms)
+            for slot_index, ended_at_ms in child.shared_slots.pop_completions()
+        ]
+        for frame in child.read(detect_close=detect_close):
+            if isinstance(frame, protocol.Logged):
+                # The child logs on a separate thread, so this does not show that it can start jobs.
+                self._pool.shared.log_relay.record_acknowledgement(child, frame.count)
+                continue
+            child.record_message(now)
+            if isinstance(frame, protocol.MessageCompleted):
+                completions.append(frame)
+            elif isinstance(frame, protocol.AttemptEnded):
+                self._on_attempt_ended(child, frame)
+            else:
+                self._handle_other_frame(child, frame)
+        if completions:
+            child.last_batch_ended_at_ms = completions[-1].ended
+            self._on_completions(child, completions)
+        if was_connected and not child.connected:
+            self._pool.shared.selector.request_update()
+            self._monitor.wake()
+        elif completions and child.retired:
+            self._monitor.wake()  # it may have finished its last job, and can then exit
+
+    def _handle_other_frame(self, child: ChildHandle, frame: protocol.ToSupervisor) -> None:
+        match frame:
+            case protocol.TimeoutLocation(slot_index):
+                if assignment := child.assignments.get(slot_index):
+                    _record_timeout_location(assignment, frame)
+            case protocol.Skipped(slot_index):
+                if assignment := child.assignments.get(slot_index):
+                    self._pool.unassign(assignment)
+                    self._pool.requeue_or_release([assignment.batch], isolated=child.isolated)
+                child.shared_slots.free(slot_index)
+            case protocol.SettlementStarted(slot_index, settled_token):
+                # The handler is settling (for example, completing) the message itself.
+                if assignment := child.assignments.get(slot_index):
+                    for claim in assignment.batch.claims:
+                        _, lock_token = claim.lease
+                        if lock_token == settled_token and claim.try_begin_settlement():
+                            child.claims_being_settled[lock_token] = claim
+            case protocol.SettlementEnded(lock_token, outcome, is_dead_lettered):
+                if lock_token in child.claims_being_settled:
+                    claim = child.claims_being_settled.pop(lock_token)
+                    if outcome is None:
+                        claim.abort_settling()
+                    else:
+                        claim.record_handler_settlement(
+                            decode_outcome(outcome), dead=is_dead_lettered
+                        )
+            case protocol.Hello():
+                child.hello = frame
+                self._on_child_ready(child)
+            case protocol.Failed():
+                child.startup_failure = frame
+            case protocol.Retire(reason):
+                self._monitor.retire(child, reason)
+            case protocol.StopWorker(abandon):
+                self._pool.shared.stop_worker(abandon)
+                self._monitor.retire(child, "a handler has stopped it")
+
+    def _on_completions(
+        self, child: ChildHandle, reports: Iterable[protocol.MessageCompleted]
+    ) -> None:
+        """The fast path, for handlers that succeeded for a single message."""
+        shared_slots = child.shared_slots
+        batches = []
+        for report in reports:
+            slot_index = report.ticket
+            batch = child.assignments.pop(slot_index).batch
+            del self._pool.assignments[batch]
+            batch.began_at = shared_slots.started_at(slot_index)
+            batch.ended_at_ms = report.ended
+            if report.result is not None:
+                batch.claims[0].result = msgspec.Raw(report.result)
+            batch.max_attempts = shared_slots.max_attempts(slot_index)
+            shared_slots.free(slot_index)
+            batches.append(batch)
+        self._pool.dispatcher.complete_batches(batches)
+
+    def _on_attempt_ended(self, child: ChildHandle, report: protocol.AttemptEnded) -> None:
+        child.last_batch_ended_at_ms = report.ended
+        slot_index = report.ticket
+        assignment = child.assignments.get(slot_index)
+        if assignment is not None:
+            timed_out = assignment.batch.forced_error is not None
+            interrupted = timed_out or is_canceled_or_expired(assignment.batch)
+            ran_handler = assignment.prior_failure is None
+            if interrupted and ran_handler and self._left_work_running(assignment, report):
+                # The handler has returned, so only killing the child stops what it left running.
+                # End the grace period now, and apply the report once the child has ended.
+                assignment.deferred_report = report
+                assignment.grace_deadline_ms = 0
+                self._monitor.wake()
+                return
+            apply_attempt_report(self._pool, assignment, report)
+        child.shared_slots.free(slot_index)
+        if child.retired and not child.assignments:
+            self._monitor.wake()
+
+    def _left_work_running(self, assignment: Assignment, report: protocol.AttemptEnded) -> bool:
+        """Returns whether a handler might have left threads or processes running."""
+        child = assignment.child
+        runtime_s = (self._now() - child.shared_slots.started_at(assignment.slot_index)) / 1000
+        # A new process can be attributed to this handler only if no other handler is running.
+        runs_alone = len(child.running_assignments()) == 1
+        left_threads = report.leftover
+        return left_threads or (
+            runs_alone and child.process.has_descendants_started_within(runtime_s)
+        )
+
+
+def apply_attempt_report(
+    pool: ChildPool, assignment: Assignment, report: protocol.AttemptEnded
+) -> None:
+    """Ends the assignment, and has the reported outcomes stored in the database."""
+    batch = assignment.batch
+    pool.record_start_if_started(assignment)
+    pool.unassign(assignment)
+    if assignment.prior_failure is not None:
+        # The child ran no handler. It has only decided the outcome of a failure in another child.
+        pool.undecided_failures.pop(batch, None)
+    else:
+        batch.ended_at_ms = report.ended
+    claims_by_token = {}
+    for claim in batch.claims:
+        _, lock_token = claim.lease
+        claims_by_token[lock_token] = claim
+    outcomes = {}
+    for reported in report.results:
+        claim = claims_by_token[reported.token]
+        claim.result = None if reported.result is None else msgspec.Raw(reported.result)
+        claim.reply = reported.reply
+        claim.exception_details = reported.raised
+        outcomes[claim] = decode_outcome(reported.outcome)
+    pool.settle_batch(batch, outcomes)
+
+
+def _record_timeout_location(assignment: Assignment, report: protocol.TimeoutLocation) -> None:
+    """Handles the child's acknowledgement of a timeout, which says where the handler hangs."""
+    batch = assignment.batch
+    if batch.forced_error is None:
+        return  # the handler has ended meanwhile, and its slot now belongs to another batch
+    assignment.timeout_ack_deadline_ms = NEVER
+    batch.timeout_details = report.raised
+    if report.raised is not None and report.raised.location:
+        suffix = f", while the event loop was running {report.blocker}" if report.blocker else ""
+        claim = batch.claims[0]
+        extra = log_extra_for(claim.message)
+        log.warning("%s timed out at %s%s", claim, report.raised.location, suffix, extra=extra)

@@ -1,0 +1,167 @@
+"""Deals with the jobs of a worker's child process that has died or was killed.
+
+A job that caused the child's end fails, and so does an interrupted job that must not start twice.
+If one of the other interrupted jobs might be the cause, each of them reruns in a process of its
+own. Otherwise they return to their queues. The unit is a batch: the leased messages (claims) of one
+handler call.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from mqlite.errors import LockLost, MqliteError
+from mqlite.receiver.attempt_reports import build_attempt_report
+from mqlite.receiver.dispatcher.lease_renewal import Renewer
+from mqlite.receiver.outcomes import release_with_reason
+from mqlite.receiver.reports import log
+from mqlite.receiver.state import Batch, Claim
+from mqlite.requests.receiving import WaitForMessages
+from mqlite.requests.settling import Renew
+from mqlite.supervisor.child_reports import apply_attempt_report
+from mqlite.supervisor.children import ChildHandle
+from mqlite.supervisor.crashes import CrashAnalysis, analyze_crash
+from mqlite.supervisor.pool import ChildPool, held_claims
+from mqlite.types.limits import MAX_RENEW_BATCH
+
+if TYPE_CHECKING:
+    from mqlite.api.operations import BaseMQ
+
+_MAX_MESSAGES_TO_ISOLATE: Final = 10_000
+
+
+def recover_batches(pool: ChildPool, child: ChildHandle, exit_code: int) -> None:
+    """Fails, reruns or releases the batches of a dead child. The caller holds the pool's lock.
+
+    The child's descendants must be dead too, and all its reports must have been read.
+    """
+    now = pool.mq.clock.elapsed
+    # Handlers had begun to settle (for example, complete) these messages themselves, but will never
+    # confirm that. Let the supervisor settle them instead.
+    for claim in child.claims_being_settled.values():
+        claim.abort_settling()
+    for assignment in child.assignments.values():
+        pool.record_start_if_started(assignment)
+    analysis = analyze_crash(child, exit_code, now())
+
+    unstarted = []
+    for assignment in [*child.assignments.values()]:
+        if assignment.deferred_report is not None:
+            # The handler had returned, but left threads or processes running until now.
+            assignment.deferred_report.ended = now()
+            _isolate_from_now_on(pool, assignment.batch, child)
+            apply_attempt_report(pool, assignment, assignment.deferred_report)
+            continue
+        pool.unassign(assignment)
+        if assignment.is_waiting_for_handler():
+            unstarted.append(assignment.batch)
+    pool.requeue_or_release(unstarted, isolated=child.isolated)
+
+    for batch in analysis.canceled:
+        pool.settle_batch(batch, outcomes={})
+    for batch, error in analysis.failed:
+        _isolate_from_now_on(pool, batch, child)
+        pool.fail_attempt(batch, error)
+    for batch, _ in analysis.interrupted:
+        batch.ended_at_ms = now()
+    if analysis.interrupted and not pool.monitor.killing_all:
+        # This makes database requests, which must not delay the caller's deadline checks.
+        pool.dispatcher.loop.call_soon(partial(_recover_interrupted, pool, analysis))
+
+
+def _isolate_from_now_on(pool: ChildPool, batch: Batch, child: ChildHandle) -> None:
+    """Has later attempts of the batch's messages run in a process of their own. A job that timed
+    out is exempt, unless it affected other jobs."""
+    timed_out = batch.forced_error is not None
+    if timed_out and not child.overdue_handler_affected_others:
+        return
+    messages_to_isolate = pool.shared.messages_to_isolate
+    for claim in batch.claims:
+        seq_number, _ = claim.lease
+        messages_to_isolate[claim.queue, seq_number] = None
+    for oldest in [*messages_to_isolate][:-_MAX_MESSAGES_TO_ISOLATE]:
+        messages_to_isolate.pop(oldest, None)
+
+
+def _recover_interrupted(pool: ChildPool, analysis: CrashAnalysis) -> None:
+    """Fails, reruns or releases the batches that are not known to have caused the child's end."""
+    interrupted = [batch for batch, _ in analysis.interrupted]
+    single_attempt_queues = _find_single_attempt_queues(
+        pool.mq, {batch.lane.queue for batch in interrupted}
+    )
+    restartable = [
+        batch
+        for batch in interrupted
+        if not (batch.at_most_once or batch.lane.queue in single_attempt_queues)
+    ]
+    rerun_in_isolation = False
+    if analysis.job_may_be_cause and restartable:
+        rerun_in_isolation = _try_renew_leases(pool.dispatcher.renewer, restartable)
+    if rerun_in_isolation:
+        _record_interrupted_attempts(pool.mq, restartable, analysis.exit_description)
+    with pool.lock:
+        for batch, error in analysis.interrupted:
+            if batch not in restartable:
+                pool.fail_attempt(batch, error)
+        if rerun_in_isolation:
+            log.warning("rerunning %d jobs, each in a process of its own", len(restartable))
+            pool.requeue_or_release(restartable, isolated=True)
+        else:
+            pool.dispatcher.release_batches(
+                restartable, release_with_reason(analysis.exit_description)
+            )
+    pool.monitor.wake()
+
+
+def _find_single_attempt_queues(mq: BaseMQ, queues: Collection[str]) -> Collection[str]:
+    """Returns those of the named queues that never deliver a message twice.
+
+    If the request fails, all the names are returned. An interrupted attempt then counts as a
+    failure, and the queue's own settings decide whether it is retried.
+    """
+    try:
+        # This request is sent only because its response lists such queues.
+        return mq.do(WaitForMessages(queues=[*queues])).single_attempt
+    except MqliteError:
+        return queues
+
+
+def _try_renew_leases(renewer: Renewer, batches: Sequence[Batch]) -> bool:
+    """Renews the leases to detect those that are gone, for example because a handler completed its
+    message in its own transaction. Returns False if a request failed."""
+    claims_by_queue: dict[str, list[Claim]] = defaultdict(list)
+    for batch in batches:
+        claims_by_queue[batch.lane.queue] += held_claims(batch)
+    return all(
+        renewer.renew(claims[start : start + MAX_RENEW_BATCH])
+        for claims in claims_by_queue.values()
+        for start in range(0, len(claims), MAX_RENEW_BATCH)
+    )
+
+
+def _record_interrupted_attempts(mq: BaseMQ, batches: Sequence[Batch], reason: str) -> None:
+    """Adds the interrupted attempts to the history of their jobs.
+
+    The jobs will rerun under the same lease, so each attempt is reported as part of a lease
+    renewal. Errors are ignored, so that they cannot prevent the rerun.
+    """
+    with suppress(MqliteError):
+        for batch in batches:
+            job_claims = [claim for claim in held_claims(batch) if claim.message.job_id]
+            for claim in job_claims:
+                report = build_attempt_report(batch, claim.message, batch.ended_at_ms, None)
+                report.reason = reason
+                seq_number, lock_token = claim.lease
+                with suppress(LockLost):
+                    mq.do(
+                        Renew(
+                            queue=claim.queue,
+                            seq_number=seq_number,
+                            lock_token=lock_token,
+                            attempt=report,
+                        )
+                    )

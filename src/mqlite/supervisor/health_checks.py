@@ -1,0 +1,199 @@
+"""The checks that a worker's supervisor makes periodically on each live child process.
+
+They find handlers that do not stop, excess memory, and work that the child fails to start. A child
+with such a problem is first retired, which means that it gets no new work. It exits after its last
+job, or is killed at a deadline. An `Assignment` is the messages of one handler call that were sent
+to the child.
+"""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from functools import partial
+from itertools import takewhile
+from typing import TYPE_CHECKING, Final
+
+from mqlite.errors import MqliteError, Unavailable
+from mqlite.receiver.backoff import NEVER
+from mqlite.receiver.reports import log
+from mqlite.supervisor import protocol
+from mqlite.supervisor.children import Assignment, ChildHandle, lease_deadline
+from mqlite.supervisor.crashes import describe_overdue, is_canceled_or_expired
+from mqlite.supervisor.pool import ChildPool
+from mqlite.supervisor.pool_context import ChildControl
+
+if TYPE_CHECKING:
+    from mqlite.api.operations import BaseMQ
+
+_MIN_AGE_TO_CHECK_MS: Final = 25
+"""Younger assignments are not checked. Most quick jobs end before they reach this age."""
+_START_TIMEOUT_MS: Final = 1000
+"""An assignment that the child has not started within this time returns to its queue."""
+_ABOUT_TO_TIME_OUT_MS: Final = 1000
+_ISOLATED_IDLE_TIMEOUT_MS: Final = 1000
+"""An isolated child runs jobs that might crash it, one at a time. It is retired after this long
+without work."""
+
+
+class ChildHealthChecker:
+    """Checks the children of one pool. Times are milliseconds of the monotonic clock."""
+
+    def __init__(self, pool: ChildPool, monitor: ChildControl, max_memory_bytes: int) -> None:
+        self._pool = pool
+        self._monitor = monitor
+        self._max_memory_bytes = max_memory_bytes
+
+    def check(self, child: ChildHandle, now: int) -> None:
+        """Checks a child, and ends it if necessary. The caller holds the pool's lock."""
+        old_assignments = [
+            *takewhile(
+                lambda assignment: now - assignment.sent_at_ms >= _MIN_AGE_TO_CHECK_MS,
+                child.assignments.values(),
+            )
+        ]
+        self._sync_starts_and_leases(child, old_assignments, now)
+        running = child.running_assignments() if old_assignments or not child.available else []
+        self._check_overdue_handlers(child, running, now)
+        if self._max_memory_bytes and running:
+            self._check_memory(child, running, now)
+        self._release_if_not_started(child, old_assignments, now)
+        if self._monitor.stopped or self._is_unneeded_isolated_child(child, now):
+            child.retire()
+        self._exit_or_kill_if_due(child, now, is_running_handler=bool(running))
+
+    def _sync_starts_and_leases(
+        self, child: ChildHandle, assignments: list[Assignment], now: int
+    ) -> None:
+        """Learns which handlers have started, and lets the child see renewed leases. Starts the
+        grace period of a handler whose job was canceled or whose lease has expired."""
+        for assignment in assignments:
+            batch = assignment.batch
+            self._pool.record_start_if_started(assignment)
+            child.shared_slots.set_lease_deadline(assignment.slot_index, lease_deadline(batch))
+            if assignment.grace_deadline_ms == NEVER and is_canceled_or_expired(batch):
+                assignment.grace_deadline_ms = now + batch.lane.settings.grace_ms
+
+    def _check_overdue_handlers(
+        self, child: ChildHandle, running: list[Assignment], now: int
+    ) -> None:
+        """A handler is overdue if it was asked to stop, and still runs after its grace period."""
+        overdue = [assignment for assignment in running if assignment.is_overdue(now)]
+        if overdue:
+            other_running = [assignment for assignment in running if assignment not in overdue]
+            self._retire_and_schedule_kill(child, overdue, other_running, now)
+        child.note_overdue(bool(overdue), may_cancel_kill=not self._monitor.killing_all)
+
+    def _retire_and_schedule_kill(
+        self,
+        child: ChildHandle,
+        overdue: list[Assignment],
+        other_running: list[Assignment],
+        now: int,
+    ) -> None:
+        """Ends a child with overdue handlers. Its other jobs get as long to finish as they would at
+        a shutdown."""
+        reason = describe_overdue(child, overdue, now)
+        has_unstarted = len(child.assignments) > len(overdue) + len(other_running)
+        if not child.retired or has_unstarted:
+            self._monitor.retire(child, reason)  # also moves unstarted work to another child
+        child.overdue_handler_affected_others |= any(
+            _runs_normally(assignment, now) for assignment in other_running
+        )
+        newly_overdue = not child.has_overdue_handler
+        if other_running and newly_overdue:
+            # This can take seconds, so it runs on another thread than these checks.
+            self._pool.dispatcher.loop.call_soon(
+                partial(self._kill_if_database_locked, child, reason)
+            )
+        drain_ms = max(
+            (assignment.batch.lane.settings.drain_ms for assignment in other_running), default=0
+        )
+        # Without other running jobs the kill is immediate. Postpone it while the child has any
+        # further assignment, such as a request to decide the outcome of a failed attempt.
+        has_only_overdue = len(child.assignments) == len(overdue)
+        if other_running or has_only_overdue:
+            child.schedule_kill(now + drain_ms, reason)
+
+    def _kill_if_database_locked(self, child: ChildHandle, reason: str) -> None:
+        """The overdue job might hang in a transaction. It then blocks every writer of the file,
+        including the other jobs in its process, so waiting for those jobs would be useless."""
+        if _is_database_write_locked(self._pool.mq):
+            with self._pool.lock:
+                if child.has_overdue_handler:
+                    child.schedule_immediate_kill(f"{reason}, and the database is locked")
+
+    def _check_memory(self, child: ChildHandle, running: list[Assignment], now: int) -> None:
+        used_bytes = child.process.resident_memory_bytes()
+        if used_bytes <= self._max_memory_bytes:
+            return
+        if not child.retired:
+            self._monitor.retire(child, "it uses more than --max-memory-per-child")
+        # Estimate what the running jobs would use in a new child: its initial size, plus the growth
+        # since they started.
+        bytes_before_jobs = min(
+            child.shared_slots.memory_bytes_at_start(assignment.slot_index)
+            for assignment in running
+        )
+        bytes_in_new_child = child.initial_memory_bytes + used_bytes - bytes_before_jobs
+        grace_ms = max(assignment.batch.lane.settings.grace_ms for assignment in running)
+        child.schedule_kill_if_over_memory(
+            now, used_bytes, bytes_in_new_child, self._max_memory_bytes, grace_ms
+        )
+
+    def _release_if_not_started(
+        self, child: ChildHandle, assignments: list[Assignment], now: int
+    ) -> None:
+        """Releases the messages that the child has not started in time, for example because a job
+        holds the GIL. Other workers can then run them."""
+        late = [
+            assignment
+            for assignment in assignments
+            if now - assignment.sent_at_ms > _START_TIMEOUT_MS
+            and assignment.slot_index in child.assignments
+        ]
+        if batches := self._pool.revoke_unstarted(late):
+            child.record_stall(now)
+            self._monitor.update_receive_pause()
+            self._pool.dispatcher.release_batches(batches)
+
+    def _is_unneeded_isolated_child(self, child: ChildHandle, now: int) -> bool:
+        is_ready = child.hello is not None
+        is_idle = not child.assignments and now - child.last_heard_at > _ISOLATED_IDLE_TIMEOUT_MS
+        return child.isolated and is_ready and is_idle and not self._pool.waiting_for_isolation
+
+    def _exit_or_kill_if_due(
+        self, child: ChildHandle, now: int, *, is_running_handler: bool
+    ) -> None:
+        log_relay = self._pool.shared.log_relay
+        has_pending_work = bool(child.assignments) or log_relay.needs_child(
+            child, now, is_last_child=self._monitor.stopped
+        )
+        action = child.next_action(
+            now, is_running_handler=is_running_handler, has_pending_work=has_pending_work
+        )
+        if action == "exit":
+            self._monitor.send(child, protocol.Exit())
+        elif action == "kill":
+            if child.hello is not None:
+                log.warning("killing process %d: %s", child.process.pid, child.kill_reason)
+            child.process.kill()
+
+
+def _runs_normally(assignment: Assignment, now: int) -> bool:
+    """Returns whether the handler was not asked to stop, and is not about to time out."""
+    batch = assignment.batch
+    times_out_at = (batch.began_at or now) + (batch.timeout_ms or NEVER)
+    return assignment.grace_deadline_ms == NEVER and times_out_at - now > _ABOUT_TO_TIME_OUT_MS
+
+
+def _is_database_write_locked(mq: BaseMQ) -> bool:
+    """Returns whether a transaction blocks other writers of the database file.
+
+    It finds out by opening a transaction itself, which can wait a few seconds for the lock. A
+    broker's client has no transactions, so with a broker the result is False.
+    """
+    try:
+        with getattr(mq, "transaction", nullcontext)():
+            return False
+    except MqliteError as error:
+        return isinstance(error, Unavailable) and error.reason == "database_locked"
