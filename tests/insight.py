@@ -71,9 +71,9 @@ def destinations(client: Any) -> int:
 
 def hanging(receiver: Any) -> int:
     """How many handlers have timed out, and not come back."""
-    return len(receiver._run.groups[0].executor._hanging)
+    return len(receiver._dispatcher.groups[0].executor._hanging)
 
 
 def held(receiver: Any) -> list[Any]:
     """The claims whose answers have arrived at a running receiver."""
-    return receiver._run._inflight.held_claims()
+    return receiver._dispatcher._inflight.held_claims()

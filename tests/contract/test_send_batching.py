@@ -11,8 +11,8 @@ import pytest
 
 import mqlite
 from mqlite.engine.steps import Operation
-from mqlite.stores.futures import ResultSink
 from mqlite.stores.sqlite import SqliteStore
+from mqlite.stores.tickets import ResultSink
 
 SENDERS = 10
 

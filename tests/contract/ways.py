@@ -152,10 +152,10 @@ class World:
         waiters = self.core.store.waiters
         ready, seen = waiters.wake_for_new_messages, []
 
-        def watched(id_: int, messages: int) -> None:
+        def watched(id_: int, message_count: int) -> None:
             if id_ == queue_id:
-                seen.append(messages)
-            ready(id_, messages)
+                seen.append(message_count)
+            ready(id_, message_count)
 
         waiters.wake_for_new_messages = watched  # type: ignore[method-assign]
         try:

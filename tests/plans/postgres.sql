@@ -358,26 +358,58 @@ SELECT name, queue_id, expr FROM mqlite_subscriptions WHERE topic = $1 ORDER BY 
 -- catalog.SELECT_TOPIC (no_lock)
 SELECT id, uuid, name, paused, created_at FROM mqlite_topics WHERE name = $1;
 
+-- checkpoint_listing.SELECT_CHILDREN (no_lock, uses_jobs_table)
+    SELECT j.seq, j.result, j.job_id, j.queue_name, j.seq,
+    CASE WHEN j.phase <> 'open' THEN j.phase WHEN m.state = 'active' THEN 'queued'
+         WHEN m.state = 'locked' THEN 'running' ELSE m.state END
+, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
+    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state || '' = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true
+     WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- checkpoint_listing.SELECT_CHILD_SIZES (no_lock, uses_jobs_table)
+    SELECT a.seq, coalesce(length(a.result), 0), d.place
+      FROM mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+     WHERE d.job_id = $1 AND d.place >= $2 AND d.place < $3 ORDER BY d.place LIMIT nullif($4::bigint, -1);
+
+-- checkpoint_listing.SELECT_GATHER (no_lock)
+SELECT id, children FROM mqlite_checkpoints WHERE job_id = $1 AND name = $2 AND kind = 'gather';
+
+-- checkpoint_listing.SELECT_NAMED_SIZES (no_lock)
+    SELECT id, coalesce(length(value), 0) FROM mqlite_checkpoints
+     WHERE job_id = $1 AND name = $2 AND id + 0 > $3 ORDER BY id + 0 LIMIT nullif($4::bigint, -1);
+
+-- checkpoint_listing.SELECT_SIZES (no_lock)
+    SELECT id, coalesce(length(value), 0) FROM mqlite_checkpoints
+     WHERE job_id = $1  AND id + 0 > $2 ORDER BY id + 0 LIMIT nullif($3::bigint, -1);
+
+-- checkpoint_listing.SELECT_STEPS (no_lock, uses_jobs_table)
+    SELECT c.id, c.kind, c.name,
+           CASE WHEN c.state = 'waiting' AND CASE c.kind
+    WHEN 'wait' THEN (
+        SELECT s.id FROM mqlite_checkpoints AS s
+         WHERE s.job_id = c.job_id AND s.name = c.name AND s.kind = 'signal') IS NOT NULL
+    WHEN 'gather' THEN (
+        SELECT a.seq FROM
+    mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+    WHERE d.job_id = c.job_id
+      AND d.place >= c.id * -10000 AND d.place < c.id * -10000 + c.children AND a.forget_at + 0 = 0 ORDER BY d.place DESC LIMIT 1) IS NULL
+    ELSE 1 = 0 END THEN 'completed' ELSE c.state END,
+           c.saved_at, c.due_at, c.children, c.fatal, c.value
+      FROM mqlite_checkpoints AS c WHERE c.id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- checkpoint_listing.SELECT_WAIT_AND_ANY_CHECKPOINT (no_lock, uses_jobs_table)
+    SELECT CASE WHEN forget_at = 0 THEN parked_in ELSE 0 END,
+           (SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = j.job_id LIMIT 1)
+      FROM mqlite_jobs AS j WHERE job_id = $1;
+
 -- checkpoints.CHECK_LEASED (no_lock)
 SELECT job_id, expires_at, set_config('mqlite.lease', seq || ' ' || lock_token, true) FROM mqlite_messages WHERE
     seq = $1 AND queue_id = $2 AND state || '' = 'locked' AND lock_token = $3 AND (locked_until > $4 OR substr(lock_token, 24, 1) = 'w');
-
--- checkpoints.COUNT_SIGNALS (no_lock)
-SELECT count(*) FROM mqlite_checkpoints WHERE job_id = $1 AND kind = 'signal';
-
--- checkpoints.INSERT_SIGNAL (write, may_wait_for_row_lock)
-    INSERT INTO mqlite_checkpoints (job_id, kind, name, state, saved_at, call_id, value)
-    VALUES ($1, 'signal', $2, 'completed', $3, $4, $5)
-    ON CONFLICT (job_id, name, kind) DO NOTHING RETURNING id;
 
 -- checkpoints.LOCK_LEASED (keep, may_wait_for_row_lock)
 SELECT job_id, expires_at, 0 FROM mqlite_messages WHERE
     seq = $1 AND queue_id = $2 AND state || '' = 'locked' AND lock_token = $3 AND (locked_until > $4 OR substr(lock_token, 24, 1) = 'w')
  FOR KEY SHARE;
-
--- checkpoints.REPLACE_SIGNAL (write, may_wait_for_row_lock)
-    UPDATE mqlite_checkpoints SET saved_at = $3, call_id = $4, value = $5, fatal = 0
-     WHERE job_id = $1 AND name = $2 AND kind = 'signal' AND fatal = 1 RETURNING id;
 
 -- checkpoints.SAVE (write, may_wait_for_row_lock)
     INSERT INTO mqlite_checkpoints (kind, name, state, saved_at, fatal, value, job_id) VALUES ($1, $2, $3, $4, $5, $6, $7)
@@ -400,52 +432,14 @@ SELECT job_id, expires_at, 0 FROM mqlite_messages WHERE
      WHERE excluded.kind <> 'step'
     RETURNING id;
 
--- checkpoints.SELECT_CHILDREN (no_lock, uses_jobs_table)
-    SELECT j.seq, j.result, j.job_id, j.queue_name, j.seq,
-    CASE WHEN j.phase <> 'open' THEN j.phase WHEN m.state = 'active' THEN 'queued'
-         WHEN m.state = 'locked' THEN 'running' ELSE m.state END
-, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
-    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state || '' = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true
-     WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+-- child_jobs.MARK_CHILDREN_AWAITED (write, may_wait_for_row_lock, uses_jobs_table)
+    UPDATE mqlite_jobs
+       SET awaited = greatest(awaited, 1), parent_id = CASE WHEN parent_id = '' THEN $1 ELSE parent_id END
+     WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)));
 
--- checkpoints.SELECT_CHILD_SIZES (no_lock, uses_jobs_table)
-    SELECT a.seq, coalesce(length(a.result), 0), d.place
-      FROM mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-     WHERE d.job_id = $1 AND d.place >= $2 AND d.place < $3 ORDER BY d.place LIMIT nullif($4::bigint, -1);
-
--- checkpoints.SELECT_GATHER (no_lock)
-SELECT id, children FROM mqlite_checkpoints WHERE job_id = $1 AND name = $2 AND kind = 'gather';
-
--- checkpoints.SELECT_NAMED_SIZES (no_lock)
-    SELECT id, coalesce(length(value), 0) FROM mqlite_checkpoints
-     WHERE job_id = $1 AND name = $2 AND id + 0 > $3 ORDER BY id + 0 LIMIT nullif($4::bigint, -1);
-
--- checkpoints.SELECT_SIGNAL (no_lock)
-SELECT call_id FROM mqlite_checkpoints WHERE job_id = $1 AND name = $2 AND kind = 'signal';
-
--- checkpoints.SELECT_SIZES (no_lock)
-    SELECT id, coalesce(length(value), 0) FROM mqlite_checkpoints
-     WHERE job_id = $1  AND id + 0 > $2 ORDER BY id + 0 LIMIT nullif($3::bigint, -1);
-
--- checkpoints.SELECT_STEPS (no_lock, uses_jobs_table)
-    SELECT c.id, c.kind, c.name,
-           CASE WHEN c.state = 'waiting' AND CASE c.kind
-    WHEN 'wait' THEN (
-        SELECT s.id FROM mqlite_checkpoints AS s
-         WHERE s.job_id = c.job_id AND s.name = c.name AND s.kind = 'signal') IS NOT NULL
-    WHEN 'gather' THEN (
-        SELECT a.seq FROM
-    mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-    WHERE d.job_id = c.job_id
-      AND d.place >= c.id * -10000 AND d.place < c.id * -10000 + c.children AND a.forget_at + 0 = 0 ORDER BY d.place DESC LIMIT 1) IS NULL
-    ELSE 1 = 0 END THEN 'completed' ELSE c.state END,
-           c.saved_at, c.due_at, c.children, c.fatal, c.value
-      FROM mqlite_checkpoints AS c WHERE c.id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
-
--- checkpoints.SELECT_WAIT_AND_ANY_CHECKPOINT (no_lock, uses_jobs_table)
-    SELECT CASE WHEN forget_at = 0 THEN parked_in ELSE 0 END,
-           (SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = j.job_id LIMIT 1)
-      FROM mqlite_jobs AS j WHERE job_id = $1;
+-- child_jobs.SELECT_ANCESTOR (no_lock, uses_jobs_table)
+    SELECT j.parent_id, m.queue_id, m.line
+      FROM mqlite_jobs AS j JOIN mqlite_messages AS m ON m.seq = j.seq WHERE j.job_id = $1;
 
 -- chunks.SELECT_IF_TOO_LARGE (no_lock, uses_jobs_table)
 SELECT 1 WHERE (SELECT coalesce(sum(body_size), 0) FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))) > 33554432 OR (SELECT coalesce(sum(body_size), 0) FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint))) > 33554432 OR (SELECT 1 FROM mqlite_failures WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($3::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_dependencies AS d ON d.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($4::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_dependencies AS d ON d.after_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($5::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($6::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT coalesce(sum(length(c.value)), 0) FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($7::text::jsonb)::bigint))) > 33554432;
@@ -513,6 +507,23 @@ INSERT INTO mqlite_payloads (body, properties) VALUES ($1, $2);
 -- deadletters.SELECT_LAST_DEAD (no_lock)
     SELECT seq FROM mqlite_messages
      WHERE queue_id = $1 AND state = 'dead_lettered' ORDER BY seq DESC LIMIT 1;
+
+-- debouncing.POSTPONE (write, may_wait_for_row_lock)
+    UPDATE mqlite_messages
+       SET state = 'scheduled', visible_at = $1, sort_at = $1, standby = 0,
+           expires_at = CASE WHEN expires_at > 0 THEN $1 + ttl_ms ELSE 0 END
+     WHERE seq = $2;
+
+-- debouncing.REPLACE_CONTENT (write, may_wait_for_row_lock)
+    UPDATE mqlite_messages
+       SET content_type = $1, body_size = $2, payload_id = $3, properties = $4, body = $5 WHERE seq = $6;
+
+-- debouncing.SET_DEBOUNCE_KEY (write, may_wait_for_row_lock, uses_jobs_table)
+UPDATE mqlite_jobs SET debounce_key = $1 WHERE seq = $2;
+
+-- debouncing.STOP_WAITING_FOR_LIMIT (write, may_wait_for_row_lock, uses_jobs_table)
+    UPDATE mqlite_jobs SET phase = 'open' WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))
+    RETURNING seq, limit_key, (SELECT m.expires_at FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq);
 
 -- dedup.SELECT_STORED_KEY (advisory, may_wait_for_row_lock, locks dedup)
     SELECT key, body_digest, seq FROM mqlite_dedup WHERE queue_id = $1 AND key = $2 AND seen_at > $3;
@@ -602,6 +613,36 @@ SELECT enqueued_at, payload_id, CASE WHEN payload_id IS NULL THEN body ELSE (SEL
 -- delivery_status.SELECT_PUBLICATION (no_lock)
     SELECT coalesce(idempotency_key, ''), scheduled_at, coalesce(conflicts, 0)
       FROM mqlite_payloads WHERE id = $1;
+
+-- dependent_restoring.RESTORE_JOBS (write, may_wait_for_row_lock, uses_jobs_table)
+    UPDATE mqlite_jobs
+       SET phase = (SELECT CASE WHEN m.state = 'scheduled' THEN 'open' ELSE 'blocked' END
+                      FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq),
+           waiting_for = (
+                SELECT count(*) FROM mqlite_dependencies AS d WHERE d.job_id = mqlite_jobs.job_id),
+           finished_at = 0, forget_at = 0, error = '', arguments = NULL
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- dependent_restoring.RESTORE_MESSAGES (write, may_wait_for_row_lock, uses_jobs_table)
+    INSERT INTO mqlite_messages (
+        seq, queue_id, state, line, head, sort_at, visible_at, enqueued_at, ttl_ms, expires_at, job_id,
+        group_id, body_size, message_id, subject, correlation_id, reply_to, content_type, priority, payload_id, properties, body)
+    SELECT seq, $1, CASE WHEN visible_at > $2 THEN 'scheduled' ELSE 'deferred' END, CASE WHEN $3 = 1 THEN '' ELSE group_id END,
+           CASE WHEN $4 = 1 OR group_id IS NOT NULL THEN 0 ELSE 1 END,
+           visible_at, visible_at, enqueued_at, ttl_ms, 0,
+           (SELECT j.job_id FROM mqlite_jobs AS j WHERE j.seq = f.seq), group_id, body_size, message_id, subject, correlation_id, reply_to, content_type, priority, payload_id, properties, body
+      FROM mqlite_finished AS f WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($5::text::jsonb)::bigint))
+    RETURNING state, visible_at;
+
+-- dependent_restoring.RETAKE_KEYS (write, may_wait_for_row_lock, uses_jobs_table)
+UPDATE mqlite_jobs SET unique_key = former_key WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND forget_at + 0 = 0;
+
+-- dependent_restoring.SELECT_FORMER_KEYS (no_lock, uses_jobs_table)
+    SELECT seq, queue_id, former_key FROM mqlite_jobs
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND former_key <> '' AND debounce_key = '';
+
+-- dependent_restoring.SELECT_UNIQUE_KEY_HOLDER (no_lock, uses_jobs_table)
+SELECT seq FROM mqlite_jobs WHERE queue_id = $1 AND unique_key = $2 AND unique_key <> '';
 
 -- dependents.MARK_LEFT_CANCELED (write, may_wait_for_row_lock, uses_jobs_table)
     UPDATE mqlite_finished SET redriven_after = (SELECT max(seq) FROM mqlite_jobs WHERE seq > 0)
@@ -912,6 +953,18 @@ SELECT q.id, q.name FROM mqlite_queues AS q WHERE q.deleted_at IS NULL AND ((SEL
       FROM mqlite_failures
      WHERE seq = $1 AND id < $2 AND rejected < 2 ORDER BY id DESC LIMIT nullif($3::bigint, -1);
 
+-- fatal_waits.DELETE_FATAL_TIMEOUTS (write, may_wait_for_row_lock)
+DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND fatal = 1 AND kind = 'wait' RETURNING job_id, name, saved_at, value;
+
+-- fatal_waits.RESTART_FATAL_GATHERS (write, may_wait_for_row_lock)
+    UPDATE mqlite_checkpoints SET state = 'waiting', fatal = 0, value = NULL
+     WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND fatal = 1 AND kind = 'gather' RETURNING job_id, id, children;
+
+-- fatal_waits.SELECT_FAILED_CHILDREN (no_lock, uses_jobs_table)
+    SELECT a.queue_id, a.job_id, a.seq
+      FROM mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+     WHERE d.job_id = $1 AND d.place >= $2 AND d.place < $3 AND a.phase || '' = 'failed';
+
 -- fifo.ASSIGN_GROUP_LINES[0] (exclusive, is_exclusive, may_wait_for_row_lock)
 UPDATE mqlite_messages SET line = group_id, head = CASE WHEN group_id IS NULL THEN 1 ELSE 0 END
          WHERE queue_id = $1 AND state = 'active' AND head = 1 AND priority = 0 AND sort_at = 0;
@@ -1201,29 +1254,17 @@ SELECT j.seq,
       FROM mqlite_messages AS b WHERE b.seq = j.seq)) END
  FROM mqlite_jobs AS j WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
--- job_enqueueing.INSERT_DEPENDENCY (write, may_wait_for_row_lock)
-    INSERT INTO mqlite_dependencies (job_id, place, after_id) VALUES ($1, $2, $3);
+-- job_enqueueing.SELECT_CALL_IDS (no_lock, uses_jobs_table)
+SELECT job_id, call_id FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
 
--- job_enqueueing.INSERT_JOB (write, may_wait_for_row_lock, uses_jobs_table)
+-- job_insertion.INSERT_JOB (write, may_wait_for_row_lock, uses_jobs_table)
     INSERT INTO mqlite_jobs (
         seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key, concurrency,
         rate, per_ms, workflow, step, waiting_for, followed, enqueued_at, retain_ms, if_failed,
         expire_running, debounce_key, call_id, keep_arguments)
     VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, $20, $21, $22);
 
--- job_enqueueing.MARK_FOLLOWED (write, may_wait_for_row_lock, uses_jobs_table)
-    UPDATE mqlite_jobs SET followed = 1 WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)))
-    RETURNING job_id, phase, workflow, step;
-
--- job_enqueueing.PROTECT_PREDECESSORS (keep, may_wait_for_row_lock, uses_jobs_table)
-    SELECT job_id, phase, workflow, step FROM mqlite_jobs
-     WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)))
- FOR KEY SHARE;
-
--- job_enqueueing.SELECT_CALL_IDS (no_lock, uses_jobs_table)
-SELECT job_id, call_id FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
-
--- job_enqueueing.SUSPEND_EXPIRY (write, may_wait_for_row_lock)
+-- job_insertion.SUSPEND_EXPIRY (write, may_wait_for_row_lock)
     UPDATE mqlite_messages SET expires_at = 0
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND expires_at > 0;
 
@@ -1254,6 +1295,18 @@ SELECT seq, limit_key FROM mqlite_slots WHERE seq = ANY (ARRAY(SELECT jsonb_arra
         THEN 0 ELSE per_ms END
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint)) AND seq IS NOT NULL
     RETURNING free_at;
+
+-- job_predecessors.INSERT_DEPENDENCY (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_dependencies (job_id, place, after_id) VALUES ($1, $2, $3);
+
+-- job_predecessors.MARK_FOLLOWED (write, may_wait_for_row_lock, uses_jobs_table)
+    UPDATE mqlite_jobs SET followed = 1 WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)))
+    RETURNING job_id, phase, workflow, step;
+
+-- job_predecessors.PROTECT_PREDECESSORS (keep, may_wait_for_row_lock, uses_jobs_table)
+    SELECT job_id, phase, workflow, step FROM mqlite_jobs
+     WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)))
+ FOR KEY SHARE;
 
 -- job_results.SELECT_FREED_BYTES (no_lock)
     SELECT coalesce(sum(body_size), 0) FROM mqlite_messages
@@ -1292,38 +1345,8 @@ DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elem
 -- job_retention.SET_FORGET_AT (write, may_wait_for_row_lock, uses_jobs_table)
 UPDATE mqlite_jobs SET forget_at = $1 WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)));
 
--- job_retry.RESTORE_JOBS (write, may_wait_for_row_lock, uses_jobs_table)
-    UPDATE mqlite_jobs
-       SET phase = (SELECT CASE WHEN m.state = 'scheduled' THEN 'open' ELSE 'blocked' END
-                      FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq),
-           waiting_for = (
-                SELECT count(*) FROM mqlite_dependencies AS d WHERE d.job_id = mqlite_jobs.job_id),
-           finished_at = 0, forget_at = 0, error = '', arguments = NULL
-     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
-
--- job_retry.RESTORE_MESSAGES (write, may_wait_for_row_lock, uses_jobs_table)
-    INSERT INTO mqlite_messages (
-        seq, queue_id, state, line, head, sort_at, visible_at, enqueued_at, ttl_ms, expires_at, job_id,
-        group_id, body_size, message_id, subject, correlation_id, reply_to, content_type, priority, payload_id, properties, body)
-    SELECT seq, $1, CASE WHEN visible_at > $2 THEN 'scheduled' ELSE 'deferred' END, CASE WHEN $3 = 1 THEN '' ELSE group_id END,
-           CASE WHEN $4 = 1 OR group_id IS NOT NULL THEN 0 ELSE 1 END,
-           visible_at, visible_at, enqueued_at, ttl_ms, 0,
-           (SELECT j.job_id FROM mqlite_jobs AS j WHERE j.seq = f.seq), group_id, body_size, message_id, subject, correlation_id, reply_to, content_type, priority, payload_id, properties, body
-      FROM mqlite_finished AS f WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($5::text::jsonb)::bigint))
-    RETURNING state, visible_at;
-
--- job_retry.RETAKE_KEYS (write, may_wait_for_row_lock, uses_jobs_table)
-UPDATE mqlite_jobs SET unique_key = former_key WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND forget_at + 0 = 0;
-
--- job_retry.SELECT_FORMER_KEYS (no_lock, uses_jobs_table)
-    SELECT seq, queue_id, former_key FROM mqlite_jobs
-     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND former_key <> '' AND debounce_key = '';
-
 -- job_retry.SELECT_JOB (no_lock, uses_jobs_table)
 SELECT seq, phase, queue_id FROM mqlite_jobs WHERE job_id = $1;
-
--- job_retry.SELECT_UNIQUE_KEY_HOLDER (no_lock, uses_jobs_table)
-SELECT seq FROM mqlite_jobs WHERE queue_id = $1 AND unique_key = $2 AND unique_key <> '';
 
 -- job_search.SELECT_CANDIDATES (no_lock, uses_jobs_table)
     SELECT
@@ -1352,6 +1375,21 @@ SELECT seq FROM mqlite_jobs WHERE queue_name = $1 AND seq < $2 ORDER BY seq DESC
 
 -- job_search.SELECT_NEWEST_JOBS_BY_INDEX[workflow] (no_lock, uses_jobs_table)
 SELECT seq FROM mqlite_jobs WHERE followed + step > 0 AND workflow = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = $1) AND seq < $2 ORDER BY seq DESC LIMIT nullif($3::bigint, -1);
+
+-- job_signals.COUNT_SIGNALS (no_lock)
+SELECT count(*) FROM mqlite_checkpoints WHERE job_id = $1 AND kind = 'signal';
+
+-- job_signals.INSERT_SIGNAL (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_checkpoints (job_id, kind, name, state, saved_at, call_id, value)
+    VALUES ($1, 'signal', $2, 'completed', $3, $4, $5)
+    ON CONFLICT (job_id, name, kind) DO NOTHING RETURNING id;
+
+-- job_signals.REPLACE_SIGNAL (write, may_wait_for_row_lock)
+    UPDATE mqlite_checkpoints SET saved_at = $3, call_id = $4, value = $5, fatal = 0
+     WHERE job_id = $1 AND name = $2 AND kind = 'signal' AND fatal = 1 RETURNING id;
+
+-- job_signals.SELECT_SIGNAL (no_lock)
+SELECT call_id FROM mqlite_checkpoints WHERE job_id = $1 AND name = $2 AND kind = 'signal';
 
 -- job_state.ACTIVATE (write, may_wait_for_row_lock)
     UPDATE mqlite_messages SET state = 'active' WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND state || '' = 'deferred'
@@ -1496,6 +1534,34 @@ SELECT after_id FROM mqlite_dependencies WHERE job_id = $1 AND place >= 0 ORDER 
 -- job_tracking.SET_PROGRESS (write, may_wait_for_row_lock, uses_jobs_table)
 UPDATE mqlite_jobs SET progress = $1, note = $2 WHERE seq = $3 AND forget_at = 0;
 
+-- key_holders.LOCK_UNSTARTED (for_update, may_wait_for_row_lock)
+    SELECT seq, payload_id FROM mqlite_messages
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND delivery_count = 0 AND state <> 'dead_lettered' AND NOT (
+    SELECT c.id FROM mqlite_checkpoints AS c
+     WHERE c.job_id = mqlite_messages.job_id AND c.kind <> 'signal' LIMIT 1) IS NOT NULL
+ FOR UPDATE;
+
+-- key_holders.SELECT_HOLDERS (no_lock, uses_jobs_table)
+    SELECT seq, job_id, unique_key, enqueued_at, waiting_for = 0 AND (
+            SELECT n.seq FROM mqlite_jobs AS n
+             WHERE n.debounce_key = $2 AND n.debounce_key <> '' AND n.queue_id = $1 AND n.seq > j.seq
+             ORDER BY n.seq LIMIT 1) IS NULL
+      FROM mqlite_jobs AS j
+     WHERE queue_id = $1 AND unique_key >= $2 AND unique_key < $3 AND unique_key <> '';
+
+-- key_holders.SELECT_LAST_DEBOUNCED (no_lock, uses_jobs_table)
+    SELECT job_id FROM mqlite_jobs WHERE queue_id = $1 AND debounce_key = $2 AND debounce_key <> ''
+     ORDER BY seq DESC LIMIT 1;
+
+-- key_holders.SELECT_READY_DEPENDENT (no_lock, uses_jobs_table)
+    SELECT seq, job_id, unique_key, enqueued_at, waiting_for = 0 AND (
+            SELECT n.seq FROM mqlite_jobs AS n
+             WHERE n.debounce_key = $2 AND n.debounce_key <> '' AND n.queue_id = $1 AND n.seq > j.seq
+             ORDER BY n.seq LIMIT 1) IS NULL
+      FROM mqlite_jobs AS j
+     WHERE queue_id = $1 AND unique_key >= $2 AND unique_key < $3 AND unique_key <> ''
+ AND waiting_for = 0 LIMIT 1;
+
 -- keys.INSERT_KEY (write, may_wait_for_row_lock)
     INSERT INTO mqlite_keys (digest, id, name, permissions, created_at, expires_at)
     VALUES ($1, $2, $3, $4, $5, $6) ON CONFLICT DO NOTHING RETURNING id;
@@ -1565,13 +1631,6 @@ UPDATE mqlite_keys SET revoked_at = $1 WHERE id = $2;
      WHERE m.state = 'locked' AND m.lock_token LIKE $1 AND q.keep_leases = 0
      LIMIT nullif($2::bigint, -1);
 
--- parking.CLEAR_GATHERS (write, may_wait_for_row_lock)
-    UPDATE mqlite_checkpoints SET state = 'waiting', fatal = 0, value = NULL
-     WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND fatal = 1 AND kind = 'gather' RETURNING job_id, id, children;
-
--- parking.CLEAR_TIMEOUTS (write, may_wait_for_row_lock)
-DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND fatal = 1 AND kind = 'wait' RETURNING job_id, name, saved_at, value;
-
 -- parking.CLEAR_TTL (write, may_wait_for_row_lock)
 UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE seq = $1;
 
@@ -1583,11 +1642,6 @@ UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE seq = $1;
      WHERE mqlite_checkpoints.state = 'timed_out'
     RETURNING id;
 
--- parking.MARK_CHILDREN_AWAITED (write, may_wait_for_row_lock, uses_jobs_table)
-    UPDATE mqlite_jobs
-       SET awaited = greatest(awaited, 1), parent_id = CASE WHEN parent_id = '' THEN $1 ELSE parent_id END
-     WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)));
-
 -- parking.PARK_JOB (write, may_wait_for_row_lock, uses_jobs_table)
 UPDATE mqlite_jobs SET parked_in = $1, phase = $2 WHERE seq = $3 RETURNING seq, limit_key;
 
@@ -1596,15 +1650,6 @@ UPDATE mqlite_jobs SET parked_in = $1, phase = $2 WHERE seq = $3 RETURNING seq, 
        SET state = $1, visible_at = $2, sort_at = $2, enqueued_at = $2, ttl_ms = 0, expires_at = 0,
            lock_token = NULL, locked_until = 0, delivery_count = greatest(delivery_count - 1, 0)
      WHERE seq = $3;
-
--- parking.SELECT_ANCESTOR (no_lock, uses_jobs_table)
-    SELECT j.parent_id, m.queue_id, m.line
-      FROM mqlite_jobs AS j JOIN mqlite_messages AS m ON m.seq = j.seq WHERE j.job_id = $1;
-
--- parking.SELECT_FAILED_CHILDREN (no_lock, uses_jobs_table)
-    SELECT a.queue_id, a.job_id, a.seq
-      FROM mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-     WHERE d.job_id = $1 AND d.place >= $2 AND d.place < $3 AND a.phase || '' = 'failed';
 
 -- parking.SELECT_WAIT (no_lock, uses_jobs_table)
     SELECT c.id, c.due_at, CASE WHEN c.state <> 'waiting' OR CASE c.kind
@@ -2101,7 +2146,7 @@ DELETE FROM mqlite_messages WHERE seq = $1;
     UNION ALL SELECT 'running', count(*) FROM mqlite_runs WHERE status = 'running'
     UNION ALL SELECT 'queued', count(*) FROM mqlite_runs WHERE status = 'queued';
 
--- runs.COMPLETE_ENDED_RUNS (write, may_wait_for_row_lock)
+-- run_history.COMPLETE_ENDED_RUNS (write, may_wait_for_row_lock)
     UPDATE mqlite_runs AS r
        SET status = 'completed', finished_at = coalesce(nullif(
     (SELECT coalesce(max(at), 0) FROM (
@@ -2116,10 +2161,43 @@ DELETE FROM mqlite_messages WHERE seq = $1;
                AND m.state <> 'dead_lettered' AND EXISTS (
         SELECT 1 FROM mqlite_queues AS q WHERE q.id = m.queue_id AND q.deleted_at IS NULL));
 
--- runs.DELETE_OLD (write, may_wait_for_row_lock)
+-- run_history.DELETE_OLD_RUNS (write, may_wait_for_row_lock)
     DELETE FROM mqlite_runs WHERE id IN (
         SELECT id FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= $1 LIMIT nullif($2::bigint, -1))
     RETURNING 1;
+
+-- run_history.SELECT_ANY_OLD_RUN (no_lock)
+SELECT 1 FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= $1 LIMIT 1;
+
+-- run_history.SELECT_ANY_UNFINISHED_RUN (no_lock)
+    SELECT 1 FROM mqlite_runs AS r WHERE schedule_id = $1 AND status = 'running' AND
+    EXISTS (SELECT 1 FROM mqlite_messages AS m
+             WHERE (left(m.message_id, 100) = left(r.message_id, 100) AND m.message_id = r.message_id) AND m.message_id <> ''
+               AND m.state <> 'dead_lettered' AND EXISTS (
+        SELECT 1 FROM mqlite_queues AS q WHERE q.id = m.queue_id AND q.deleted_at IS NULL))
+ LIMIT 1;
+
+-- run_history.SELECT_RUN (no_lock)
+    SELECT id, scheduled_for, status, message_id, started_at, finished_at, error FROM mqlite_runs WHERE schedule_id = $1 AND scheduled_for = $2;
+
+-- run_history.SELECT_RUNNING (no_lock)
+    SELECT id, schedule_id, scheduled_for FROM mqlite_runs
+     WHERE status = 'running' AND (schedule_id, scheduled_for) > ($1, $2)
+     ORDER BY schedule_id, scheduled_for LIMIT nullif($3::bigint, -1);
+
+-- run_history.SELECT_RUNS (no_lock)
+    SELECT id, scheduled_for, status, message_id, started_at, finished_at, error FROM mqlite_runs WHERE schedule_id = $1 AND scheduled_for < $2
+     ORDER BY scheduled_for DESC LIMIT nullif($3::bigint, -1);
+
+-- run_history.UPSERT_RUN (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_runs (
+        schedule_id, scheduled_for, status, message_id, started_at, finished_at, error)
+    VALUES ($1, $2, $3, $4, $5, $6, $7)
+        ON CONFLICT (schedule_id, scheduled_for) DO UPDATE SET
+        status = excluded.status, message_id = excluded.message_id, error = excluded.error,
+        started_at = excluded.started_at, finished_at = excluded.finished_at
+        WHERE mqlite_runs.status = 'queued'
+    RETURNING id, scheduled_for, status, message_id, started_at, finished_at, error;
 
 -- runs.SELECT_AHEAD_OF_CLOCK (no_lock)
     SELECT id FROM mqlite_schedules AS s WHERE next_run_at > 0 AND ($1 < updated_at OR $1 < (
@@ -2130,9 +2208,6 @@ DELETE FROM mqlite_messages WHERE seq = $1;
     SELECT schedule_id, min(scheduled_for) FROM mqlite_runs WHERE status = 'queued'
      GROUP BY schedule_id;
 
--- runs.SELECT_ANY_OLD_RUN (no_lock)
-SELECT 1 FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= $1 LIMIT 1;
-
 -- runs.SELECT_NEXT_DUE_SCHEDULES (no_lock)
     SELECT id, next_run_at FROM mqlite_schedules
      WHERE paused = 0 AND next_run_at > 0 ORDER BY next_run_at LIMIT nullif($1::bigint, -1);
@@ -2141,38 +2216,8 @@ SELECT 1 FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= $1 LIMIT 1;
     SELECT scheduled_for FROM mqlite_runs WHERE schedule_id = $1 AND status = 'queued'
      ORDER BY scheduled_for;
 
--- runs.SELECT_RUN (no_lock)
-    SELECT id, scheduled_for, status, message_id, started_at, finished_at, error FROM mqlite_runs WHERE schedule_id = $1 AND scheduled_for = $2;
-
--- runs.SELECT_RUNNING (no_lock)
-    SELECT id, schedule_id, scheduled_for FROM mqlite_runs
-     WHERE status = 'running' AND (schedule_id, scheduled_for) > ($1, $2)
-     ORDER BY schedule_id, scheduled_for LIMIT nullif($3::bigint, -1);
-
--- runs.SELECT_RUNS (no_lock)
-    SELECT id, scheduled_for, status, message_id, started_at, finished_at, error FROM mqlite_runs WHERE schedule_id = $1 AND scheduled_for < $2
-     ORDER BY scheduled_for DESC LIMIT nullif($3::bigint, -1);
-
--- runs.SELECT_UNFINISHED (no_lock)
-    SELECT 1 FROM mqlite_runs AS r WHERE schedule_id = $1 AND status = 'running' AND
-    EXISTS (SELECT 1 FROM mqlite_messages AS m
-             WHERE (left(m.message_id, 100) = left(r.message_id, 100) AND m.message_id = r.message_id) AND m.message_id <> ''
-               AND m.state <> 'dead_lettered' AND EXISTS (
-        SELECT 1 FROM mqlite_queues AS q WHERE q.id = m.queue_id AND q.deleted_at IS NULL))
- LIMIT 1;
-
 -- runs.SET_NEXT_RUN (write, may_wait_for_row_lock)
 UPDATE mqlite_schedules SET next_run_at = $1 WHERE id = $2;
-
--- runs.UPSERT_RUN (write, may_wait_for_row_lock)
-    INSERT INTO mqlite_runs (
-        schedule_id, scheduled_for, status, message_id, started_at, finished_at, error)
-    VALUES ($1, $2, $3, $4, $5, $6, $7)
-        ON CONFLICT (schedule_id, scheduled_for) DO UPDATE SET
-        status = excluded.status, message_id = excluded.message_id, error = excluded.error,
-        started_at = excluded.started_at, finished_at = excluded.finished_at
-        WHERE mqlite_runs.status = 'queued'
-    RETURNING id, scheduled_for, status, message_id, started_at, finished_at, error;
 
 -- schedules.DELETE_QUEUED_RUNS (write, may_wait_for_row_lock)
     DELETE FROM mqlite_runs WHERE status = 'queued'
@@ -2548,53 +2593,8 @@ UPDATE mqlite_subscriptions SET expr = $1, updated_at = $2 WHERE queue_id = $3;
 -- undo_claims.SELECT_EXISTING (no_lock)
     SELECT seq FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
--- unique_jobs.LOCK_KEYS (advisory, may_wait_for_row_lock, locks unique)
+-- unique_keys.LOCK_KEYS (advisory, may_wait_for_row_lock, locks unique)
 SELECT length(CAST($1 AS TEXT));
-
--- unique_jobs.LOCK_UNSTARTED (for_update, may_wait_for_row_lock)
-    SELECT seq, payload_id FROM mqlite_messages
-     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND delivery_count = 0 AND state <> 'dead_lettered' AND NOT (
-    SELECT c.id FROM mqlite_checkpoints AS c
-     WHERE c.job_id = mqlite_messages.job_id AND c.kind <> 'signal' LIMIT 1) IS NOT NULL
- FOR UPDATE;
-
--- unique_jobs.POSTPONE (write, may_wait_for_row_lock)
-    UPDATE mqlite_messages
-       SET state = 'scheduled', visible_at = $1, sort_at = $1, standby = 0,
-           expires_at = CASE WHEN expires_at > 0 THEN $1 + ttl_ms ELSE 0 END
-     WHERE seq = $2;
-
--- unique_jobs.REPLACE_CONTENT (write, may_wait_for_row_lock)
-    UPDATE mqlite_messages
-       SET content_type = $1, body_size = $2, payload_id = $3, properties = $4, body = $5 WHERE seq = $6;
-
--- unique_jobs.SELECT_HOLDERS (no_lock, uses_jobs_table)
-    SELECT seq, job_id, unique_key, enqueued_at, waiting_for = 0 AND (
-            SELECT n.seq FROM mqlite_jobs AS n
-             WHERE n.debounce_key = $2 AND n.debounce_key <> '' AND n.queue_id = $1 AND n.seq > j.seq
-             ORDER BY n.seq LIMIT 1) IS NULL
-      FROM mqlite_jobs AS j
-     WHERE queue_id = $1 AND unique_key >= $2 AND unique_key < $3 AND unique_key <> '';
-
--- unique_jobs.SELECT_LAST_DEBOUNCED (no_lock, uses_jobs_table)
-    SELECT job_id FROM mqlite_jobs WHERE queue_id = $1 AND debounce_key = $2 AND debounce_key <> ''
-     ORDER BY seq DESC LIMIT 1;
-
--- unique_jobs.SELECT_READY_DEPENDENT (no_lock, uses_jobs_table)
-    SELECT seq, job_id, unique_key, enqueued_at, waiting_for = 0 AND (
-            SELECT n.seq FROM mqlite_jobs AS n
-             WHERE n.debounce_key = $2 AND n.debounce_key <> '' AND n.queue_id = $1 AND n.seq > j.seq
-             ORDER BY n.seq LIMIT 1) IS NULL
-      FROM mqlite_jobs AS j
-     WHERE queue_id = $1 AND unique_key >= $2 AND unique_key < $3 AND unique_key <> ''
- AND waiting_for = 0 LIMIT 1;
-
--- unique_jobs.SET_DEBOUNCE_KEY (write, may_wait_for_row_lock, uses_jobs_table)
-UPDATE mqlite_jobs SET debounce_key = $1 WHERE seq = $2;
-
--- unique_jobs.STOP_WAITING_FOR_LIMIT (write, may_wait_for_row_lock, uses_jobs_table)
-    UPDATE mqlite_jobs SET phase = 'open' WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))
-    RETURNING seq, limit_key, (SELECT m.expires_at FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq);
 
 -- waits.CLEAR_TTL (write, may_wait_for_row_lock)
     UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND (

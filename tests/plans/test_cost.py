@@ -31,7 +31,7 @@ from mqlite.engine.messages import (
     undo_claims,
 )
 from mqlite.engine.messages.browse import PeekCriteria
-from mqlite.engine.schedules import runs
+from mqlite.engine.schedules import run_history, runs
 from mqlite.engine.state import delayed, finished, lease_expiry, ttl_expiry
 from mqlite.engine.steps import Operation
 from mqlite.types.messages import OutMessage, Publication
@@ -228,8 +228,8 @@ CASES: dict[str, tuple[Prepare, Act]] = {
     "sweep receipts": (records_of_five, lambda _: janitor.forget_receipts_of(0, 5)),
     "sweep finished": (nothing, lambda _: finished.forget()),
     "sweep schedules": (nothing, lambda _: runs.next_due()),
-    "sweep runs": (nothing, lambda _: runs.complete_after(0, 0)),
-    "sweep old runs": (nothing, lambda _: runs.forget(3_600_000)),
+    "sweep runs": (nothing, lambda _: run_history.complete_after(0, 0)),
+    "sweep old runs": (nothing, lambda _: run_history.forget(3_600_000)),
     "sweep a deleted queue": (one_deleted_queue, lambda _: janitor.clear_deleted_queue()),
     "retention by count": (
         queue_of_dead,

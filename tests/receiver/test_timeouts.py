@@ -8,7 +8,7 @@ import pytest
 
 import insight
 from contract.ways import World
-from mqlite.receiver import handlers
+from mqlite.receiver.execution import local_executor
 from patience import eventually
 from receiver.driving import Driven, Gate, only
 
@@ -61,7 +61,7 @@ def test_threads_that_hang_are_counted_until_they_come_back(
         gates[number].until_waiting()
         world.later(5000)
 
-    monkeypatch.setattr(handlers, "MAX_HUNG_THREADS", 2)
+    monkeypatch.setattr(local_executor, "MAX_HUNG_THREADS", 2)
     gates = [Gate(), Gate(), Gate()]
     driven = Driven(world, handle, timeout="5s")
     hang(0)

@@ -24,11 +24,11 @@ from mqlite.engine.messages import deliveries, receive, undo_claims
 from mqlite.engine.messages.send import send
 from mqlite.engine.steps import MergeSpec, Operation, OperationSteps
 from mqlite.stores.factory import find_integrity_problems
-from mqlite.stores.futures import Ticket
 from mqlite.stores.libsql.failures import TRANSACTION_LOST_ERRORS
 from mqlite.stores.libsql.hrana import HranaClient, Query, Stream
 from mqlite.stores.libsql.location import TOKEN_ENV_VAR, parse_location
 from mqlite.stores.thread_pool import OperationPool
+from mqlite.stores.tickets import Ticket
 from patience import PATIENCE_S, start
 
 from .test_copying import contents, copy, fill

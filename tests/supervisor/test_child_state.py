@@ -14,10 +14,10 @@ CHECK_MS = 25
 def random_event(child, rng, now):
     match rng.choice(
         [
-            "greet",
-            "greet",
-            "respond",
-            "stall",
+            "mark_ready",
+            "mark_ready",
+            "record_message",
+            "record_stall",
             "retire",
             "deadline",
             "memory",
@@ -25,7 +25,7 @@ def random_event(child, rng, now):
             "disconnect",
         ]
     ):
-        case "greet" | "respond" | "stall" as event:
+        case "mark_ready" | "record_message" | "record_stall" as event:
             getattr(child, event)(now)
         case "retire" if rng.random() < 0.5:
             child.retire()

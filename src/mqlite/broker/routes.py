@@ -31,7 +31,7 @@ from mqlite.engine.content import ReserveMemory
 from mqlite.engine.messages import receive as claims, undo_claims
 from mqlite.engine.steps import Operation
 from mqlite.errors import Canceled, MessageTooLarge, MqliteError, Unavailable
-from mqlite.stores.futures import ResultSink
+from mqlite.stores.tickets import ResultSink
 from mqlite.wire.contract import RequiredPermission
 
 if TYPE_CHECKING:

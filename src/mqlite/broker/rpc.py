@@ -42,7 +42,7 @@ from mqlite.requests.sending import Send
 from mqlite.requests.settling import Settlement
 from mqlite.requests.topics import CreateTopic, DeleteTopic, PauseTopic, ResumeTopic
 from mqlite.requests.values import SetValue
-from mqlite.stores.futures import ResultSink
+from mqlite.stores.tickets import ResultSink
 from mqlite.types.activity import HeartbeatReply
 from mqlite.types.jobs import Job
 from mqlite.types.messages import MoveResult

@@ -32,8 +32,9 @@ from mqlite.receiver import reconciler
 from mqlite.receiver.frontend.workers import Workers
 from mqlite.requests import base
 from mqlite.supervisor import protocol
-from mqlite.supervisor.child import Child, SupervisorLink
+from mqlite.supervisor.child import Child
 from mqlite.supervisor.processes import resident_memory_bytes
+from mqlite.supervisor.supervisor_link import SupervisorLink
 
 
 def main() -> None:

@@ -45,9 +45,9 @@ from mqlite.runtime.interrupts import InterruptibleEvent, run_uninterrupted
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.threads import new_daemon_thread
 from mqlite.stores.factory import open_store
-from mqlite.stores.futures import ResultSink
 from mqlite.stores.plan_driver import StopRequest, run_plan, run_plan_async
 from mqlite.stores.store import Store
+from mqlite.stores.tickets import ResultSink
 from mqlite.stores.urls import is_server_url
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, MAX_CONFIGURABLE_RESULT_BYTES

@@ -34,7 +34,14 @@ from mqlite.engine.admin import (
     topics as engine_topics,
 )
 from mqlite.engine.content import ReserveMemory
-from mqlite.engine.jobs import checkpoints, job_enqueueing, job_retry, job_search, job_tracking
+from mqlite.engine.jobs import (
+    checkpoint_listing,
+    job_enqueueing,
+    job_retry,
+    job_search,
+    job_signals,
+    job_tracking,
+)
 from mqlite.engine.messages import (
     batching,
     browse,
@@ -44,7 +51,7 @@ from mqlite.engine.messages import (
     send,
     undo_claims,
 )
-from mqlite.engine.schedules import runs, schedules as engine_schedules
+from mqlite.engine.schedules import run_history, runs, schedules as engine_schedules
 from mqlite.engine.state import delayed, failure_history, stored_values
 from mqlite.engine.steps import BlockingCall, Operation, TransactionPlan
 from mqlite.errors import InvalidArgument
@@ -68,8 +75,8 @@ from mqlite.requests import (
     values,
 )
 from mqlite.requests.base import Request, WatchRequest
-from mqlite.stores.futures import ResultSink
 from mqlite.stores.name_cache import Names
+from mqlite.stores.tickets import ResultSink
 from mqlite.types.schedules import DEFAULT_LISTED_RUNS, MAX_LISTED_RUNS
 
 T = TypeVar("T")
@@ -283,7 +290,7 @@ def _page_schedules(request: schedules.PageSchedules) -> Operation[Any]:
 
 def _schedule_runs(request: schedules.ScheduleRuns) -> Operation[Any]:
     limit = min(request.limit, MAX_LISTED_RUNS) if request.limit > 0 else DEFAULT_LISTED_RUNS
-    return runs.list_runs(_schedule_ref(request), request.before_ms, limit)
+    return run_history.list_runs(_schedule_ref(request), request.before_ms, limit)
 
 
 # For each request that is one transaction, the function that builds its operation.
@@ -323,11 +330,13 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
     activity.DrainWorker: lambda r: workers.drain_worker(r.id),
     activity.ListAttempts: lambda r: timeline.attempts(r.id, r.queue, r.seq_number, r.uncounted),
     jobs.CancelJob: lambda r: job_tracking.cancel_job(r.id, r.reason),
-    resumable.SignalJob: lambda r: checkpoints.signal(
+    resumable.SignalJob: lambda r: job_signals.signal(
         r.id, r.name, settlements.encode_result_or_empty(r.value) or None, r.call_id
     ),
-    resumable.ListSteps: lambda r: checkpoints.list_steps(r.id, r.name, r.after, r.limit),
-    resumable.ListChildren: lambda r: checkpoints.list_children(r.id, r.name, r.offset, r.limit),
+    resumable.ListSteps: lambda r: checkpoint_listing.list_steps(r.id, r.name, r.after, r.limit),
+    resumable.ListChildren: lambda r: checkpoint_listing.list_children(
+        r.id, r.name, r.offset, r.limit
+    ),
     jobs.ReportProgress: lambda r: job_tracking.report_progress(
         *settlements.lease_of(r), r.progress, r.note
     ),

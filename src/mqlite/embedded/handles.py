@@ -194,7 +194,7 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
     def join(self, connection: Any) -> Joined | AsyncJoined:
         """Send and settle inside the caller's transaction on the queue's database.
 
-        `connection` is a SQLAlchemy `Connection` or `CommandContext`, Django's connection, or one of
+        `connection` is a SQLAlchemy `Connection` or `Session`, Django's connection, or one of
         `sqlite3`, aiosqlite, psycopg or asyncpg. For an async connection or session, await the
         returned object's methods. Operations take effect, and receivers wake, when the caller
         commits. Raises InvalidArgument for a connection to another database or without a

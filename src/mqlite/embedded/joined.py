@@ -94,7 +94,7 @@ def outbox(
 ) -> Outbox | AsyncOutbox:
     """Send inside the caller's transaction, from any process.
 
-    `connection` is a SQLAlchemy `Connection` or `CommandContext`, Django's connection, or one of
+    `connection` is a SQLAlchemy `Connection` or `Session`, Django's connection, or one of
     `sqlite3`, aiosqlite, psycopg or asyncpg. Its database must already hold a queue, on PostgreSQL
     in `schema`. For an async connection or session the sends are awaited. Receivers wake when the
     caller commits; after a rollback nothing was sent.

@@ -33,8 +33,8 @@ from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.runtime.threads import new_daemon_thread
-from mqlite.stores.futures import ResultSink
 from mqlite.stores.store import Store
+from mqlite.stores.tickets import ResultSink
 from mqlite.types.messages import Publication, Published
 
 LOGGER: Final = get_logger("mqlite.publishing")

@@ -25,8 +25,8 @@ from mqlite.requests.receiving import RECEIVE_AND_DELETE, Receive
 from mqlite.runtime.interrupts import CLEANUP_TIMEOUT_S, run_in_new_thread, try_acquire
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
-from mqlite.stores.futures import ResultSink
 from mqlite.stores.store import Store
+from mqlite.stores.tickets import ResultSink
 from mqlite.stores.waiters import ThreadWaiter
 from mqlite.types.limits import MAX_RECEIVE_BATCH, MAX_WAIT_MS
 

@@ -27,8 +27,8 @@ from mqlite.errors import InTransaction, MqliteError, OutcomeUnknown, Unavailabl
 from mqlite.requests.publishing import Publish
 from mqlite.requests.sending import Send
 from mqlite.runtime.lazy_imports import asyncio
-from mqlite.stores.futures import ResultSink
 from mqlite.stores.store import LockContended, Store
+from mqlite.stores.tickets import ResultSink
 from mqlite.types.messages import OutMessage
 
 MAX_BATCH_MESSAGES: Final = 64

@@ -194,6 +194,3 @@ def to_handler_result(value: Any) -> HandlerResult:
             " iterated; await it in an `async def`, with a handle from open_async or connect_async"
         )
     return Complete(value)
-
-
-from mqlite.receiver.outcome_settlement import settle as settle  # MOVED  # noqa: E402

@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 from mqlite.api.messages import BaseMessage
 from mqlite.errors import InvalidArgument
+from mqlite.receiver.execution.payloads import check_message_handler, check_takes_message
 from mqlite.receiver.outcomes import Handler
-from mqlite.receiver.payloads import check_message_handler, check_takes_message
 from mqlite.receiver.reconciler import DeclaredSchedules, matches_config, reconcile
 from mqlite.receiver.signatures import (
     POSITIONAL_KINDS,

@@ -18,7 +18,7 @@ from mqlite.engine.steps import Row
 from mqlite.errors import InvalidArgument, SchemaMismatch, Unavailable
 from mqlite.stores.copied_tables import (
     BOOKKEEPING_TABLES,
-    CopiedTable as CopiedTable,  # MOVED
+    CopiedTable,
     tables_to_copy,
 )
 from mqlite.stores.urls import normalize_server_url

@@ -26,11 +26,6 @@ from mqlite.runtime import forks
 from mqlite.runtime.interrupts import run_uninterrupted
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.name_cache import Names
-from mqlite.stores.retries import (
-    CommitUnacknowledged as CommitUnacknowledged,  # MOVED
-    NeedsExclusiveLock as NeedsExclusiveLock,  # MOVED
-    call_with_retries as call_with_retries,  # MOVED
-)
 from mqlite.stores.signal_shield import ShieldedTransaction
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S, HealthProbe, Location, LockContended, Store
 from mqlite.stores.thread_pool import OperationPool

@@ -13,11 +13,6 @@ from urllib.parse import unquote
 
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.text_input import strip_quotes_and_whitespace
-from mqlite.stores.relative_paths import (
-    base_directory as base_directory,  # MOVED
-    current_directory as current_directory,  # MOVED
-    using_base_directory as using_base_directory,  # MOVED
-)
 
 _SERVER_URL: Final = re.compile(
     r"(?P<postgres>postgres(?:ql)?)(?P<driver>\+\w+)?://|(?P<libsql>libsql|https?)://",

@@ -19,7 +19,7 @@ from typing import Any, Final, cast
 
 from mqlite.clock import SystemClock
 from mqlite.receiver import reconciler
-from mqlite.receiver.attempts import describe_exception
+from mqlite.receiver.execution.outcome_resolver import describe_exception
 from mqlite.receiver.frontend.shutdown import SIGNAL_POLL_S, catch_stop_signals
 from mqlite.receiver.frontend.workers import Workers
 from mqlite.receiver.outcomes import Complete, Outcome
@@ -37,7 +37,7 @@ from mqlite.supervisor.child_executor import (
 from mqlite.supervisor.encoding import decode_error, decode_message, encode_outcome
 from mqlite.supervisor.log_relay import log_relayed_records
 from mqlite.supervisor.slots import SharedBatchSlots
-from mqlite.supervisor.supervisor_link import SupervisorLink as SupervisorLink  # MOVED
+from mqlite.supervisor.supervisor_link import SupervisorLink
 
 _clock: Final = SystemClock()
 _UNKNOWN_CLAIM_TIME: Final = 0

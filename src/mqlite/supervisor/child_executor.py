@@ -15,7 +15,8 @@ from typing import Any, Final, ParamSpec, TypeVar
 from mqlite.api.messages import BaseMessage
 from mqlite.clock import Clock, SystemClock
 from mqlite.errors import Unavailable
-from mqlite.receiver.handlers import LocalExecutor, current_batch
+from mqlite.receiver.execution.local_executor import LocalExecutor
+from mqlite.receiver.execution.task_runner import current_batch
 from mqlite.receiver.logins import is_login_refusal
 from mqlite.receiver.outcomes import HandlerResult, Outcome
 from mqlite.receiver.reports import log

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from mqlite.api.messages import BaseMessage
-from mqlite.receiver.attempts import OutcomeResolver, describe_exception
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.dispatcher.run_loop import Dispatcher
+from mqlite.receiver.execution.outcome_resolver import OutcomeResolver, describe_exception
 from mqlite.receiver.job_log_attributes import log_extra_for
 from mqlite.receiver.options import ReceiverSettings
 from mqlite.receiver.outcomes import RELEASE, Outcome, Reject

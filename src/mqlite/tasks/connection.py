@@ -19,7 +19,7 @@ from urllib.parse import parse_qs
 import mqlite
 from mqlite.errors import InvalidArgument, NotFound, PermissionDenied
 from mqlite.queue import MQ, AsyncMQ
-from mqlite.receiver.payloads import max_body_bytes
+from mqlite.receiver.body_limit import max_body_bytes
 from mqlite.receiver.reports import log
 from mqlite.requests import checks, jobs, queues
 from mqlite.requests.base import (
@@ -34,15 +34,14 @@ from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
 from mqlite.runtime.text_input import strip_quotes_and_whitespace
 from mqlite.stores.factory import explain_missing_postgres_extra
+from mqlite.stores.relative_paths import current_directory, using_base_directory
 from mqlite.stores.transactions.orm import is_postgres_connection
 from mqlite.stores.urls import (
     UrlObject,
-    current_directory,
     is_libsql_url,
     is_server_url,
     normalize_server_url,
     url_object_to_text,
-    using_base_directory,
 )
 from mqlite.tasks import unattended
 from mqlite.tasks.execution import QUEUE_SETTINGS

@@ -14,7 +14,7 @@ from mqlite.clock import ManualClock, SystemClock
 from mqlite.durations import to_ms
 from mqlite.embedded import AsyncEmbedded, Embedded, open as open_queue
 from mqlite.errors import InvalidArgument
-from mqlite.receiver.attempts import QueueHandler
+from mqlite.receiver.execution.attempts import QueueHandler
 from mqlite.receiver.frontend.receivers import require_async_handle, require_sync_handle
 from mqlite.receiver.frontend.workers import Workers
 from mqlite.receiver.options import PoolSettings, ReceiverOptions, validate_receiver_options

@@ -12,9 +12,10 @@ from typing import Literal
 from mqlite.errors import InvalidArgument, LockLost
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.attempt_reports import build_attempt_report
-from mqlite.receiver.attempts import QueueHandler
 from mqlite.receiver.deliveries import AsyncDelivery
-from mqlite.receiver.outcomes import HandlerResult, Outcome, settle
+from mqlite.receiver.execution.attempts import QueueHandler
+from mqlite.receiver.outcome_settlement import settle
+from mqlite.receiver.outcomes import HandlerResult, Outcome
 from mqlite.receiver.replies import build_error_reply, send_replies
 from mqlite.receiver.reports import Counts
 from mqlite.receiver.state import Batch, Claim

@@ -275,7 +275,7 @@ class HeldJobs:
 
 
 def _sync_session_or_connection(on: Any) -> Any:
-    """The `CommandContext` or `Connection` behind a scoped or async one."""
+    """The `Session` or `Connection` behind a scoped or async one."""
     if hasattr(on, "session_factory"):
         on = on()
     return getattr(on, "sync_session", None) or getattr(on, "sync_connection", None) or on

@@ -16,9 +16,9 @@ import mqlite
 import postgres
 from mqlite.clock import ManualClock
 from mqlite.embedded.handles import AsyncEmbedded
-from mqlite.stores.futures import AsyncTicket
 from mqlite.stores.store import LockContended
 from mqlite.stores.thread_pool import OperationPool
+from mqlite.stores.tickets import AsyncTicket
 from patience import PATIENCE_S, eventually, start
 from stores.toys import put
 

@@ -10,6 +10,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -41,6 +42,7 @@ from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.plan_driver import StopRequest, run_plan, run_plan_async
 from mqlite.stores.sqlite import SqliteStore
 from mqlite.stores.sqlite.connection import has_log_reset_bug
+from mqlite.stores.sqlite.processes.board import CHECKPOINT_COUNT
 from patience import PATIENCE_S, eventually, start
 from stores.toys import bodies, failing, foreign, put
 
@@ -309,6 +311,24 @@ def test_a_checkpoint_lets_the_log_start_again(store: SqliteStore, path: Path) -
     assert house.checkpoint()
     store.run(put(b"y"))
     assert log_frames(path) <= 8 * 1024 * 1024
+
+
+def test_a_busy_checkpoint_is_not_announced_to_other_processes(
+    store: SqliteStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise they would count their commits as synced. SQLite reports -1 for both numbers of
+    frames if another connection is running a checkpoint."""
+    store.run(put(b"x"))
+    house = insight.housekeeper(store)
+    assert house.checkpoint()
+    store.run(put(b"y"))
+    announced = house._shared_state.numbers[CHECKPOINT_COUNT]
+    connection = house._second
+    with monkeypatch.context() as patch:
+        busy = SimpleNamespace(execute=lambda _: connection.execute("SELECT 1, -1, -1"))
+        patch.setattr(house, "_second", busy)
+        assert not house.checkpoint()
+    assert house._shared_state.numbers[CHECKPOINT_COUNT] == announced
 
 
 def test_a_checkpoint_is_due_by_what_is_in_the_log_not_by_its_file(

@@ -40,7 +40,7 @@ from mqlite.errors import (
     Unavailable,
     Unsupported,
 )
-from mqlite.stores.futures import ResultSink
+from mqlite.stores.tickets import ResultSink
 from mqlite.wire.blockqueue import outputs
 
 _PROBLEM_CONTENT_TYPE: Final[Header] = (b"content-type", b"application/problem+json")

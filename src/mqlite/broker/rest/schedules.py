@@ -14,7 +14,7 @@ from mqlite.broker.rest.endpoints import (
 from mqlite.broker.rest.messages import validate_and_encode_body
 from mqlite.cron import Cron
 from mqlite.durations import format_rfc3339
-from mqlite.engine.schedules import runs, schedules
+from mqlite.engine.schedules import run_history, runs, schedules
 from mqlite.engine.schedules.schedules import ScheduleRef
 from mqlite.errors import InvalidArgument
 from mqlite.types.messages import OutMessage
@@ -181,7 +181,9 @@ async def list_runs(request: RestRequest) -> RestReply:
     cursor_text, limit = request.query_parameter("cursor"), request.page_size()
     # The cursor holds the scheduled time of the previous page's last run. 0 means the first page.
     before_ms = notation.decode_time_cursor(cursor_text)[0] if cursor_text else 0
-    fetched_runs = await request.run(runs.list_runs(_schedule_ref(request), before_ms, limit + 1))
+    fetched_runs = await request.run(
+        run_history.list_runs(_schedule_ref(request), before_ms, limit + 1)
+    )
     page_items, cursor = split_page(
         fetched_runs,
         limit,

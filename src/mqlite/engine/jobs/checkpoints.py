@@ -13,11 +13,6 @@ import json
 from typing import Final
 
 from mqlite.engine.catalog import require_queue
-from mqlite.engine.jobs.checkpoint_listing import (
-    list_children as list_children,  # MOVED
-    list_steps as list_steps,  # MOVED
-)
-from mqlite.engine.jobs.job_signals import signal as signal  # MOVED
 from mqlite.engine.messages import settle
 from mqlite.engine.names import check_choice, check_name
 from mqlite.engine.state import follow_ups, waits

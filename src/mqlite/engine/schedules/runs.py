@@ -24,11 +24,6 @@ from mqlite.engine.jobs import job_enqueueing
 from mqlite.engine.messages import publishing, send
 from mqlite.engine.messages.routing import Routes, compute_routes
 from mqlite.engine.schedules import run_history, schedules
-from mqlite.engine.schedules.run_history import (
-    complete_after as complete_after,  # MOVED
-    forget as forget,  # MOVED
-    list_runs as list_runs,  # MOVED
-)
 from mqlite.engine.schedules.schedules import ScheduleRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (

@@ -15,7 +15,7 @@ from celery._state import _get_active_apps
 
 from mqlite.integrations import celery_plugin
 from mqlite.integrations.celery.settings import absolute_url
-from mqlite.stores.urls import current_directory, using_base_directory
+from mqlite.stores.relative_paths import current_directory, using_base_directory
 
 
 def app_directory(app: Any) -> str:

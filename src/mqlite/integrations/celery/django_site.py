@@ -25,7 +25,7 @@ from celery.exceptions import ImproperlyConfigured
 from mqlite.errors import InvalidArgument
 from mqlite.integrations.celery import settings
 from mqlite.integrations.celery.directories import app_directory
-from mqlite.stores.urls import using_base_directory
+from mqlite.stores.relative_paths import using_base_directory
 
 _FILE_ATTRIBUTE: Final = "_mqlite_celery_file"
 """The attribute of a prepared connection that holds its resolved path."""

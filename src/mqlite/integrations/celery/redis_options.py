@@ -12,7 +12,7 @@ from celery.exceptions import ImproperlyConfigured
 
 from mqlite.integrations.celery.directories import app_directory
 from mqlite.integrations.celery.settings import DatabaseAddress, parse_url
-from mqlite.stores.urls import using_base_directory
+from mqlite.stores.relative_paths import using_base_directory
 
 _IGNORED: Final = frozenset(
     [

@@ -16,7 +16,7 @@ from celery.exceptions import ImproperlyConfigured
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.text_input import strip_quotes_and_whitespace
-from mqlite.stores.urls import base_directory, current_directory
+from mqlite.stores.relative_paths import base_directory, current_directory
 from mqlite.transport.endpoint import parse_endpoint
 
 _EXAMPLES: Final = (

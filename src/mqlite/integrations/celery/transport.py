@@ -26,7 +26,7 @@ from mqlite.integrations.celery.doorbell import Doorbell
 from mqlite.integrations.celery.queues import QueueDeclaration
 from mqlite.integrations.celery.routing import EXCHANGE_TYPES, RoutingTable
 from mqlite.runtime import forks
-from mqlite.stores.urls import using_base_directory
+from mqlite.stores.relative_paths import using_base_directory
 
 _TIME_SLICE_S: Final = 0.005
 """After delivering for this long, the transport returns control to the event loop. Deliveries can

@@ -16,8 +16,8 @@ from mqlite.integrations.django import database, results
 from mqlite.integrations.django.compat import base, signals
 from mqlite.integrations.django.results import TaskAttempt, TaskRecord
 from mqlite.integrations.django.task_class import DjangoTask
+from mqlite.receiver.execution.results import encode_result
 from mqlite.receiver.outcomes import InvalidPayload
-from mqlite.receiver.results import encode_result
 from mqlite.requests.jobs import report_progress
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.tasks.resumable import is_only_parked

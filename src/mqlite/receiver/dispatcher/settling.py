@@ -27,7 +27,8 @@ from mqlite.errors import (
 from mqlite.receiver.backoff import NEVER, backoff_ms, is_permanent
 from mqlite.receiver.dispatcher.inflight import InFlight
 from mqlite.receiver.dispatcher.timers import TimerScheduler
-from mqlite.receiver.outcomes import Complete, Release, settle
+from mqlite.receiver.outcome_settlement import settle
+from mqlite.receiver.outcomes import Complete, Release
 from mqlite.receiver.replies import build_error_reply, send_replies
 from mqlite.receiver.state import Claim
 from mqlite.requests.base import run_requests

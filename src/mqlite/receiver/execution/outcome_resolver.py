@@ -13,6 +13,7 @@ from traceback import format_exception_only
 
 from mqlite.durations import to_ms
 from mqlite.errors import Unavailable
+from mqlite.receiver.execution.results import encode_result
 from mqlite.receiver.outcomes import (
     Abandon,
     Complete,
@@ -23,7 +24,6 @@ from mqlite.receiver.outcomes import (
 )
 from mqlite.receiver.replies import build_reply
 from mqlite.receiver.reports import HANDLER_FAILED
-from mqlite.receiver.results import encode_result
 from mqlite.receiver.state import Claim, QueueLane
 from mqlite.receiver.tracebacks import describe_failure
 from mqlite.types.limits import MAX_ERROR_BYTES

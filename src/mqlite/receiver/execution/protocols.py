@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from contextvars import Context
 from typing import Protocol
 
-from mqlite.receiver.attempts import QueueHandler
+from mqlite.receiver.execution.attempts import QueueHandler
 from mqlite.receiver.outcomes import HandlerResult, Outcome
 from mqlite.receiver.state import Batch, Claim
 

@@ -17,7 +17,7 @@ from functools import partial
 from types import TracebackType
 from typing import Final
 
-from mqlite.receiver import stacks
+from mqlite.receiver.execution import stacks
 from mqlite.receiver.execution.protocols import OwningExecutor
 from mqlite.receiver.outcomes import RELEASE, RELEASE_AT_SHUTDOWN, HandlerResult
 from mqlite.receiver.state import Batch, Claim

@@ -22,8 +22,8 @@ from typing import (
 )
 
 from mqlite.errors import InvalidArgument
+from mqlite.receiver.body_limit import max_body_bytes
 from mqlite.receiver.options import ReceiverOptions
-from mqlite.receiver.payloads import max_body_bytes
 from mqlite.receiver.signatures import return_type_of
 from mqlite.requests import jobs, sending
 from mqlite.requests.jobs import JobOptions, JobRef

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
 from mqlite.errors import InvalidArgument
-from mqlite.receiver.attempts import AroundJob
+from mqlite.receiver.execution.attempts import AroundJob
 from mqlite.receiver.outcomes import Handler
 from mqlite.receiver.reports import log
 from mqlite.receiver.signatures import effective_signature, is_async, is_generator

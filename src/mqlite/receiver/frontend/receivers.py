@@ -13,10 +13,10 @@ from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from mqlite.errors import InvalidArgument, WrongProcess
-from mqlite.receiver.attempts import QueueHandler
 from mqlite.receiver.dispatcher.run_loop import HARD_STOP_MS, Dispatcher
+from mqlite.receiver.execution.attempts import QueueHandler
+from mqlite.receiver.execution.local_executor import LocalExecutor
 from mqlite.receiver.frontend.shutdown import run_until_stopped, run_until_stopped_async
-from mqlite.receiver.handlers import LocalExecutor
 from mqlite.receiver.logins import LoginRefusalTracker
 from mqlite.receiver.options import PoolSettings, ReceiverOptions, validate_receiver_options
 from mqlite.receiver.outcomes import Handler

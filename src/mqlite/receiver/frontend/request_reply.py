@@ -22,10 +22,10 @@ from mqlite.clock import Clock
 from mqlite.durations import to_ms
 from mqlite.errors import CallFailed, Closed, InvalidArgument, MqliteError, NotFound
 from mqlite.receiver.backoff import wait_until
+from mqlite.receiver.execution.payloads import decode_body
 from mqlite.receiver.frontend.receivers import AsyncReceiver, Receiver, create_receiver
 from mqlite.receiver.options import ReceiverOptions
 from mqlite.receiver.outcomes import InvalidPayload
-from mqlite.receiver.payloads import decode_body
 from mqlite.receiver.replies import ERROR_PROPERTY, REPLY_QUEUE_PREFIX
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import InterruptibleEvent, run_uninterrupted

@@ -21,7 +21,8 @@ from typing import (
 
 from mqlite.cron import Cron
 from mqlite.errors import InvalidArgument, WrongProcess
-from mqlite.receiver.attempts import QueueHandler
+from mqlite.receiver.execution.attempts import QueueHandler
+from mqlite.receiver.execution.payloads import annotated_payload_type, make_call_preparer
 from mqlite.receiver.frontend.declared import (
     BatchHandlerDecorator,
     HandlerDecorator,
@@ -46,7 +47,6 @@ from mqlite.receiver.options import (
     validate_receiver_options,
 )
 from mqlite.receiver.outcomes import H, Handler
-from mqlite.receiver.payloads import annotated_payload_type, make_call_preparer
 from mqlite.receiver.reports import Counts, log
 from mqlite.receiver.routes import Router
 from mqlite.receiver.schedules import (

@@ -28,7 +28,8 @@ from mqlite.stores.sqlite.admin.copying import SqliteCopyDatabase
 from mqlite.types.activity import WORKER_DEAD_AFTER_MS
 
 if TYPE_CHECKING:
-    from mqlite.stores.copying import CopiedTable, Rows
+    from mqlite.stores.copied_tables import CopiedTable
+    from mqlite.stores.copying import Rows
 
 _TIMEOUT_S: Final = 30.0
 _MAX_PARAMETERS: Final = 30_000

@@ -14,7 +14,7 @@ from typing import Final, NoReturn, TypeVar
 from mqlite.errors import InvalidArgument, MessageTooLarge, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.observation.faults import ServerFailure
 from mqlite.stores.libsql.location import TOKEN_ENV_VAR
-from mqlite.stores.remote import CommitUnacknowledged, call_with_retries
+from mqlite.stores.retries import CommitUnacknowledged, call_with_retries
 from mqlite.stores.sqlite.failures import as_unavailable_error, is_busy
 
 T = TypeVar("T")

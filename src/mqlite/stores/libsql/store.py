@@ -16,7 +16,6 @@ from mqlite.engine.state import lease_expiry
 from mqlite.engine.steps import MaintenancePass, Operation
 from mqlite.errors import InvalidArgument, MqliteError, OutcomeUnknown, Unsupported
 from mqlite.observation.schema import Pool
-from mqlite.stores.futures import Ticket, TransactionLockHandle
 from mqlite.stores.libsql import schema
 from mqlite.stores.libsql.clock import LibsqlClock
 from mqlite.stores.libsql.failures import (
@@ -35,10 +34,13 @@ from mqlite.stores.libsql.runner import LibsqlRunner
 from mqlite.stores.libsql.transactions import LibsqlTransaction
 from mqlite.stores.libsql.watcher import Watcher
 from mqlite.stores.libsql.write_lock import SharedWriteLock
+from mqlite.stores.lock_handles import TransactionLockHandle
 from mqlite.stores.maintenance import Maintenance
-from mqlite.stores.remote import RemoteStore, call_with_retries
+from mqlite.stores.remote import RemoteStore
+from mqlite.stores.retries import call_with_retries
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S, HealthProbe, parse_synchronous
 from mqlite.stores.thread_pool import OperationPool
+from mqlite.stores.tickets import Ticket
 
 T = TypeVar("T")
 

@@ -9,10 +9,10 @@ from time import monotonic
 from typing import Final, NoReturn, TypeVar
 
 from mqlite.engine.steps import Effect, Operation, Row
-from mqlite.stores.futures import TransactionLockHandle
 from mqlite.stores.libsql.failures import TRANSACTION_LOST_ERRORS, raise_translated
 from mqlite.stores.libsql.hrana import Query, QueryResult
 from mqlite.stores.libsql.runner import LibsqlRunner
+from mqlite.stores.lock_handles import TransactionLockHandle
 from mqlite.stores.remote import RemoteStore
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 from mqlite.stores.transactions.lifecycle import BackendTransaction, Parameters

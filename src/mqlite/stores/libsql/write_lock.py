@@ -10,7 +10,7 @@ from time import monotonic
 from mqlite.errors import Unavailable
 from mqlite.runtime.interrupts import try_acquire
 from mqlite.runtime.locks import new_lock
-from mqlite.stores.futures import LockHandle
+from mqlite.stores.lock_handles import LockHandle
 
 
 class SharedWriteLock:

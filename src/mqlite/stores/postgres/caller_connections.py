@@ -50,14 +50,14 @@ class ApplicationPostgresConnection(NamedTuple):
     - `two_phase` returns whether the transaction is known to end with PREPARE TRANSACTION.
     """
 
-    new_cursor: Callable[[], Any]
+    cursor: Callable[[], Any]
     check_in_transaction: Callable[[], None]
     get_setting: Callable[[str], str]
     is_two_phase: Callable[[], bool]
 
 
 def adapt_connection(connection: Any) -> ApplicationPostgresConnection:
-    """Accept a psycopg or asyncpg connection, a SQLAlchemy `Connection` or `CommandContext`, sync or
+    """Accept a psycopg or asyncpg connection, a SQLAlchemy `Connection` or `Session`, sync or
     async, or a Django connection. Async calls wait through `await_from_greenlet`. Raises InvalidArgument for
     anything else."""
     wait: Callable[[Any], Any] = (

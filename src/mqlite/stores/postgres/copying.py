@@ -22,7 +22,8 @@ from mqlite.stores.postgres.statements import qualify_tables
 from mqlite.stores.postgres.translation import translate_statement
 
 if TYPE_CHECKING:
-    from mqlite.stores.copying import CopiedTable, Rows
+    from mqlite.stores.copied_tables import CopiedTable
+    from mqlite.stores.copying import Rows
 
 _POSTGRES_TYPES: Final = {"INTEGER": "int8", "TEXT": "text", "BLOB": "bytea", "REAL": "float8"}
 _FETCH_ROWS: Final = 2_000

@@ -16,7 +16,7 @@ from mqlite.errors import (
     TransactionNotWritable,
     Unavailable,
 )
-from mqlite.stores import remote
+from mqlite.stores import retries
 from mqlite.stores.postgres.connections import Connection
 
 T = TypeVar("T")
@@ -87,26 +87,26 @@ class FenceBusy(errors.LockNotAvailable):
 
 
 def with_retries(work: Callable[[], T], deadline: float, on_retry: Callable[[], None]) -> T:
-    """Retries `work` after lock conflicts and connection failures: see `remote.call_with_retries`.
+    """Retries `work` after lock conflicts and connection failures: see `retries.call_with_retries`.
 
     `work` must raise a driver's error only if nothing was written. The last error is translated.
     """
     try:
-        return remote.call_with_retries(work, deadline, on_retry, _retry_pause)
+        return retries.call_with_retries(work, deadline, on_retry, _retry_pause)
     except psycopg.Error as error:
         raise_translated(error)
 
 
 def retry_while_fence_busy(work: Callable[[], T], deadline: float) -> T:
     """Retries `work` until the deadline, but only after FenceBusy. Raises the driver's errors."""
-    return remote.call_with_retries(
+    return retries.call_with_retries(
         work, deadline, lambda: None, lambda e: _LONG_PAUSE_S if isinstance(e, FenceBusy) else None
     )
 
 
 def _retry_pause(error: Exception) -> float | None:
     """Returns the pause before a retry, or None if the error is permanent."""
-    if isinstance(error, remote.CommitUnacknowledged):
+    if isinstance(error, retries.CommitUnacknowledged):
         return _SHORT_PAUSE_S
     if not isinstance(error, psycopg.Error):
         return None
@@ -151,7 +151,7 @@ def classify_commit_errors(connection: Connection, *, repeatable: bool) -> Itera
             connection.closed or error.sqlstate in _DISCONNECT_CODES
         ):
             raise
-        raise (remote.CommitUnacknowledged if repeatable else OutcomeUnknown)(
+        raise (retries.CommitUnacknowledged if repeatable else OutcomeUnknown)(
             "the connection to the database was lost while it committed: the operation may"
             " have been carried out"
         ) from error

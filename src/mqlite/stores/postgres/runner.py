@@ -66,7 +66,7 @@ from mqlite.stores.postgres.statements import (
     render,
     render_insert,
 )
-from mqlite.stores.remote import NeedsExclusiveLock
+from mqlite.stores.retries import NeedsExclusiveLock
 
 T = TypeVar("T")
 

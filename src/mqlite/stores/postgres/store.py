@@ -39,7 +39,8 @@ from mqlite.stores.postgres.pool import ConnectionPool
 from mqlite.stores.postgres.runner import NeedsTransaction, PostgresRunner, RestartOperation
 from mqlite.stores.postgres.scan_floors import ScanFloorsByQueue
 from mqlite.stores.postgres.transactions import PostgresTransaction
-from mqlite.stores.remote import NeedsExclusiveLock, RemoteStore
+from mqlite.stores.remote import RemoteStore
+from mqlite.stores.retries import NeedsExclusiveLock
 from mqlite.stores.store import (
     DEFAULT_LOCK_TIMEOUT_S,
     AsyncJoinedTransaction,

@@ -73,7 +73,7 @@ class CallerConnection:
 
 
 def adapt_connection(connection: Any) -> CallerConnection:
-    """Accepts a `sqlite3.Connection`, a SQLAlchemy `Connection` or `CommandContext`, or a Django
+    """Accepts a `sqlite3.Connection`, a SQLAlchemy `Connection` or `Session`, or a Django
     connection. Raises InvalidArgument for anything else."""
     unwrapped = unwrap_connection(connection)
     is_sqlalchemy = unwrapped.orm_name == "SQLAlchemy"

@@ -13,8 +13,8 @@ from pathlib import Path
 from time import monotonic
 from typing import Final
 
+from mqlite.stores.backlog import Backlog
 from mqlite.stores.effects import EffectPublisher
-from mqlite.stores.futures import Backlog
 from mqlite.stores.sqlite import connection as connections
 from mqlite.stores.sqlite.companion_files import companion_path, copy_permissions
 from mqlite.stores.sqlite.external_commits import ExternalCommitWatcher

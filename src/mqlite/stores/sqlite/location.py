@@ -15,7 +15,7 @@ from urllib.parse import parse_qs, quote, unquote
 
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.text_input import QUOTES, is_unexpanded_variable, strip_quotes_and_whitespace
-from mqlite.stores.urls import base_directory, using_base_directory
+from mqlite.stores.relative_paths import base_directory, using_base_directory
 
 # At least two characters, because a single one is a drive letter.
 _SCHEME: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):")

@@ -26,7 +26,7 @@ from mqlite.observation.storage import MeasuredBlock, MeasuredWaiter
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import InterruptibleEvent, run_uninterrupted
 from mqlite.runtime.lazy_imports import import_lazy_modules
-from mqlite.stores.futures import MAX_PENDING, MAX_PENDING_BYTES, Backlog, ResultSink
+from mqlite.stores.backlog import MAX_PENDING, MAX_PENDING_BYTES, Backlog
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.plan_driver import StopRequest, run_plan
 from mqlite.stores.sqlite import connection as connections
@@ -43,6 +43,7 @@ from mqlite.stores.sqlite.transactions import joined
 from mqlite.stores.sqlite.transactions.explicit import SqliteTransaction, SqliteTransactionFactory
 from mqlite.stores.sqlite.write.outcomes import WouldWait
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S, HealthProbe, Store, parse_synchronous
+from mqlite.stores.tickets import ResultSink
 from mqlite.stores.transactions.lifecycle import HeldAsyncTransaction
 
 T = TypeVar("T")

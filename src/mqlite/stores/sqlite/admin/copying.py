@@ -25,7 +25,8 @@ from mqlite.stores.sqlite.processes.access import FileAccess
 from mqlite.stores.sqlite.processes.board import SharedMemoryState
 
 if TYPE_CHECKING:
-    from mqlite.stores.copying import CopiedTable, Rows
+    from mqlite.stores.copied_tables import CopiedTable
+    from mqlite.stores.copying import Rows
 
 _CHECKPOINT_PAGES: Final = 1_000
 _SELECT_TABLES: Final = """

@@ -12,7 +12,7 @@ from typing import Any, Final
 from mqlite.errors import Unavailable
 from mqlite.observation.schema import Pool
 from mqlite.observation.storage import StorageMeter
-from mqlite.stores.futures import Backlog
+from mqlite.stores.backlog import Backlog
 from mqlite.stores.sqlite.connection import FREE_SPACE_WARNING_BYTES, LOG_RESET_WARNING, read_pragma
 from mqlite.stores.sqlite.file.disk_reserve import DiskReserve
 from mqlite.stores.sqlite.file.presence import FilePresenceMonitor

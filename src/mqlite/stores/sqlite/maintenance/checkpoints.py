@@ -25,7 +25,7 @@ from mqlite.stores.sqlite.file.disk_reserve import DiskReserve
 from mqlite.stores.sqlite.file.presence import FilePresenceMonitor
 from mqlite.stores.sqlite.location import wal_path_of
 from mqlite.stores.sqlite.maintenance.wal_file import (
-    log_has_reached as log_has_reached,  # MOVED
+    log_has_reached,
     sync_wal,
 )
 from mqlite.stores.sqlite.processes.board import (
@@ -223,7 +223,7 @@ class Checkpointer:
             for reader in self.readers:
                 run_checkpoint = partial(reader.call_between_reads, run_checkpoint, READER_WAIT_S)
             was_busy, total_frames, copied_frames = run_checkpoint().fetchone()
-            if copied_frames == total_frames:
+            if not was_busy and copied_frames == total_frames:
                 self._shared_state.numbers[CHECKPOINT_COUNT] += 1
         except sqlite3.Error as error:
             raise_if_database_failure(error)

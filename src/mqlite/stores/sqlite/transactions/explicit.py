@@ -12,10 +12,11 @@ from typing import Final, TypeVar
 
 from mqlite.engine.steps import Effect, Operation, TransactionPlan
 from mqlite.observation.storage import StorageMeter
-from mqlite.stores.futures import TransactionLockHandle
+from mqlite.stores.lock_handles import TransactionLockHandle
 from mqlite.stores.sqlite.connection import set_ignore_check_constraints
 from mqlite.stores.sqlite.failures import as_unavailable_error, raise_if_database_failure
-from mqlite.stores.sqlite.write.committer import Committer, TransactionLost
+from mqlite.stores.sqlite.write.committer import Committer
+from mqlite.stores.sqlite.write.outcomes import TransactionLost
 from mqlite.stores.sqlite.write.writer import Writer
 from mqlite.stores.transactions.lifecycle import (
     BackendTransaction,

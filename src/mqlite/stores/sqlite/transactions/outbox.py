@@ -26,8 +26,8 @@ from mqlite.stores.sqlite.location import SqliteLocation, wal_path_of
 from mqlite.stores.sqlite.maintenance.checkpoints import (
     CHECKPOINT_BYTES,
     checkpoint_without_write_lock,
-    log_has_reached,
 )
+from mqlite.stores.sqlite.maintenance.wal_file import log_has_reached
 from mqlite.stores.sqlite.processes.wakeups import announce_outbox
 
 _UNATTENDED_BYTES: Final = 3 * CHECKPOINT_BYTES

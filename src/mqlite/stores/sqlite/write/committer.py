@@ -50,7 +50,7 @@ from mqlite.stores.sqlite.write.outcomes import (
     BUSY,
     NEEDS_TRANSACTION,
     CallerGone,
-    TransactionLost as TransactionLost,  # MOVED
+    TransactionLost,
     WouldWait,
     write_lock_timeout_error,
 )

@@ -15,12 +15,13 @@ from typing import Any, Final
 
 from mqlite.engine.steps import Operation
 from mqlite.errors import LockLost, Unavailable
-from mqlite.stores.futures import Backlog, Ticket
+from mqlite.stores.backlog import Backlog
 from mqlite.stores.sqlite.failures import as_unavailable_error, is_disk_full
 from mqlite.stores.sqlite.write.committer import Committer
 from mqlite.stores.sqlite.write.outcomes import BUSY, NEEDS_TRANSACTION, CallerGone, TransactionLost
 from mqlite.stores.sqlite.write.wal_tracker import BYTES_PER_WRITE_UNIT
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
+from mqlite.stores.tickets import Ticket
 
 # A group takes no more tickets once it reaches one of these limits.
 MAX_GROUP_OPERATIONS: Final = 256

@@ -12,8 +12,9 @@ from typing import Any
 
 from mqlite.engine.steps import Operation
 from mqlite.errors import MqliteError
-from mqlite.stores.futures import AsyncTicket, DeadlineWatchersByLoop, TicketDeadlineWatcher
 from mqlite.stores.sqlite.write.outcomes import WouldWait
+from mqlite.stores.ticket_deadlines import DeadlineWatchersByLoop, TicketDeadlineWatcher
+from mqlite.stores.tickets import AsyncTicket
 
 
 class EventLoopScheduler:

@@ -23,23 +23,15 @@ from mqlite.errors import Unavailable
 from mqlite.runtime.interrupts import run_uninterrupted, try_acquire
 from mqlite.runtime.locks import new_lock
 from mqlite.runtime.threads import new_daemon_thread
-from mqlite.stores.futures import (
-    AsyncTicket,
-    Backlog,
-    DeadlineWatchersByLoop,
-    LockHandle,
-    ResultSink,
-    SyncTicket,
-    Ticket,
-    TransactionLockHandle,
-    deliver_outcomes,
-    timeout_error,
-)
+from mqlite.stores.backlog import Backlog
+from mqlite.stores.lock_handles import LockHandle, TransactionLockHandle
 from mqlite.stores.sqlite.loop_stalls import StallDetector
 from mqlite.stores.sqlite.write.committer import Committer
 from mqlite.stores.sqlite.write.group_commit import GroupCommitter
 from mqlite.stores.sqlite.write.loop_scheduler import EventLoopScheduler
 from mqlite.stores.sqlite.write.outcomes import WouldWait, write_lock_timeout_error
+from mqlite.stores.ticket_deadlines import DeadlineWatchersByLoop, timeout_error
+from mqlite.stores.tickets import AsyncTicket, ResultSink, SyncTicket, Ticket, deliver_outcomes
 
 T = TypeVar("T")
 

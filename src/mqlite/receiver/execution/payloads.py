@@ -16,7 +16,6 @@ import msgspec
 
 from mqlite.api.messages import BaseMessage
 from mqlite.errors import InvalidArgument
-from mqlite.receiver.body_limit import max_body_bytes as max_body_bytes  # MOVED
 from mqlite.receiver.outcomes import Handler, HandlerResult, InvalidPayload, to_handler_result
 from mqlite.receiver.signatures import (
     POSITIONAL_KINDS,

@@ -18,10 +18,11 @@ from mqlite.api.messages import BaseMessage
 from mqlite.errors import LockLost, OutcomeUnknown, Unavailable
 from mqlite.receiver.attempt_reports import attach_attempt_report
 from mqlite.receiver.deliveries import AsyncDelivery, Delivery, make_deliveries
-from mqlite.receiver.execution.outcome_resolver import (  # MOVED
-    OutcomeResolver as OutcomeResolver,
-    describe_exception as describe_exception,
+from mqlite.receiver.execution.outcome_resolver import (
+    OutcomeResolver,
 )
+from mqlite.receiver.execution.payloads import make_call_preparer
+from mqlite.receiver.execution.single_starts import make_claim_durable
 from mqlite.receiver.job_log_attributes import set_current_job
 from mqlite.receiver.outcomes import (
     RELEASE,
@@ -32,11 +33,9 @@ from mqlite.receiver.outcomes import (
     ParkOutcome,
     release_with_reason,
 )
-from mqlite.receiver.payloads import make_call_preparer
 from mqlite.receiver.reports import log
 from mqlite.receiver.routes import Route, Router
 from mqlite.receiver.signatures import is_async
-from mqlite.receiver.single_starts import make_claim_durable
 from mqlite.receiver.state import Batch, Claim, QueueLane
 from mqlite.requests.base import RequestGenerator, run_requests, run_requests_async
 

@@ -16,14 +16,13 @@ from typing import Any, Final
 
 from mqlite.api.messages import BaseMessage
 from mqlite.errors import InvalidArgument
-from mqlite.receiver import stacks
-from mqlite.receiver.attempts import QueueHandler
 from mqlite.receiver.backoff import UNLIMITED
 from mqlite.receiver.deliveries import AsyncDelivery, Delivery
+from mqlite.receiver.execution import stacks
+from mqlite.receiver.execution.attempts import QueueHandler
 from mqlite.receiver.execution.protocols import AttemptListener
 from mqlite.receiver.execution.task_runner import (
     HandlerTaskRunner,
-    current_batch as current_batch,  # MOVED
 )
 from mqlite.receiver.execution.thread_pool import HandlerThreadPool
 from mqlite.receiver.options import PoolSettings

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from types import FrameType, TracebackType
 from typing import Any, Final
 
-from mqlite.receiver.attempts import QueueHandler
+from mqlite.receiver.execution.attempts import QueueHandler
 
 _HANDLER_CALLERS: Final = (QueueHandler.call.__code__, QueueHandler.call_async.__code__)
 """The code of the functions that call handlers. A handler's own stack begins below these."""
