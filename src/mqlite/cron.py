@@ -4,7 +4,7 @@ A schedule is due at each instant at which the local time in its zone is a minut
 expression matches. So a time that daylight saving skips in spring does not run, a time that is
 repeated in autumn runs twice, and `30 * * * *` runs every hour.
 
-The `once` option of `Cron.next_due_after` changes that for expressions that do not match every hour. A
+The `once_at_dst_change` option of `Cron.next_due_after` changes that for expressions that do not match every hour. A
 skipped time then runs when the clocks jump over it, and a repeated time runs only the first time.
 
 `@every 90m` is due at the multiples of its interval since the epoch, regardless of local time.
@@ -68,7 +68,7 @@ class Cron(msgspec.Struct, frozen=True):
 
         `strict` accepts only BlockQueue's dialect. Without it, these are accepted too: macros such
         as `@daily`, `@every 90m`, 7 for Sunday, full names, ranges such as `FRI-MON`, and a time
-        zone in any letter case. `short_steps` refuses a step that is larger than its field, such as
+        zone in any letter case. `reject_oversized_steps` refuses a step that is larger than its field, such as
         `*/90` for minutes.
 
         Raises InvalidArgument naming `cron` or `timezone`, also for a date that never occurs.
@@ -114,7 +114,7 @@ class Cron(msgspec.Struct, frozen=True):
     def next_due_after(self, instant: int, *, once_at_dst_change: bool = False) -> int | None:
         """Returns the first due time after `instant`; both are epoch milliseconds.
 
-        With `once`, a local time that daylight saving skips or repeats is due exactly once, unless
+        With `once_at_dst_change`, a local time that daylight saving skips or repeats is due exactly once, unless
         the expression matches all 24 hours.
 
         Returns None if there is no due time before the end of the fifth calendar year after

@@ -3,7 +3,7 @@
 A contract is one of the HTTP APIs that the broker serves: mqlite's own, or `/v1`, the API of the
 queue server BlockQueue. The budget limits the number and size of the requests and responses in
 progress. The fast path (`server/fast_path.py`) serves common requests without an asyncio task; it
-bypasses `__call__`, and calls methods such as `admit_request`, `hold` and `record_finished_request` itself.
+bypasses `__call__`, and calls methods such as `admit_request`, `move_budget_to_response` and `record_finished_request` itself.
 
 Clients can rely on the order of checks: CORS preflight, authentication, path and method, room in
 the budget, size, decoding, and then the operation's own checks.

@@ -51,9 +51,9 @@ class Monitoring:
         metrics: MetricsSetting,
     ) -> None:
         """`labels` names the operations of mqlite's own HTTP API, and `other_labels` those of
-        further APIs such as `/v1`. `auth` is whether authentication is on.
+        further APIs such as `/v1`. `auth_enabled` is whether authentication is on.
 
-        Raises InvalidArgument if `metrics` conflicts with `auth`.
+        Raises InvalidArgument if `metrics` conflicts with `auth_enabled`.
         """
         if metrics == "anonymous" and auth_enabled:
             raise InvalidArgument(

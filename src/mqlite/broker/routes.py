@@ -108,7 +108,7 @@ class ServerCall(msgspec.Struct):
     - `route`: None if the contract has no route for the path, as for the console's files.
     - `started_at_s`, `authenticated_at_s`: the `perf_counter` times at which handling began and authentication
       succeeded. `authenticated_at_s` is 0 until then.
-    - `undo`: an operation to run if the client does not get the response.
+    - `undo_if_undelivered`: an operation to run if the client does not get the response.
     - `log_fields`, `log_success_at_debug`: details for the request log, and whether to log a success at DEBUG level.
     - `is_only_request`: no concurrent request is expected, so the store need not wait to commit several
       requests together.
@@ -175,7 +175,7 @@ class ServerCall(msgspec.Struct):
             self.budget.remove_request(self.budgeted_bytes)
 
     def release_all_budget(self, *, delivered: bool) -> None:
-        """Removes the request and its response from the budget, and runs `undo` if the response was
+        """Removes the request and its response from the budget, and runs `undo_if_undelivered` if the response was
         not delivered."""
         self.release_request_budget()
         if self.cached_reservation is not None:

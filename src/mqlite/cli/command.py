@@ -266,7 +266,7 @@ def session_command(
     """Declares a command that works on a database or a broker. Its function gets a `CommandContext` as the
     first argument.
 
-    `piped` is the default of `--output` when standard output is not a terminal. With
+    `piped_format` is the default of `--output` when standard output is not a terminal. With
     `add_location_options=False`, the command declares `--app` and `--db` itself.
     """
 

@@ -93,7 +93,7 @@ class ProgressLine:
 
 def without_peek_fields(message: MessageData, *, include_lock_token: bool) -> MessageData:
     """Returns a copy of a received message without the fields that only `peek` shows. The copy
-    includes the lock token only if `lock_token` is true."""
+    includes the lock token only if `include_lock_token` is true."""
     hidden = _PEEK_ONLY if include_lock_token else (*_PEEK_ONLY, "lock_token")
     fields = (name for name in MessageData.__struct_fields__ if name not in hidden)
     return MessageData(**{name: getattr(message, name) for name in fields})

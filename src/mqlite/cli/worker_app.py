@@ -88,7 +88,7 @@ def read_broker_variables() -> list[str | None]:
 
 
 class LoadedApplication(NamedTuple):
-    """An application's handlers, and a function that opens a handle for them. `open` is None if the
+    """An application's handlers, and a function that opens a handle for them. `open_handle` is None if the
     flags and the environment select the database or broker."""
 
     workers: Workers

@@ -60,8 +60,8 @@ class ClientTimeouts(NamedTuple):
 
 
 class Attempt(msgspec.Struct, frozen=True):
-    """A step that tells the client to send this request and pass back an `AttemptResult`. `timeout`
-    is in seconds. Closing the client aborts the attempt if it is `interruptible`."""
+    """A step that tells the client to send this request and pass back an `AttemptResult`. `timeout_s`
+    is in seconds. Closing the client aborts the attempt if it is `aborted_on_close`."""
 
     path: str
     body: bytes

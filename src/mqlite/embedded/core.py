@@ -186,7 +186,7 @@ class OpenDatabase:
 
     def try_submit_send(self, request: Send, waiter: ResultSink, skip_batching: bool) -> bool:
         """Starts a send without an asyncio task, and returns True. `waiter` gets the result.
-        `alone` means that the caller expects no other request in this iteration of the event loop,
+        `skip_batching` means that the caller expects no other request in this iteration of the event loop,
         so the send is not batched.
 
         Returns False and does nothing if the request asks for per-message `results`, does not have

@@ -124,10 +124,10 @@ class BackgroundPublisher:
         self._iteration_requests: dict[
             tuple[asyncio.AbstractEventLoop, str], list[tuple[Publication, ResultSink]]
         ] = {}
-        """The requests that `add` has collected in the current iteration of an event loop, by loop
+        """The requests that `enqueue_from_loop` has collected in the current iteration of an event loop, by loop
         and topic UUID."""
         self.pending_messages = 0
-        """How many messages are accepted but not written yet. `bytes` is their size."""
+        """How many messages are accepted but not written yet. `pending_bytes` is their size."""
         self.pending_bytes = 0
         self.meter = BufferMeter()
 
@@ -138,7 +138,7 @@ class BackgroundPublisher:
         message: Publication,
         waiter: ResultSink,
     ) -> None:
-        """Like `admit`, but passes the result to `waiter` on the running `loop`.
+        """Like `buffer_messages`, but passes the result to `waiter` on the running `loop`.
 
         All requests of one loop iteration are accepted together. Responding to them one by one
         would wake the client for each response, which costs about 20% more.
@@ -288,7 +288,7 @@ class BackgroundPublisher:
                 self._record_flush("retry", message_count, began)
                 outcome_unknown = outcome_unknown or isinstance(error, OutcomeUnknown)
                 if monotonic() >= self._give_up_at:
-                    return  # The batch stays in `self.messages`, so `flush_and_close` reports it as lost.
+                    return  # The batch stays in `pending_messages`, so `flush_and_close` reports it as lost.
                 time.sleep(retry_delay)
                 retry_delay = min(2 * retry_delay, _MAX_RETRY_DELAY_S)
             except Exception as error:

@@ -99,7 +99,7 @@ class SendBatch:
 
     def submit(self, *, skip_batching: bool = False) -> None:
         """Submits the batch to the store. Sends that are canceled before the operation starts are
-        left out. `alone` means that no other batch is expected in this loop iteration."""
+        left out. `skip_batching` means that no other batch is expected in this loop iteration."""
         messages = [pending.message for pending in self.sends]
         size = estimate_bytes(messages)  # Their estimated bytes.
         # One send may need a lock that another transaction holds. With `several`, the store may

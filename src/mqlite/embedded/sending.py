@@ -78,7 +78,7 @@ class SendOperationBuilder:
     async def compute_routes_async(
         self, request: SendOrPublish, target: Queue | Topic | None
     ) -> Routes | None:
-        """The async version of `routes`. Slow filters run in a thread, so that they block neither
+        """The async version of `compute_routes`. Slow filters run in a thread, so that they block neither
         the event loop nor publishers to other topics."""
         if not isinstance(target, Topic):
             return None

@@ -197,7 +197,7 @@ class WorkDue(_Effect, frozen=True, tag="Due"):
 
 
 class MessagesReady(_Effect, frozen=True, tag="Ready"):
-    """Announces that `number` messages became claimable. The store wakes that many receivers,
+    """Announces that `count` messages became claimable. The store wakes that many receivers,
     starting with the one that has waited longest."""
 
     queue_id: int
@@ -253,7 +253,7 @@ class CatalogChanged(_Effect, frozen=True, tag="Changed"):
 
 
 class CountMessageEvent(_Effect, frozen=True, tag="Event"):
-    """Counts an event, such as "completed", for `number` messages in the queue's metrics."""
+    """Counts an event, such as "completed", for `count` messages in the queue's metrics."""
 
     event: str
     queue_id: int
@@ -261,7 +261,7 @@ class CountMessageEvent(_Effect, frozen=True, tag="Event"):
 
 
 class FilterFailed(_Effect, frozen=True, tag="Unrouted"):
-    """Reports that a subscription's filter failed for `number` messages, which the subscription
+    """Reports that a subscription's filter failed for `count` messages, which the subscription
     therefore did not get."""
 
     queue_id: int

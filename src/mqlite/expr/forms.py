@@ -55,7 +55,7 @@ class Form(ABC):
 
     @abstractmethod
     def build_closure(self) -> Evaluator:
-        """Builds a closure that calls the `code` of the parts."""
+        """Builds a closure that calls the `evaluator` of the parts."""
 
 
 class Compound(Form):

@@ -76,7 +76,7 @@ class FilterInput:
     _values_by_reads: list[dict[str, Value] | None] = field(
         default_factory=lambda: [None] * 4, init=False, repr=False, compare=False
     )
-    """The cached results of `values`. The index is its `reads` argument, a combination of
+    """The cached results of `variable_values`. The index is its `reads` argument, a combination of
     `READS_TEXT` and `READS_JSON` from 0 to 3."""
 
     def variable_values(

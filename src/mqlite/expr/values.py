@@ -94,7 +94,7 @@ class StringMap(dict[str, str]):
 class AnyMap:
     """A map with keys of any type, from `groupBy` or `fromPairs`.
 
-    `name` is its Go type name, and `missing` is the value that reading an absent key returns.
+    `name` is its Go type name, and `default_value` is the value that reading an absent key returns.
     """
 
     __slots__ = ("default_value", "entries", "name")

@@ -268,7 +268,7 @@ _MAX_INTEGER: Final = 2**63 - 1
 
 class JsonType(NamedTuple):
     """An argument's JSON type. `description` names it in errors, `items` is an array's item type,
-    and `accepted` lists an enum's values."""
+    and `enum_values` lists an enum's values."""
 
     type: str
     description: str

@@ -178,7 +178,7 @@ def copy_function_metadata(
     method: M, function: Callable[..., Any], skipped_parameters: int = 0
 ) -> M:
     """Copies the name, docstring and signature of a request function to its method, for `help` and
-    `inspect`. The first `given` parameters are left out, because the method supplies them
+    `inspect`. The first `skipped_parameters` parameters are left out, because the method supplies them
     itself."""
     method.__signature__ = _signature(function, skipped_parameters)  # type: ignore[attr-defined]
     method.__module__ = function.__module__

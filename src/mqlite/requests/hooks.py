@@ -27,7 +27,7 @@ class RequestCall:
 
 
 class HandlerCall:
-    """A call of a handler. Afterwards, `decided` has the outcome or exception for each message."""
+    """A call of a handler. Afterwards, `outcomes` has the outcome or exception for each message."""
 
     outcomes: Sequence[BaseException] = ()
 

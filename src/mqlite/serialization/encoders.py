@@ -61,7 +61,7 @@ def check_json_round_trip(
     """Checks that `data`, the JSON of `value`, survives decoding, and returns `data`.
 
     `decode` is the decoder of the handler that will receive the value. Raises InvalidArgument if
-    the handler would reject the value or receive a different one. With `exact`, it also raises if
+    the handler would reject the value or receive a different one. With `require_same_types`, it also raises if
     an object would lose its class, for example if a dataclass would arrive as a dict.
     """
     try:
@@ -126,7 +126,7 @@ def _first_difference(sent: Any, received: Any, path: str, exact: bool) -> str:
     there is none.
 
     A value that only arrives as another type does not count, such as a dict that becomes a model,
-    or a datetime that arrives as text. With `exact`, it does count if `_loses_type` is true.
+    or a datetime that arrives as text. With `require_same_types`, it does count if `_loses_type` is true.
     """
     if _equal(sent, received):
         return ""

@@ -92,7 +92,7 @@ class ArgumentCodec:
     def encode(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], get_max_body_bytes: Callable[[], int]
     ) -> tuple[bytes, dict[str, str]]:
-        """Returns the body and the properties of the message. `limit` returns the maximum body
+        """Returns the body and the properties of the message. `get_max_body_bytes` returns the maximum body
         size.
 
         Raises TypeError as a direct call would, MessageTooLarge, or InvalidArgument for a value

@@ -63,7 +63,7 @@ def build_task_route(
     """Returns the route that runs `call` for each message, inside a task context and with the
     task's retry rules.
 
-    `decode_result` decodes the results of other jobs that the task reads. `failed` replaces the retry
+    `decode_result` decodes the results of other jobs that the task reads. `failure_to_outcome` replaces the retry
     policy's function that turns an exception into an outcome.
     """
     retry = rules.retry_policy

@@ -52,7 +52,7 @@ class InlineRunner:
         )
 
     async def handle_next_batch_async(self, *, in_thread: bool = False) -> bool:
-        """Like `run`, but awaits an async handler. `in_thread` runs a plain function in a thread,
+        """Like `handle_next_batch`, but awaits an async handler. `in_thread` runs a plain function in a thread,
         so that it can start its own event loop."""
         batch = self._receive_batch()
         if _has_async_handler(batch):
@@ -73,7 +73,7 @@ class InlineRunner:
         """Settles the batch, given the handler's result for each message: an outcome or an
         exception. An exception that would stop a worker, such as SystemExit, is then raised again.
 
-        It always returns True, which `run` passes on to say that it has handled a batch.
+        It always returns True, which `handle_next_batch` passes on to say that it has handled a batch.
         """
         for claim, outcome in self._handler.resolve_outcomes(batch, results):
             self._settle(

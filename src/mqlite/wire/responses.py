@@ -1,7 +1,7 @@
 """The broker's response bodies.
 
 The broker calls a class's `of` method to build the body from the result of a request. The client
-calls the body's `result` method to convert it back. That method takes an `Arrival`, which holds the
+calls the body's `to_result` method to convert it back. That method takes an `Arrival`, which holds the
 timing of the response, and uses it to compute when leases end on the client's own clock.
 """
 
@@ -111,7 +111,7 @@ class Sent(ResponseBody[list[int | MqliteError]]):
     """The response of a send. `seq_numbers` has one number per message, or is None if the request
     had no messages.
 
-    `results` is present only if the request asked for it. `result` then returns an error in place
+    `results` is present only if the request asked for it. `to_result` then returns an error in place
     of the number of each refused message.
     """
 

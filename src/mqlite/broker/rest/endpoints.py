@@ -83,7 +83,7 @@ class RestRequest(msgspec.Struct):
 
     - `path`: the decoded path parameters, by name.
     - `query`: the raw query string.
-    - `target`: the percent-encoded path, without the query.
+    - `raw_path`: the percent-encoded path, without the query.
     - `topic`: the topic that the path names, if any. It is looked up before the handler runs.
     """
 
@@ -145,7 +145,7 @@ class RestRequest(msgspec.Struct):
 class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
     """One endpoint.
 
-    - `right`: the required permission.
+    - `required_permission`: the required permission.
     - `body`: the type of the request body, or None if the endpoint takes none.
     - `data`: the type of the response's payload.
     - `statuses`, `query`: the statuses and query parameters to list in the OpenAPI document.

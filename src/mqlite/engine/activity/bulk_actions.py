@@ -96,9 +96,9 @@ SELECT_EXISTING_MESSAGES: Final = Sql.no_lock("""
 class BulkFilter(msgspec.Struct, frozen=True, kw_only=True):
     """The filter of a bulk action.
 
-    `states` can mix job states and message states; if it is empty, all states match. `workflow` is
-    the id of any job in the workflow. `wanted` has the search conditions of `peek`, such as the
-    subject (a job's task) and the error. With `restore`, a retry also restores the dependents.
+    `states` can mix job states and message states; if it is empty, all states match. `workflow_job_id` is
+    the id of any job in the workflow. `peek_filter` has the search conditions of `peek`, such as the
+    subject (a job's task) and the error. With `restore_dependents`, a retry also restores the dependents.
     """
 
     queue: str
@@ -109,7 +109,7 @@ class BulkFilter(msgspec.Struct, frozen=True, kw_only=True):
     restore_dependents: bool = False
 
     def includes(self, message: PeekedMessage) -> bool:
-        """Whether the message meets the conditions that the search by `wanted` cannot check."""
+        """Whether the message meets the conditions that the search by `peek_filter` cannot check."""
         # `hold` says why the message is not being delivered. For a job, the reason may be "blocked"
         # (by other jobs) or "limited" (by a concurrency or rate limit); both are also job states.
         hold_reason = message.hold.reason if message.hold else ""

@@ -163,7 +163,7 @@ COUNT_SUBSCRIPTIONS: Final = Sql.no_lock("SELECT count(*) FROM mqlite_subscripti
 class PeekCriteria(msgspec.Struct, frozen=True, kw_only=True):
     """The conditions and the order of a peek. An empty condition matches every message.
 
-    `explained` has two effects. Each message also reports its latest failure and why it is not
+    `with_diagnostics` has two effects. Each message also reports its latest failure and why it is not
     being delivered. And an unknown queue raises NotFound, instead of appearing empty.
     """
 

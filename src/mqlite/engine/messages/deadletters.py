@@ -119,10 +119,10 @@ is strict (twice), `sort_at`, the current time (twice), and the sequence numbers
 class DeadLetterScope(NamedTuple):
     """The dead letters that a redrive or purge applies to.
 
-    - `last`: the highest sequence number among the dead letters when the request began, or 0.
+    - `last_seq`: the highest sequence number among the dead letters when the request began, or 0.
     - `enqueued_before_ms`: only messages that were enqueued before this time are included. It is `MAX_MS` if
       the request has no age limit.
-    - `chosen`: if given, only these sequence numbers, which are sorted.
+    - `chosen_seqs`: if given, only these sequence numbers, which are sorted.
     """
 
     last_seq: int
@@ -133,9 +133,9 @@ class DeadLetterScope(NamedTuple):
 class ChunkResult(NamedTuple):
     """The result of one transaction of a redrive or purge.
 
-    - `number`: how many messages it moved or deleted.
-    - `after`: the sequence number after which the next chunk starts.
-    - `more`: whether another chunk follows.
+    - `message_count`: how many messages it moved or deleted.
+    - `resume_after_seq`: the sequence number after which the next chunk starts.
+    - `has_more`: whether another chunk follows.
     - `still_canceled`: the ids of the jobs that were canceled because a redriven job had failed.
       A redrive does not restore them.
     """
@@ -155,12 +155,12 @@ def redrive(
     rate_per_sec: int = 0,
     chosen_seqs: Iterable[int] | None = None,
 ) -> TransactionPlan[MoveResult]:
-    """Makes all or the `chosen` dead letters active again, oldest first, in their own queue or in
+    """Makes all or the `chosen_seqs` dead letters active again, oldest first, in their own queue or in
     `target`. A `limit` of 0 means unlimited.
 
     In their own queue they keep their sequence numbers and expiry times; a time to live that has
     run out starts again. In another queue they become new messages without an expiry, as in Go
-    mqlite. `rate` is in messages per second, and 0 means unlimited. Raises InvalidArgument,
+    mqlite. `rate_per_sec` is in messages per second, and 0 means unlimited. Raises InvalidArgument,
     NotFound.
     """
     _check_not_negative(max=limit, older_than_ms=older_than_ms, rate_per_sec=rate_per_sec)
@@ -180,7 +180,7 @@ def purge(
     older_than_ms: int = 0,
     chosen_seqs: Iterable[int] | None = None,
 ) -> TransactionPlan[MoveResult]:
-    """Deletes all or the `chosen` dead letters, oldest first. A `limit` of 0 means unlimited.
+    """Deletes all or the `chosen_seqs` dead letters, oldest first. A `limit` of 0 means unlimited.
     Raises InvalidArgument, NotFound."""
     _check_not_negative(max=limit, older_than_ms=older_than_ms)
 

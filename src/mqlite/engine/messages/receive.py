@@ -236,7 +236,7 @@ SELECT_DEFERRED: Final = Sql.for_update(f"""
 """Locks deferred messages, except those of jobs that are blocked or wait for a slot."""
 _PRIORITY_INDEX: Final = MessageData.__struct_fields__.index("priority")
 UNLIMITED_DELIVERIES: Final = 1_000_000
-"""`claim` ignores `max_last` for a queue whose delivery limit is this high, such as a task queue.
+"""`claim` ignores `max_last_deliveries` for a queue whose delivery limit is this high, such as a task queue.
 The messages of such a queue practically never reach their last delivery. Checking for it would make
 the claim need a transaction, which costs two extra round trips."""
 _MAX_TRIES: Final = 100
@@ -271,16 +271,16 @@ def claim(
     ends at 32 MiB, but has at least one message if any is ready.
 
     - `lease_ms` overrides the queue's lock duration.
-    - `reserve`: a callback that reserves memory for this many bytes of messages, or raises.
+    - `reserve_memory`: a callback that reserves memory for this many bytes of messages, or raises.
     - `attempt_id`: a retry with the same id returns the first batch again.
     - `remote`: the receiver is an HTTP client, so its leases outlive this process.
     - `for_worker`: the receiver is a worker, whose leases stay live after their deadline until
       maintenance reclaims them; see `worker_leases`.
-    - `max_last`: the most messages in the batch that may be on their last allowed delivery.
+    - `max_last_deliveries`: the most messages in the batch that may be on their last allowed delivery.
     - `served_queues`: the receiver's queues, if it has several. `strict_order` means that it always
       tries them in that order. Both matter only for standbys; see `standbys.Claimant`.
 
-    Raises NotFound, InvalidArgument, and any error from `reserve`; then nothing is claimed.
+    Raises NotFound, InvalidArgument, and any error from `reserve_memory`; then nothing is claimed.
     """
     queue = yield from require_queue(queue_name)
     now: int = yield GET_TIME
@@ -297,7 +297,7 @@ def claim(
         # A replay takes no new message. This receiver may have been woken for one, so wake another.
         yield MessagesReady(queue.id, 1)
         return claimed
-    # If every delivery is a last one, `max_last` is simply a limit on the batch.
+    # If every delivery is a last one, `max_last_deliveries` is simply a limit on the batch.
     if max_last_deliveries is not None and queue.config.max_delivery_count == 1:
         limit, max_last_deliveries = min(limit, max_last_deliveries), None
     elif queue.config.max_delivery_count >= UNLIMITED_DELIVERIES:

@@ -35,7 +35,7 @@ _QUICK_BYTES: Final = 64 * 1024
 class Routes(msgspec.Struct, frozen=True):
     """The result of running a topic's filters on a batch.
 
-    `accepted` pairs each subscription that matches any message with the indexes of those messages.
+    `indexes_by_subscription` pairs each subscription that matches any message with the indexes of those messages.
     `failures` has the filters' errors. Routes are computed before the write lock is taken, and are
     used only if the topic has not changed since.
     """

@@ -192,7 +192,7 @@ def _send(
     check_group_ids(destination, messages)
     if not destination.config.dedup_window_ms:
         contents = content.try_inline_contents(messages)  # None if any message needs a payload
-        # A message with a payload or a FIFO group normally takes several statements. `append`
+        # A message with a payload or a FIFO group normally takes several statements. `insert_without_write_lock`
         # writes one such message in a single statement, but is allowed only while the operation
         # runs without the database's write lock (`RUNS_WITHOUT_WRITE_LOCK`).
         inline_and_ungrouped = contents and not (messages[0].group_id or destination.is_strict_fifo)

@@ -236,10 +236,10 @@ def assign_slots(
 ) -> OperationSteps[None]:
     """Gives the slots of the keys with these names to the jobs that should have them.
 
-    `in_place` has the sequence numbers of jobs that keep their positions in their queues, because
+    `newly_due_seqs` has the sequence numbers of jobs that keep their positions in their queues, because
     they have only just become due. The other jobs have waited, and `_entry_positions` moves them.
 
-    `claiming` is the id of the queue that is being claimed from, or 0 outside a claim. Only outside
+    `claiming_queue_id` is the id of the queue that is being claimed from, or 0 outside a claim. Only outside
     a claim do waiting jobs take the slots of unstarted jobs of lower priority.
     """
     if not (sorted_names := sorted({*names})):
@@ -304,7 +304,7 @@ def _fill_free_slots(
 
 def give_slots(chosen: _KeysAndJobs, newly_due_seqs: Collection[int]) -> OperationSteps[None]:
     """Activates the chosen jobs and records their slots. A job that another transaction has locked
-    gets no slot. For `in_place`, see `assign_slots`."""
+    gets no slot. For `newly_due_seqs`, see `assign_slots`."""
     delivery_counts = yield from _activate(chosen, newly_due_seqs, standby=False)
     now: int = yield GET_TIME
     slots = []

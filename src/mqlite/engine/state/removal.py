@@ -156,7 +156,7 @@ def finish_messages(
     """Removes completed or canceled messages, and ends their jobs.
 
     If the queue retains finished messages, they are copied to `mqlite_finished` with the `reason`.
-    With `keys_only`, only messages that have an idempotency key are copied. `results` and `reports`
+    With `retain_only_with_idempotency_key`, only messages that have an idempotency key are copied. `results` and `reports`
     are keyed by sequence number, and are stored with the jobs.
     """
     not_retained = yield from finished.retain(

@@ -76,7 +76,7 @@ class SharedDatabase:
         self._mq: MQ | None = None
         self._open_lock = new_lock()
         self._services: dict[Callable[..., Any], Any] = {}
-        """The helper objects that `service` has created, by class."""
+        """The helper objects that `get_or_create_service` has created, by class."""
         if address.kind == "sqlite":
             celery_plugin.watch_django_connections()
             django_site.register_celery_file(address.location)

@@ -39,7 +39,7 @@ _SUPPORTED_ARGUMENTS: Final = (
 class QueueDeclaration:
     """A connection's declaration of a queue, kept so that the queue can be recreated.
 
-    A `temporary` queue is deleted when its mark expires (see `QueueAdmin`). An `expires_when_unused` one gets
+    A `is_temporary` queue is deleted when its mark expires (see `QueueAdmin`). An `expires_when_unused` one gets
     its mark when it is declared, and any other when it gets a consumer or a fanout binding. An
     `exclusive` queue is also deleted as soon as its consumer stops.
     """

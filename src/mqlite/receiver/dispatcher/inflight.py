@@ -32,7 +32,7 @@ _BY_SLOTS_TAKEN: Final = attrgetter("slots_in_use")
 
 
 class SlotReservation(NamedTuple):
-    """The slots reserved for one receive request. `idle` says how many of them have a handler that
+    """The slots reserved for one receive request. `idle_handlers` says how many of them have a handler that
     could start immediately.
 
     A request that adds to a partial batch has `slots=0`, because that batch already has a slot.

@@ -17,7 +17,7 @@ Terms:
   executor that runs its handlers.
 - A hint is a notification that a queue might have messages.
 - To settle a message is to store its outcome. To release it is to return it to its queue.
-- A `TimerScheduler` runs the timers of one thread, which sleeps on the event `bell`.
+- A `TimerScheduler` runs the timers of one thread, which sleeps on the event `wakeup_event`.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Dispatcher:
     thread-safe. `stop` begins a graceful shutdown (the drain), and `abandon` cuts it short.
 
     A missing queue ends the run with NotFound, unless `wait_for_queues` is set. `login` decides
-    when refused credentials end the run. `bell` is for the loop's scheduler.
+    when refused credentials end the run. `wakeup_event` is for the loop's scheduler.
     """
 
     def __init__(
@@ -228,7 +228,7 @@ class Dispatcher:
         return bool(self._inflight.end_batches((batch,)))
 
     def complete_batches(self, batches: Sequence[Batch]) -> None:
-        """A fast path for `ended` and `submit_outcomes`, for single-message batches whose handlers
+        """A fast path for `end_attempt` and `submit_outcomes`, for single-message batches whose handlers
         succeeded."""
         to_settle = []
         for batch in self._inflight.end_batches(batches):

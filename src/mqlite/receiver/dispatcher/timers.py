@@ -1,6 +1,6 @@
 """Runs several recurring functions (duties) on one thread, each when its timer is due.
 
-There are two kinds of time. `at` and `now` are milliseconds of the handle's `Clock.elapsed`, which
+There are two kinds of time. `due_at_clock_ms` and `now` are milliseconds of the handle's `Clock.elapsed`, which
 a test may control. Names that end in `_s` are real seconds of `monotonic`.
 """
 
@@ -49,8 +49,8 @@ class Timer:
     """Holds the time at which a duty is due. Any thread may set it, and each run of the duty resets
     it.
 
-    The duty is due as soon as `woken` is set, the handle's clock reaches `at`, or real time reaches
-    `at_s`.
+    The duty is due as soon as `woken` is set, the handle's clock reaches `due_at_clock_ms`, or real time reaches
+    `due_at_monotonic_s`.
     """
 
     def __init__(self, duty: TimerCallback, bell: ThreadWakeupEvent) -> None:

@@ -34,7 +34,7 @@ class OutdatedCatalogCache(Exception):
 
 
 class VersionedCatalogCache(CatalogCache):
-    """The cached queues and topics of the catalog version `catalog`. Until a version has been read,
+    """The cached queues and topics of the catalog version `catalog_version`. Until a version has been read,
     an empty cache with the version None is used."""
 
     def __init__(self, catalog: str | None) -> None:

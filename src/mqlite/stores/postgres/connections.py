@@ -58,7 +58,7 @@ Connection = psycopg.Connection[Row]
 class PostgresLocation:
     """A database on a server.
 
-    `parameters` are libpq's; they include credentials, and must never be shown. `connections` is
+    `parameters` are libpq's; they include credentials, and must never be shown. `pool_size` is
     the size of the connection pool, and `supports_prepared_statements` is whether prepared statements work.
     """
 

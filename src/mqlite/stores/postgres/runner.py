@@ -182,10 +182,10 @@ class PostgresRunner(Driver):
         """Resets the runner for one `operation`, or for an application's transaction if that is
         None. This sends nothing to the server: `begin_transaction` does.
 
-        - `alone` takes the fence exclusively.
+        - `exclusive_fence` takes the fence exclusively.
         - `lock_timeout_s` is the lock timeout, or 0 for none.
         - `locks` are locks on keys, such as FIFO groups, to take first.
-        - `unlocked` lets a send try to do everything in one autocommitted statement.
+        - `allow_autocommit_send` lets a send try to do everything in one autocommitted statement.
         - `lock_catalog_version` locks the catalogue version from the start, so that other changes to queues
           and topics must wait.
         """

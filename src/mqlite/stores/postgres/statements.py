@@ -28,7 +28,7 @@ _TABLE_NAME: Final = re.compile(r"(?<![\w\".])(mqlite_\w+)")
 class RenderedStatement(NamedTuple):
     """A statement translated for PostgreSQL.
 
-    - `lock`: the keys, such as FIFO groups, to lock before it runs.
+    - `advisory_key`: the keys, such as FIFO groups, to lock before it runs.
     - `is_exclusive`: no other transaction may write meanwhile.
     - `may_wait_for_row_lock`: it may wait for a row lock.
     - `uses_jobs_table`: it uses the jobs table.
@@ -71,7 +71,7 @@ def qualify_tables(schema: str, sql: str) -> str:
 
 @cache
 def render(schema: str, sql: Sql, async_lease_commit: bool = False) -> RenderedStatement:
-    """Applies `text` and `qualify_tables`. `async_lease_commit` is passed as `single`."""
+    """Applies `translate_with_locks` and `qualify_tables`. `async_lease_commit` is passed as `single`."""
     rendered = qualify_tables(
         schema, translate_with_locks(sql, async_lease_commit=async_lease_commit)
     )

@@ -184,7 +184,7 @@ def verify_and_record_database_path(caller: CallerConnection, path: Path) -> Non
 class ConnectionState:
     """Our state for an application's connection or SQLAlchemy engine.
 
-    - `prepared`: whether `mqlite.configure` or an integration has applied mqlite's settings to it.
+    - `is_configured`: whether `mqlite.configure` or an integration has applied mqlite's settings to it.
     - `lock`: held while an operation uses the connection.
     - `cursors`: the connection's `BufferedCursor` objects that might have unread rows.
     """

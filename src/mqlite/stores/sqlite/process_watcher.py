@@ -98,7 +98,7 @@ class ProcessWatcher:
     def poll(
         self, wait_s: float = DEFAULT_LOCK_TIMEOUT_S, *, force_all_checks: bool = True
     ) -> None:
-        """Catches up with the other processes. Unless `thorough` is set, the expensive checks run
+        """Catches up with the other processes. Unless `force_all_checks` is set, the expensive checks run
         only at intervals. Raises Unavailable."""
         if not self._check_files():
             return

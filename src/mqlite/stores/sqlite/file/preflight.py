@@ -68,7 +68,7 @@ def check_file(
 ) -> None:
     """Raises SchemaMismatch if the file must not be opened, or Unavailable if it cannot be read.
 
-    With `unfinished`, the target of an interrupted `mqlite copy` is accepted, so that the copy can
+    With `allow_unfinished_copy`, the target of an interrupted `mqlite copy` is accepted, so that the copy can
     be resumed. `in_use` means that other processes may be writing to the file.
     """
     path = location.path

@@ -61,7 +61,7 @@ class SqliteJoinedTransaction:
 
     If the connection has no transaction yet and does not autocommit, a write begins one, which the
     application must end. If threads share the connection, their operations run one at a time.
-    `admit` is called before each operation, and raises if the store accepts no work.
+    `check_store_usable` is called before each operation, and raises if the store accepts no work.
     """
 
     def __init__(
