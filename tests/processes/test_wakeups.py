@@ -24,10 +24,10 @@ def no_polling(monkeypatch):
 
 def waiting(mq, call, *arguments, **options):
     """The call, once it sleeps."""
-    before = sum(map(mq.core.store.waiters.waiting, mq.core.store.waiters.active_channels()))
+    before = sum(map(mq.core.store.waiters.count_waiters, mq.core.store.waiters.active_channels()))
     running = start(call, *arguments, **options)
     waiters = mq.core.store.waiters
-    eventually(lambda: sum(map(waiters.waiting, waiters.active_channels())) > before)
+    eventually(lambda: sum(map(waiters.count_waiters, waiters.active_channels())) > before)
     return running
 
 
