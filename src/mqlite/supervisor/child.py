@@ -10,11 +10,11 @@ from __future__ import annotations
 import _thread
 import asyncio
 import os
+import queue
 import threading
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from queue import SimpleQueue
 from typing import Any, Final, cast
 
 from mqlite.clock import SystemClock
@@ -63,7 +63,7 @@ class Child:
         self._retired = False
         """Whether this child starts no more handlers, because it is to be replaced or stopped."""
         self._last_measured_memory_bytes = 0
-        self._relayed_logs: SimpleQueue[protocol.LogRecords] = SimpleQueue()
+        self._relayed_logs: queue.SimpleQueue[protocol.LogRecords] = queue.SimpleQueue()
 
     def serve(self, mq: Any) -> None:
         """Runs sync handlers until the supervisor says to exit."""
@@ -139,11 +139,11 @@ class Child:
     def _handle_frame(self, frame: protocol.ToChild) -> None:
         batches = self._batches_by_slot
         match frame:
-            case protocol.StartJobs(queue, encoded_batches, worker_stamp):
-                self._handlers_by_queue[queue].lane.worker_stamp = worker_stamp
+            case protocol.StartJobs(queue_name, encoded_batches, worker_stamp):
+                self._handlers_by_queue[queue_name].lane.worker_stamp = worker_stamp
                 self._executor.start(
                     [
-                        self._add_batch(queue, slot_index, messages)
+                        self._add_batch(queue_name, slot_index, messages)
                         for slot_index, messages in encoded_batches
                     ]
                 )
@@ -157,10 +157,10 @@ class Child:
             case protocol.TimeOut(slot_index):
                 if batch := batches.get(slot_index):
                     self._interrupt_after_timeout(batch)
-            case protocol.DecideOutcome(queue, slot_index, messages, error):
+            case protocol.DecideOutcome(queue_name, slot_index, messages, error):
                 # The attempt has failed in another child. End it here with that error, without
                 # calling the handler, so that the application's retry rules choose the outcome.
-                batch = self._add_batch(queue, slot_index, messages)
+                batch = self._add_batch(queue_name, slot_index, messages)
                 errors = [decode_error(error)] * len(messages)
                 _run_in_new_thread(partial(self._executor.finish_attempt, batch, errors))
             case protocol.CallOnError():
@@ -171,9 +171,9 @@ class Child:
                 self._executor.interrupt_for_shutdown([*batches.values()])
 
     def _add_batch(
-        self, queue: str, slot_index: int, messages: list[protocol.EncodedMessage]
+        self, queue_name: str, slot_index: int, messages: list[protocol.EncodedMessage]
     ) -> ChildBatch:
-        lane = self._handlers_by_queue[queue].lane
+        lane = self._handlers_by_queue[queue_name].lane
         claims = self._executor.make_claims(lane, [*map(decode_message, messages)])
         for claim in cast("list[ChildClaim]", claims):
             claim.link = self._link
