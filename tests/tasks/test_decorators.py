@@ -88,6 +88,15 @@ def consumes(function):
     return wrapper
 
 
+def mentions_method(function):
+    @functools.wraps(function)
+    def wrapper(*args, **kwargs):
+        assert (lambda: kwargs.get)()("missing") is None
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
 def blocks(function):
     @functools.wraps(function)
     def wrapper(*args, **kwargs):
@@ -137,6 +146,7 @@ CALLABLES = {
     "async run by its wrapper": blocks(awaited),
     "async behind a lambda": functools.wraps(awaited)(lambda *a, **k: (0, awaited(*a, **k))[1]),
     "reads args and kwargs": shows_call(plain),
+    "mentions a method of kwargs": mentions_method(plain),
     "supplies the first": session_first(first),
     "supplies a keyword": session_by_keyword(last),
     "supplies a default": session_unless_given(last),

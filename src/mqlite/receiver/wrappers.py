@@ -269,8 +269,10 @@ def _classify_dict_use(
         case ast.Subscript(slice=key):  # kwargs[key]
             return _DictAccess.READ, key
         case ast.Attribute(attr=method):  # kwargs.method(key, ...)
-            method_arguments = getattr(parents[parent], "args", ())
-            first_argument = next(iter(method_arguments), None)
+            call = parents[parent]
+            first_argument = None
+            if isinstance(call, ast.Call) and call.func is parent and call.args:
+                first_argument = call.args[0]
             if method == "pop":
                 return _DictAccess.REMOVE, first_argument
             if method in _READ_ONLY_DICT_METHODS:
