@@ -1,7 +1,7 @@
 """Decodes JSON payloads and results to the types that programs declare.
 
-msgspec decodes most types. A *custom class* is one that msgspec cannot decode by itself, such as a
-path or a pydantic model. Throughout this file, `kind` is the type annotation to decode to.
+msgspec decodes most types. It calls a class that it cannot decode *custom*, such as a path or a
+pydantic model. Those are decoded by a hook in this module, or by pydantic.
 """
 
 from __future__ import annotations
@@ -12,19 +12,28 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
 from pathlib import PurePath
 from types import GenericAlias, UnionType
-from typing import Any, Final, Union, get_args, get_origin
+from typing import Any, Final, NamedTuple, Union, get_args, get_origin
 
 import msgspec
 
 from mqlite.errors import InvalidArgument
 
-_UNIONS: Final = (Union, UnionType)
+_UNION_ORIGINS: Final = (Union, UnionType)
 _MAX_ERROR_CHARS: Final = 500
 _QUOTED_VALUE_ERROR: Final = re.compile(
     r"(Invalid (?:enum )?value|Input tag) .*?( - at `[^`]*`| found using '\w+' does.*)?", re.DOTALL
 )
 """Matches the messages in which msgspec and pydantic quote a value that is not among the allowed
 ones. The two groups are the parts before and after that value."""
+
+
+class _MsgspecSupport(NamedTuple):
+    """How much of a type msgspec can decode."""
+
+    is_complete: bool
+    """Whether msgspec can decode the whole type without help."""
+    custom_classes: Sequence[Any] = ()
+    """The classes that msgspec needs help with. Empty if msgspec cannot inspect the type."""
 
 
 def describe_mismatch(error: Exception) -> str:
@@ -34,72 +43,74 @@ def describe_mismatch(error: Exception) -> str:
 
 
 def _describe_error(error: Exception) -> str:
-    details = getattr(error, "errors", None)
-    if details is None:
+    list_pydantic_errors = getattr(error, "errors", None)
+    if list_pydantic_errors is None:
         return _without_quoted_value(str(error))
     # The text of a pydantic error quotes the input, so build the description from its details.
-    found = details(include_input=False, include_url=False, include_context=False)
+    details = list_pydantic_errors(include_input=False, include_url=False, include_context=False)
     return "; ".join(
-        f"{'.'.join(map(str, each['loc'])) or '$'}: {_without_quoted_value(each['msg'])}"
-        for each in found
+        f"{'.'.join(map(str, detail['loc'])) or '$'}: {_without_quoted_value(detail['msg'])}"
+        for detail in details
     )
 
 
-def _without_quoted_value(problem: str) -> str:
-    if quoting := _QUOTED_VALUE_ERROR.fullmatch(problem):
-        return quoting[1] + (quoting[2] or "")
-    return problem
+def _without_quoted_value(message: str) -> str:
+    if match := _QUOTED_VALUE_ERROR.fullmatch(message):
+        before_value, after_value = match.groups(default="")
+        return before_value + after_value
+    return message
 
 
-def make_decoder(kind: Any) -> Callable[[bytes], Any]:
+def make_decoder(annotation: Any) -> Callable[[bytes], Any]:
     """Returns a function that decodes JSON to this type. Raises InvalidArgument if the type is
     unsupported."""
-    custom_classes = _custom_classes(kind)
-    if custom_classes == []:  # not None, which means that msgspec cannot inspect the type
-        return msgspec.json.Decoder(kind).decode
-    problem = (
-        f"{kind!r}; use a msgspec.Struct, a dataclass, a TypedDict, a pydantic model, or builtin"
-        " types of these"
+    support = _msgspec_support(annotation)
+    if support.is_complete:
+        return msgspec.json.Decoder(annotation).decode
+    explanation = (
+        f"{annotation!r}; use a msgspec.Struct, a dataclass, a TypedDict, a pydantic model, or"
+        " builtin types of these"
     )
-    # Prefer pydantic if the program has imported it. If it has not, or if pydantic rejects the
-    # type, msgspec can still decode it, provided that all custom classes are models or paths.
+    # Prefer pydantic if the program has imported it.
     if pydantic := sys.modules.get("pydantic"):
         try:
-            return _pydantic_decoder(kind)
+            return _pydantic_decoder(annotation)
         except pydantic.errors.PydanticUserError as error:
-            problem = error.message
-    if custom_classes and all(_is_model(each) or _is_path(each) for each in custom_classes):
-        return msgspec.json.Decoder(kind, dec_hook=_decode_custom).decode
-    raise InvalidArgument(f"type cannot be decoded from JSON: {problem}")
+            explanation = error.message
+    classes = support.custom_classes
+    if classes and all(_is_pydantic_class(each) or _is_path(each) for each in classes):
+        return msgspec.json.Decoder(annotation, dec_hook=_decode_custom).decode
+    raise InvalidArgument(f"type cannot be decoded from JSON: {explanation}")
 
 
-def make_annotation_decoder(kind: Any) -> Callable[[bytes], Any]:
-    """Like `make_decoder`, for a parameter's annotation. Raises InvalidArgument.
+def make_annotation_decoder(annotation: Any) -> Callable[[bytes], Any]:
+    """Like `make_decoder`, but for the annotations of tasks and job steps, which can be looser.
 
-    It uses pydantic only for pydantic's own types, so that the result does not depend on whether a
-    process has imported pydantic. If several members of a union accept the same JSON, the value is
-    decoded as the first of them.
+    It also accepts `object`, `Iterable`, and unions that msgspec rejects. Raises InvalidArgument.
     """
-    origin, members = get_origin(kind), get_args(kind)
-    if kind is object:
-        kind = Any
-    elif Iterable in (kind, origin):
-        kind = GenericAlias(list, members or Any)
+    origin, type_args = get_origin(annotation), get_args(annotation)
+    is_union = origin in _UNION_ORIGINS
+    if annotation is object:
+        annotation = Any
+    elif Iterable in (annotation, origin):
+        annotation = GenericAlias(list, type_args or Any)
     try:
-        custom_classes = _custom_classes(kind)
+        support = _msgspec_support(annotation)
     except InvalidArgument:
-        if origin not in _UNIONS:
+        if not is_union:
             raise
-        custom_classes = None
-    if custom_classes and all(_is_path(each) or _is_base_model(each) for each in custom_classes):
-        return msgspec.json.Decoder(kind, dec_hook=_decode_custom).decode
-    # msgspec cannot decode this union as a whole, so try its members one by one.
-    if custom_classes != [] and origin in _UNIONS and not any(map(_is_model, members)):
-        # Try paths last. A path accepts any string, and normalizes it, so it would change a string
-        # that was meant for another member.
-        ordered = sorted(members, key=_is_path)
-        return partial(_decode_with_first_match, [*map(make_annotation_decoder, ordered)])
-    return make_decoder(kind)
+        support = _MsgspecSupport(is_complete=False)
+    # Unlike `make_decoder`, prefer msgspec, so that the result does not depend on whether this
+    # process has imported pydantic.
+    classes = support.custom_classes
+    if classes and all(_is_path(each) or _is_pydantic_model(each) for each in classes):
+        return msgspec.json.Decoder(annotation, dec_hook=_decode_custom).decode
+    if is_union and not support.is_complete and not any(map(_is_pydantic_class, type_args)):
+        # Try the union's members one by one, and paths last. A path accepts any string and
+        # normalizes it, so it would change a string that was meant for another member.
+        members = sorted(type_args, key=_is_path)
+        return partial(_decode_with_first_match, [*map(make_annotation_decoder, members)])
+    return make_decoder(annotation)
 
 
 def _decode_with_first_match(decoders: Sequence[Callable[[bytes], Any]], data: bytes) -> Any:
@@ -113,67 +124,72 @@ def _decode_with_first_match(decoders: Sequence[Callable[[bytes], Any]], data: b
     raise errors[0]
 
 
-def _is_base_model(kind: Any) -> bool:
+def _is_pydantic_model(annotation: Any) -> bool:
     """Returns whether the class is a pydantic `BaseModel`, as opposed to a pydantic dataclass."""
-    return _is_model(kind) and hasattr(kind, "model_validate_json")
+    return _is_pydantic_class(annotation) and hasattr(annotation, "model_validate_json")
 
 
-def _pydantic_decoder(kind: Any) -> Callable[[bytes], Any]:
+def _pydantic_decoder(annotation: Any) -> Callable[[bytes], Any]:
     from mqlite.serialization.pydantic_models import build_json_decoder
 
-    return build_json_decoder(sys.modules["pydantic"].TypeAdapter(kind))
+    return build_json_decoder(sys.modules["pydantic"].TypeAdapter(annotation))
 
 
 _cached_pydantic_decoder: Final = cache(_pydantic_decoder)
 
 
-def _is_model(kind: Any) -> bool:
+def _is_pydantic_class(annotation: Any) -> bool:
     """Returns whether pydantic validates this class: a model or a pydantic dataclass."""
-    return hasattr(kind, "__pydantic_validator__")
+    return hasattr(annotation, "__pydantic_validator__")
 
 
-def _is_path(kind: Any) -> bool:
-    return isinstance(kind, type) and issubclass(kind, PurePath)
+def _is_path(annotation: Any) -> bool:
+    return isinstance(annotation, type) and issubclass(annotation, PurePath)
 
 
-def _decode_custom(kind: Any, value: Any) -> Any:
+def _decode_custom(annotation: Any, value: Any) -> Any:
     """Decodes a path or a pydantic model inside a type that msgspec decodes."""
-    if _is_path(kind):
+    if _is_path(annotation):
         if not isinstance(value, str):
             raise TypeError(f"Expected `str`, got `{type(value).__name__}`")
-        return kind(value)
+        return annotation(value)
     try:
-        return _cached_pydantic_decoder(kind)(msgspec.json.encode(value))
+        return _cached_pydantic_decoder(annotation)(msgspec.json.encode(value))
     except ValueError as error:
         raise ValueError(_describe_error(error)) from None
 
 
-def _custom_classes(kind: Any) -> list[Any] | None:
-    """Returns the classes inside a type that msgspec cannot decode by itself.
-
-    An empty list means that msgspec can decode the whole type. None means that the classes cannot
-    be listed: the type is itself a pydantic model, or msgspec refuses to inspect it because of a
-    custom class. Raises InvalidArgument for any other unsupported type.
-    """
-    if _is_model(kind):
-        return None
+def _msgspec_support(annotation: Any) -> _MsgspecSupport:
+    """Inspects the type. Raises InvalidArgument if msgspec rejects it for a reason other than a
+    custom class."""
+    if _is_pydantic_class(annotation):
+        return _MsgspecSupport(is_complete=False)
     try:
-        pending: list[Any] = [msgspec.inspect.type_info(kind)]
+        type_info = msgspec.inspect.type_info(annotation)
     except TypeError as error:
         if "custom type" in str(error):
-            return None
+            return _MsgspecSupport(is_complete=False)
         raise InvalidArgument(f"type cannot be decoded from JSON: {error}") from None
-    # Walk msgspec's description of the type. `seen` keeps a recursive type from looping forever.
-    found, seen = [], set()
+    custom_classes = _find_custom_classes(type_info)
+    return _MsgspecSupport(is_complete=not custom_classes, custom_classes=custom_classes)
+
+
+def _find_custom_classes(type_info: msgspec.inspect.Type) -> list[Any]:
+    """Walks msgspec's description of a type, and returns the custom classes in it."""
+    custom_classes = []
+    pending: list[Any] = [type_info]
+    seen_ids = set()  # keeps a recursive type from looping forever
     while pending:
         node = pending.pop()
+        node_class = getattr(node, "cls", None)
         if isinstance(node, list | tuple):
             pending += node
-        elif isinstance(node, msgspec.inspect.CustomType) or _is_model(getattr(node, "cls", None)):
-            found.append(node.cls)
+        elif isinstance(node, msgspec.inspect.CustomType) or _is_pydantic_class(node_class):
+            custom_classes.append(node_class)
         elif (
-            isinstance(node, msgspec.inspect.Type | msgspec.inspect.Field) and id(node) not in seen
+            isinstance(node, msgspec.inspect.Type | msgspec.inspect.Field)
+            and id(node) not in seen_ids
         ):
-            seen.add(id(node))
+            seen_ids.add(id(node))
             pending += (getattr(node, name) for name in node.__struct_fields__)
-    return found
+    return custom_classes

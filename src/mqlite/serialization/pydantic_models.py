@@ -36,37 +36,40 @@ def build_json_decoder(adapter: Any) -> Callable[[bytes], Any]:
     # lacks the `by_name` option that the translated document relies on.
     if not any(map(_is_asymmetric, schemas)) or "by_name" not in validate.__annotations__:
         return validate
-    translator = _Translator({each["ref"]: each for each in schemas if "ref" in each})
+    translator = _Translator({schema["ref"]: schema for schema in schemas if "ref" in schema})
 
-    def read(data: bytes) -> Any:
+    def decode(data: bytes) -> Any:
         try:
             document = translator.translate(adapter.core_schema, _parse(data))
         except msgspec.DecodeError:  # pydantic accepts NaN, which msgspec rejects
             return validate(data)
         return validate(msgspec.json.encode(document), by_name=True)
 
-    return read
+    return decode
 
 
 class _ModelField(NamedTuple):
     name: str
-    written: str
+    output_key: str
     """The key under which serialization writes the field."""
-    read: list[str]
+    input_keys: list[str]
     """The keys under which validation looks for the field."""
     schema: Schema
     excluded: bool
 
 
 def _nested_schemas(node: Any) -> Iterator[Schema]:
+    """Yields every schema in this part of a core schema, at any depth."""
     if isinstance(node, dict):
         is_schema = isinstance(node.get("type"), str)
         if is_schema:
             yield node
-        node = [each for key, each in node.items() if not (is_schema and key in _NON_SCHEMA_KEYS)]
-    if isinstance(node, list | tuple):
-        for each in node:
-            yield from _nested_schemas(each)
+        for key, child in node.items():
+            if not (is_schema and key in _NON_SCHEMA_KEYS):
+                yield from _nested_schemas(child)
+    elif isinstance(node, list | tuple):
+        for child in node:
+            yield from _nested_schemas(child)
 
 
 def _is_asymmetric(schema: Schema) -> bool:
@@ -76,27 +79,29 @@ def _is_asymmetric(schema: Schema) -> bool:
     # A pydantic dataclass is encoded by msgspec, which ignores aliases.
     written_without_aliases = schema["type"] == "dataclass-args"
     return bool(schema.get("computed_fields")) or any(
-        field.read != [field.written] or (written_without_aliases and field.name != field.written)
+        field.input_keys != [field.output_key]
+        or (written_without_aliases and field.name != field.output_key)
         for field in _fields(schema)
     )
 
 
 def _fields(record: Schema) -> list[_ModelField]:
     field_schemas = record["fields"]
-    named = (
+    # A dataclass lists its fields, whereas other records have a dict by name.
+    named_fields = (
         field_schemas.items()
         if isinstance(field_schemas, dict)
-        else [(each["name"], each) for each in field_schemas]
+        else [(field["name"], field) for field in field_schemas]
     )
     return [
         _ModelField(
-            name,
-            field.get("serialization_alias", name),
-            _alias_keys(field.get("validation_alias", name)),
-            field["schema"],
-            field.get("serialization_exclude", False),
+            name=name,
+            output_key=field.get("serialization_alias", name),
+            input_keys=_alias_keys(field.get("validation_alias", name)),
+            schema=field["schema"],
+            excluded=field.get("serialization_exclude", False),
         )
-        for name, field in named
+        for name, field in named_fields
     ]
 
 
@@ -109,49 +114,61 @@ def _alias_keys(alias: Any) -> list[str]:
 
 
 class _Translator(NamedTuple):
-    """Rewrites parsed JSON along a core schema. `definitions` has the schemas that others refer to,
-    by `ref`."""
+    """Rewrites parsed JSON along a core schema."""
 
     definitions: dict[str, Schema]
+    """The schemas that others refer to, by their `ref`."""
 
     def translate(self, schema: Schema, data: Any, *, in_union: bool = False) -> Any:
         """Translates `data` into the form that validation with `by_name` accepts.
 
-        `in_union` is set for the members of a union. An object is then translated only if this member
-        could have written it.
+        `in_union` is set for the members of a union. An object is then translated only if this
+        member could have written it.
         """
-        kind = schema["type"]
-        if kind == "definition-ref":
+        schema_type = schema["type"]
+        if schema_type == "definition-ref":
             return self.translate(self.definitions[schema["schema_ref"]], data, in_union=in_union)
-        if kind in _RECORD_TYPES:
+        if schema_type in _RECORD_TYPES:
             return (
                 self._translate_record(schema, data, in_union) if isinstance(data, dict) else data
             )
-        if kind == "json":
+        if schema_type == "json":
             return data if isinstance(data, str) else msgspec.json.encode(data).decode()
-        if kind == "nullable" and data is None:
+        if schema_type == "nullable" and data is None:
             return None
-        # For a union, use the first member that changes the data.
         if choices := schema.get("choices"):
-            members = choices.values() if isinstance(choices, dict) else choices
-            # A member of a union is either a schema, or a tuple of a schema and its label.
-            unlabelled = (each[0] if isinstance(each, tuple) else each for each in members)
-            results = (self.translate(each, data, in_union=True) for each in unlabelled)
-            return next((each for each in results if each != data), data)
-        if (items := schema.get("items_schema")) and isinstance(data, list):
-            # A tuple has a schema for each position; the last schema covers all further items.
-            items = items if isinstance(items, list) else [items]
-            return [
-                self.translate(items[min(index, len(items) - 1)], each, in_union=in_union)
-                for index, each in enumerate(data)
-            ]
-        if (values := schema.get("values_schema")) and isinstance(data, dict):
+            return self._translate_union(choices, data)
+        if (items_schema := schema.get("items_schema")) and isinstance(data, list):
+            return self._translate_items(items_schema, data, in_union)
+        if (values_schema := schema.get("values_schema")) and isinstance(data, dict):
             return {
-                key: self.translate(values, each, in_union=in_union) for key, each in data.items()
+                key: self.translate(values_schema, value, in_union=in_union)
+                for key, value in data.items()
             }
         # Other schemas, such as a default or a validator function, may wrap an inner schema.
         inner = schema.get("schema") or schema.get("json_schema") or schema.get("lax_schema")
         return self.translate(inner, data, in_union=in_union) if inner else data
+
+    def _translate_union(self, choices: dict[Any, Any] | list[Any], data: Any) -> Any:
+        """Returns the translation by the first member of the union that changes the data."""
+        members = choices.values() if isinstance(choices, dict) else choices
+        for member in members:
+            # A member is either a schema, or a tuple of a schema and its label.
+            member_schema = member[0] if isinstance(member, tuple) else member
+            translated = self.translate(member_schema, data, in_union=True)
+            if translated != data:
+                return translated
+        return data
+
+    def _translate_items(
+        self, items_schema: Schema | list[Schema], items: list[Any], in_union: bool
+    ) -> list[Any]:
+        # A tuple has a schema for each position; the last schema covers all further items.
+        schemas = items_schema if isinstance(items_schema, list) else [items_schema]
+        return [
+            self.translate(schemas[min(index, len(schemas) - 1)], item, in_union=in_union)
+            for index, item in enumerate(items)
+        ]
 
     def _translate_record(
         self, schema: Schema, data: dict[str, Any], in_union: bool
@@ -159,32 +176,42 @@ class _Translator(NamedTuple):
         """Drops an object's computed fields, and moves each other field to a key that validation
         reads."""
         fields = _fields(schema)
-        computed = {
-            each.get("alias", each["property_name"]) for each in schema.get("computed_fields", ())
+        computed_keys = {
+            field.get("alias", field["property_name"])
+            for field in schema.get("computed_fields", ())
         }
-        if in_union and not _could_write(fields, computed, data):
+        if in_union and not _could_have_written(fields, computed_keys, data):
             return data
-        read_keys = {key for field in fields for key in field.read}
+        all_input_keys = {key for field in fields for key in field.input_keys}
         translated = {
-            key: each for key, each in data.items() if key in read_keys or key not in computed
+            key: value
+            for key, value in data.items()
+            if key in all_input_keys or key not in computed_keys
         }
         for field in fields:
-            # If validation would not find the field, move it from its written key to its name.
-            # Leave it in place if another field is read from that key.
-            key = next((each for each in field.read if each in data), field.name)
-            if key not in data and field.written in translated and field.written not in read_keys:
-                translated[key] = translated.pop(field.written)
-            if key in translated:
-                translated[key] = self.translate(field.schema, translated[key])
+            # Validation tries the field's input keys in order, and then its name.
+            read_key = next((key for key in field.input_keys if key in data), field.name)
+            # A value must stay in place if any field is read from its key.
+            can_move = field.output_key in translated and field.output_key not in all_input_keys
+            if read_key not in data and can_move:
+                translated[read_key] = translated.pop(field.output_key)
+            if read_key in translated:
+                translated[read_key] = self.translate(field.schema, translated[read_key])
         return translated
 
 
-def _could_write(fields: list[_ModelField], computed: set[str], data: dict[str, Any]) -> bool:
+def _could_have_written(
+    fields: list[_ModelField], computed_keys: set[str], data: dict[str, Any]
+) -> bool:
     """Returns whether this record type could have written `data`: all the keys that it writes are
     present, and each of its `Literal` fields has an allowed value."""
-    written = [field for field in fields if not field.excluded]
-    if not data.keys() >= computed | {field.written for field in written}:
+    written_fields = [field for field in fields if not field.excluded]
+    written_keys = computed_keys | {field.output_key for field in written_fields}
+    if not data.keys() >= written_keys:
         return False
-    # The schema of a `Literal` lists its values under "expected". It may be inside a wrapper.
-    tags = ((f.written, f.schema.get("schema", f.schema).get("expected")) for f in written)
-    return all(data[key] in allowed for key, allowed in tags if allowed)
+    for field in written_fields:
+        # The schema of a `Literal` lists its values under "expected". It may be inside a wrapper.
+        allowed_values = field.schema.get("schema", field.schema).get("expected")
+        if allowed_values and data[field.output_key] not in allowed_values:
+            return False
+    return True

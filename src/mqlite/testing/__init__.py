@@ -77,8 +77,7 @@ def open_app(
     with ExitStack() as stack:
         test_mq = mq or stack.enter_context(open_memory())
         if isinstance(test_mq.clock, _OffsetClock):  # the handle comes from `open_file`
-            # When the block ends, release the file for the next test. The handle reopens the file
-            # if the handle is used again.
+            # Close the file when the block ends, so that the next test can use it.
             stack.callback(test_mq.opened.close_until_next_use)
         # Raise the handle's limit on result sizes to the app's, and restore it when the block ends.
         sender = test_mq.core.sender
@@ -87,7 +86,7 @@ def open_app(
         if empty:
             apps.clear_app_queues(app, test_mq)
         stack.enter_context(
-            apps.use_inline_connection(app, test_mq, raise_errors=raise_errors, hooks=hooks)
+            apps.use_inline_connection(app, test_mq, raise_errors=raise_errors, run_hooks=hooks)
         )
         yield test_mq
 
@@ -100,7 +99,7 @@ def enqueued(task: Task[..., Any, Any]) -> list[dict[str, Any]]:
     """
     if not isinstance(task, Task):
         raise InvalidArgument(f"enqueued takes a task, got {type(task).__name__}")
-    return apps.require_inline_connection(task._app).enqueued(task)
+    return apps.require_inline_connection(task._app).list_enqueued_arguments(task)
 
 
 class _OffsetClock(ManualClock):
@@ -108,14 +107,14 @@ class _OffsetClock(ManualClock):
 
     def __init__(self) -> None:
         self._system = SystemClock()
-        self._offset = 0
+        self._offset_ms = 0
         super().__init__(self._system.now())
 
     def now(self) -> int:
-        return self._system.now() + self._offset
+        return self._system.now() + self._offset_ms
 
     def set(self, now: int) -> int:
-        self._offset = now - self._system.now()
+        self._offset_ms = now - self._system.now()
         return super().set(now)
 
     def advance(self, ms: int) -> int:
@@ -123,16 +122,18 @@ class _OffsetClock(ManualClock):
 
 
 def later(mq: Embedded | AsyncEmbedded | App, duration: Duration) -> None:
-    """Advance the clock and run what falls due: schedules, lease expiry and time to live."""
-    if isinstance(mq, App):
-        mq = apps.require_inline_connection(mq).embedded
-    clock = mq.clock
+    """Advance the clock and run what falls due: schedules, lease expiry and time to live.
+
+    `mq` is a test database, or an app inside `open_app`.
+    """
+    handle = apps.require_inline_connection(mq).embedded if isinstance(mq, App) else mq
+    clock = handle.clock
     if not isinstance(clock, ManualClock):
         raise InvalidArgument(
             "mq has no ManualClock; open it with open_memory, open_file or clock="
         )
     clock.advance(to_ms(duration, "duration"))
-    mq.core.store.maintain()
+    handle.core.store.maintain()
 
 
 def drain(mq: Embedded, queue: str, handler: Handler, **options: Unpack[ReceiverOptions]) -> Counts:
@@ -142,10 +143,10 @@ def drain(mq: Embedded, queue: str, handler: Handler, **options: Unpack[Receiver
     Without a retry delay, a failing message is handled again until it is dead-lettered.
     """
     require_sync_handle(mq, suggested_method="drain_async")
-    inline = InlineRunner(mq, _require_sync(_queue_handler(queue, handler, options)))
-    while inline.handle_next_batch():
+    runner = InlineRunner(mq, _require_sync_handler(_make_queue_handler(queue, handler, options)))
+    while runner.handle_next_batch():
         pass
-    return inline.counts
+    return runner.counts
 
 
 async def drain_async(
@@ -154,10 +155,10 @@ async def drain_async(
     """`drain` for an async handle. The handler may be sync or async."""
     require_async_handle(mq, suggested_method="drain")
     with mq.blocking() as sync_mq:
-        inline = InlineRunner(sync_mq, _queue_handler(queue, handler, options), mq)
-        while await inline.handle_next_batch_async():
+        runner = InlineRunner(sync_mq, _make_queue_handler(queue, handler, options), mq)
+        while await runner.handle_next_batch_async():
             pass
-    return inline.counts
+    return runner.counts
 
 
 def work(mq: Embedded | App, workers: Workers | None = None) -> dict[str, Counts]:
@@ -174,11 +175,11 @@ def work(mq: Embedded | App, workers: Workers | None = None) -> dict[str, Counts
     require_sync_handle(mq, suggested_method="work_async")
     workers = workers or mq.workers
     queue_handlers = workers.prepare()
-    run_requests(mq, workers.establish(mq))
-    inlines = [InlineRunner(mq, _require_sync(each)) for each in queue_handlers]
-    while any(inline.handle_next_batch() for inline in inlines):
+    run_requests(mq, workers.establish(mq))  # creates the declared schedules
+    runners = [InlineRunner(mq, _require_sync_handler(each)) for each in queue_handlers]
+    while any(runner.handle_next_batch() for runner in runners):
         pass
-    return {inline.queue: inline.counts for inline in inlines}
+    return {runner.queue: runner.counts for runner in runners}
 
 
 async def work_async(mq: AsyncEmbedded | App, workers: Workers | None = None) -> dict[str, Counts]:
@@ -188,30 +189,29 @@ async def work_async(mq: AsyncEmbedded | App, workers: Workers | None = None) ->
     require_async_handle(mq, suggested_method="work")
     workers = workers or mq.workers
     queue_handlers = workers.prepare()
-    await run_requests_async(mq, workers.establish(mq))
+    await run_requests_async(mq, workers.establish(mq))  # creates the declared schedules
     with mq.blocking() as sync_mq:
-        inlines = [InlineRunner(sync_mq, each, mq) for each in queue_handlers]
-        while await _run_one(inlines):
+        runners = [InlineRunner(sync_mq, each, mq) for each in queue_handlers]
+        while await _handle_next_batch_of_any(runners):
             pass
-    return {inline.queue: inline.counts for inline in inlines}
+    return {runner.queue: runner.counts for runner in runners}
 
 
-async def _run_one(inlines: list[InlineRunner]) -> bool:
+async def _handle_next_batch_of_any(runners: list[InlineRunner]) -> bool:
     """Handles one message or batch from the first queue that has one. Returns whether any queue had
     one."""
-    for inline in inlines:
-        if await inline.handle_next_batch_async():
+    for runner in runners:
+        if await runner.handle_next_batch_async():
             return True
     return False
 
 
-def _queue_handler(queue: str, handler: Handler, options: ReceiverOptions) -> QueueHandler:
-    return QueueHandler(
-        QueueLane(validate_receiver_options(queue, options), PoolSettings()), handler
-    )
+def _make_queue_handler(queue: str, handler: Handler, options: ReceiverOptions) -> QueueHandler:
+    settings = validate_receiver_options(queue, options)
+    return QueueHandler(QueueLane(settings, PoolSettings()), handler)
 
 
-def _require_sync(queue_handler: QueueHandler) -> QueueHandler:
+def _require_sync_handler(queue_handler: QueueHandler) -> QueueHandler:
     if queue_handler.is_async:
         raise InvalidArgument("handler is a coroutine function; use the _async helper")
     return queue_handler

@@ -1,13 +1,14 @@
-"""Runs handlers on the test's own thread, one message at a time.
+"""Runs a queue's handler on the test's own thread, without a worker.
 
-A claim is one leased message, and a batch is the claims of one handler call. A batch without claims
-means that no message was due.
+Each call receives one batch, which is the messages for one handler call: usually just one. It runs
+the handler, and then settles each message, which stores its outcome as a worker would. A `Claim` is
+one received message with its lease.
 """
 
 from __future__ import annotations
 
 import asyncio
-from typing import Literal
+from typing import Final
 
 from mqlite.errors import InvalidArgument, LockLost
 from mqlite.queue import MQ, AsyncMQ
@@ -21,6 +22,9 @@ from mqlite.receiver.reports import Counts
 from mqlite.receiver.state import Batch, Claim
 from mqlite.types.activity import AttemptReport
 from mqlite.types.limits import MAX_RECEIVE_BATCH
+
+_UNTIMED: Final = 0
+"""Stands in for the times of a handler call, which only a real worker measures."""
 
 
 class InlineRunner:
@@ -42,75 +46,83 @@ class InlineRunner:
     def handle_next_batch(self) -> bool:
         """Handles the next message or batch. Returns whether there was one."""
         batch = self._receive_batch()
+        if batch is None:
+            return False
         if not _has_async_handler(batch):
-            return bool(batch.claims) and self._settle_batch(batch, self._handler.call(batch))
-        if asyncio._get_running_loop() is not None:
+            results = self._handler.call(batch)
+        elif asyncio._get_running_loop() is None:
+            results = asyncio.run(
+                self._handler.call_async(batch, error_to_result=lambda error: error)
+            )
+        else:
             self._mq.release(self.queue, *batch.claims[0].lease)
             raise InvalidArgument("an event loop is running; await work_async or aresult")
-        return self._settle_batch(
-            batch, asyncio.run(self._handler.call_async(batch, lambda error: error))
-        )
+        self._settle_batch(batch, results)
+        return True
 
     async def handle_next_batch_async(self, *, in_thread: bool = False) -> bool:
-        """Like `handle_next_batch`, but awaits an async handler. `in_thread` runs a plain function in a thread,
-        so that it can start its own event loop."""
+        """Like `handle_next_batch`, but awaits an async handler. `in_thread` runs a sync handler in
+        a thread, so that it can start its own event loop."""
         batch = self._receive_batch()
+        if batch is None:
+            return False
         if _has_async_handler(batch):
-            return self._settle_batch(
-                batch, await self._handler.call_async(batch, lambda error: error)
-            )
-        if batch.claims and in_thread:
-            return self._settle_batch(batch, await asyncio.to_thread(self._handler.call, batch))
-        return bool(batch.claims) and self._settle_batch(batch, self._handler.call(batch))
+            results = await self._handler.call_async(batch, error_to_result=lambda error: error)
+        elif in_thread:
+            results = await asyncio.to_thread(self._handler.call, batch)
+        else:
+            results = self._handler.call(batch)
+        self._settle_batch(batch, results)
+        return True
 
-    def _receive_batch(self) -> Batch:
-        lane = self._handler.lane
+    def _receive_batch(self) -> Batch | None:
+        """Returns the next batch, or None if no message is due."""
+        lane = self._handler.lane  # the queue's settings and state
         batch_size = min(lane.settings.batch or 1, MAX_RECEIVE_BATCH)
         messages = self._mq.receive(self.queue, max_messages=batch_size)
-        return Batch(lane, self._handler.make_claims(messages, self._mq, self._async_mq), 0)
+        claims = self._handler.make_claims(messages, self._mq, self._async_mq)
+        return Batch(lane, claims, claimed_at=_UNTIMED) if claims else None
 
-    def _settle_batch(self, batch: Batch, results: list[HandlerResult]) -> Literal[True]:
-        """Settles the batch, given the handler's result for each message: an outcome or an
-        exception. An exception that would stop a worker, such as SystemExit, is then raised again.
-
-        It always returns True, which `handle_next_batch` passes on to say that it has handled a batch.
-        """
+    def _settle_batch(self, batch: Batch, results: list[HandlerResult]) -> None:
+        """Settles the batch, given the handler's result for each message."""
         for claim, outcome in self._handler.resolve_outcomes(batch, results):
-            self._settle(
-                claim,
-                outcome,
-                build_attempt_report(batch, claim.message, 0, claim.exception_details),
+            report = build_attempt_report(
+                batch, claim.message, ended_at=_UNTIMED, error_details=claim.exception_details
             )
-        for each in results:
-            if not isinstance(each, Exception):
-                raise each
-        return True
+            self._settle(claim, outcome, report)
+        # Every result is an exception object, because `Outcome` subclasses `Exception`. Raise only
+        # those that would stop a worker, such as SystemExit.
+        for result in results:
+            if not isinstance(result, Exception):
+                raise result
 
     def _settle(self, claim: Claim, outcome: Outcome, report: AttemptReport) -> None:
         send_replies(self._mq, [claim])
-        if claim.settled:  # the message was settled before the handler returned
-            self._report_settled(claim, claim.outcome, dead=claim.is_dead_lettered)
+        if claim.settled:  # before the handler returned
+            self._report_settled(claim, claim.outcome, is_dead_letter=claim.is_dead_lettered)
             return
         try:
-            if not claim.try_begin_settlement():  # acquires the right to settle the message
+            if not claim.try_begin_settlement():
                 raise LockLost(f"the lease on {claim} expired")
-            dead = settle(self._mq, claim.queue, claim.lease, outcome, claim.result, report)
+            is_dead_letter = settle(
+                self._mq, claim.queue, claim.lease, outcome, claim.result, report
+            )
         except LockLost as error:
             self._reporter.increment_count("lost")
             self._reporter.report_message_error("lease lost", error, claim.message)
         else:
             claim.confirm_settlement()
-            self._report_settled(claim, outcome, dead=dead)
+            self._report_settled(claim, outcome, is_dead_letter=is_dead_letter)
 
-    def _report_settled(self, claim: Claim, outcome: Outcome, *, dead: bool) -> None:
+    def _report_settled(self, claim: Claim, outcome: Outcome, *, is_dead_letter: bool) -> None:
+        """Counts the outcome. For a dead letter, logs the reason and tells a waiting sender."""
         self._reporter.increment_count(outcome.counted_as)
-        if dead:
+        if is_dead_letter:
             self._reporter.report_dead_letter(claim.message, outcome.why)
             claim.reply = build_error_reply(claim.message, outcome.why)
             send_replies(self._mq, [claim])
 
 
 def _has_async_handler(batch: Batch) -> bool:
-    """Returns whether the batch has messages, and they are for an async handler. Such a handler
-    gets its messages as `AsyncDelivery` objects."""
-    return bool(batch.claims) and isinstance(batch.claims[0].message, AsyncDelivery)
+    """Only an async handler gets its messages as `AsyncDelivery` objects."""
+    return isinstance(batch.claims[0].message, AsyncDelivery)

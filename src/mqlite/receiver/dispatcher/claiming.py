@@ -1,13 +1,9 @@
-"""Claims (receives and leases) messages for all queues of a dispatcher.
+"""Sends the dispatcher's receive requests, and passes the received messages on to their handlers.
 
-A receive request is sent whenever a queue has a free slot and might have messages.
-
-Terms:
-- A `Claim` is one leased message, and a `Batch` is the messages of one handler call.
-- A slot is the capacity for one handler call, and a lane is the dispatcher's state for one queue.
-- A hint is a notification that a queue might have messages.
-- Messages come from a store in this process, or from a `remote` broker over HTTP.
-- A message is on its final delivery if one more failure would make it a dead letter.
+A request goes out whenever a queue might have messages and has a free slot, which is the capacity
+for one handler call. Each received message is leased, and is tracked as a `Claim`. The claims for
+one handler call form a `Batch`. The requests go either to a database that this process has opened,
+or to a remote broker over HTTP.
 """
 
 from __future__ import annotations
@@ -23,7 +19,8 @@ from mqlite.api.messages import Message
 from mqlite.errors import Closed, MqliteError, NotFound, Unsupported
 from mqlite.receiver.backoff import backoff_ms, is_permanent
 from mqlite.receiver.dispatcher.hints import QueueHints
-from mqlite.receiver.dispatcher.inflight import InFlight, SlotReservation, partial_batch_deadline
+from mqlite.receiver.dispatcher.inflight import InFlight, SlotReservation
+from mqlite.receiver.dispatcher.slots import partial_batch_deadline
 from mqlite.receiver.dispatcher.timers import TimerScheduler
 from mqlite.receiver.state import Batch, Claim
 from mqlite.requests.receiving import Receive
@@ -40,46 +37,43 @@ _MAX_LISTED_QUEUES: Final = 100
 
 
 class _PendingReceive:
-    """A receive request for reserved slots, kept until it succeeds.
-
-    It requests `max_messages` messages, and accepts at most `max_final` on their final delivery.
-    Retries use the same `id`, so that after a lost response the broker returns the same messages.
-    """
+    """A receive request whose slots are reserved. It is kept for retries until it succeeds."""
 
     def __init__(self, reservation: SlotReservation, now: int, *, remote: bool) -> None:
         self.reservation = reservation
         self.lane = lane = reservation.lane
-        self.filling = lane.partial_batch
-        """The partial batch that this request adds to, if any."""
-        self.id = secrets.token_hex(16) if remote else ""
-        self.failures = self.retry_at = 0
-        # `batch_size` is 0 if the handler takes single messages. `idle` is the number of handlers
-        # that could start immediately.
-        batch_size, idle = lane.settings.batch, reservation.idle_handlers
-        self.singly = lane.group.executor.runs_in_dispatcher_process and not batch_size
-        """Whether to claim at most one final delivery at a time. That is needed if handlers run in
-        the dispatcher's process, where one handler could crash it before the next has started."""
-        if self.filling is None:
+        """The settings and state of the queue to receive from."""
+        self.partial_batch = lane.partial_batch
+        """A batch that is not full yet, and to which this request adds messages."""
+        self.attempt_id = secrets.token_hex(16) if remote else ""
+        """The same in each retry, so that the broker repeats a response that was lost."""
+        self.failures = 0
+        self.retry_at = 0
+
+        batch_size = lane.settings.batch  # 0 if the handler takes single messages
+        idle_handlers = reservation.idle_handlers
+        if self.partial_batch is None:
             self.max_messages = min(batch_size or reservation.slots, MAX_RECEIVE_BATCH)
-            self.wait_ms = lane.settings.wait_ms if idle else 0
+            self.wait_ms = lane.settings.wait_ms if idle_handlers else 0
         else:
-            self.max_messages = min(batch_size - len(self.filling.claims), MAX_RECEIVE_BATCH)
+            self.max_messages = min(batch_size - len(self.partial_batch.claims), MAX_RECEIVE_BATCH)
             self.wait_ms = min(max(partial_batch_deadline(lane) - now, 0), lane.settings.wait_ms)
-        # A message on its final delivery is claimed only for an idle handler. If it were prefetched
-        # and this process were killed, it would become a dead letter without ever having been
-        # started. This limit does not apply to a handler that takes batches.
+
+        # A message on its last allowed delivery becomes a dead letter if this process dies. So
+        # accept such a message only if its handler can start immediately.
+        self.crash_kills_dispatcher = lane.group.executor.runs_in_dispatcher_process
         if batch_size:
-            self.max_final = self.max_messages
+            self.max_last_deliveries = self.max_messages  # a batch handler accepts any number
+        elif self.crash_kills_dispatcher:
+            # One handler could crash this process before the next one has started.
+            self.max_last_deliveries = min(idle_handlers, 1)
         else:
-            self.max_final = min(idle, 1) if self.singly else idle
+            self.max_last_deliveries = idle_handlers
 
 
 class Claimer:
-    """Sends one receive request each time that `timer` is due.
-
-    It passes the new claims to `track_claims`, each batch that is ready for a handler to `begin`,
-    and a permanent error to `fail`. With `wait_for_queues`, a missing queue is not an error.
-    """
+    """Sends one receive request each time that `timer` is due. With `wait_for_queues`, a missing
+    queue is not an error."""
 
     def __init__(
         self,
@@ -88,43 +82,48 @@ class Claimer:
         hints: QueueHints,
         scheduler: TimerScheduler,
         track_claims: Callable[[Sequence[Claim]], None],
-        begin: Callable[[list[Batch]], None],
-        fail: Callable[[BaseException], None],
+        start_or_release: Callable[[list[Batch]], None],
+        stop_with_error: Callable[[BaseException], None],
         *,
         wait_for_queues: bool,
     ) -> None:
-        self.timer = scheduler.add(self._receive_once)
+        self.timer = scheduler.add(self._on_timer)
         self._mq = mq
         self._remote = mq.remote
         self._now = mq.clock.elapsed
         self._inflight = inflight
+        """Counts the slots, and chooses the queue to receive from."""
         self._hints = hints
+        """Notices when an empty queue gets messages."""
         self._track_claims = track_claims
-        self._begin = begin
-        self._fail = fail
+        self._start_or_release = start_or_release
+        """Starts the handlers of batches. During a shutdown, it releases their messages instead."""
+        self._stop_with_error = stop_with_error
         self._wait_for_queues = wait_for_queues
-        queues = [*inflight.groups[0].lanes]
-        self._long_polls = mq.remote and len(queues) == 1
+        queues = [*inflight.lanes]
+        self._uses_long_polls = mq.remote and len(queues) == 1
         """Whether the receive requests themselves wait for messages. With several queues they
         cannot, because waiting on one queue would delay the others."""
-        lists_queues = len(queues) > 1 and not (mq.remote and len(queues) > _MAX_LISTED_QUEUES)
-        self._served_queues = queues if lists_queues else []
-        """The worker's queues if there are several, which each request lists. If their jobs share a
-        concurrency limit, the store uses the list to decide which queue's job runs next."""
+        too_many_to_list = mq.remote and len(queues) > _MAX_LISTED_QUEUES
+        self._served_queues = queues if len(queues) > 1 and not too_many_to_list else []
+        """The worker's queues, which each request lists. If their jobs share a concurrency limit,
+        the database uses the list to decide which queue's job runs next."""
         self._pending: _PendingReceive | None = None
-        # `_is_old_broker` is set once the broker has rejected the newer fields of `Receive`.
-        # `_in_outage` is set from a reported failure until the next successful request.
-        self._is_old_broker = self._in_outage = self._stopped = False
+        self._is_old_broker = False
+        """Set once the broker has rejected the newer fields of `Receive`."""
+        self._in_outage = False
+        """Set from a reported failure until the next successful request."""
+        self._stopped = False
         self._request_began_s = 0.0
         self._responded = threading.Event()
-        """Cleared while a request to a broker is in progress, which began at `_request_began_s`."""
+        """Cleared while a request to a broker is in progress."""
 
     @property
     def waits_for_response(self) -> bool:
         return self._pending is not None
 
     def stop(self) -> None:
-        """Stops claiming, and interrupts a long poll in progress. Returns immediately."""
+        """Stops receiving, and interrupts a long poll in progress. Returns immediately."""
         if self._stopped:
             return
         self._stopped = True
@@ -134,7 +133,7 @@ class Claimer:
             new_daemon_thread(self._interrupt_poll, "mqlite closing").start()
 
     def _interrupt_poll(self) -> None:
-        """Interrupts the long poll by closing `hints.claims`, the handle that sent it.
+        """Interrupts the long poll by closing the connection that sent it.
 
         This runs in its own thread, because closing may wait for a connection attempt. It first
         gives the poll time to reach the broker. Otherwise the request in `_recover_claimed` could
@@ -143,71 +142,76 @@ class Claimer:
         self._responded.wait(max(self._request_began_s + _POLL_HEAD_START_S - time.monotonic(), 0))
         self._hints.claim_handle.close()
 
-    def _receive_once(self, now: int) -> int:
+    def _on_timer(self, now: int) -> int:
         """Sends or retries one receive request. Returns when to run again; 0 means immediately."""
         if self._pending is None and (reservation := self._inflight.reserve_slots()):
             self._pending = _PendingReceive(reservation, now, remote=self._remote)
+        pending = self._pending
         request_finished = False
-        if (pending := self._pending) is not None and (self._stopped or pending.retry_at <= now):
-            request_finished = self._claim(pending)
-        self._hints.forward_unused_wakeups()  # give unused hints to other receivers
-        if self._pending is not None:
+        if pending is not None and (self._stopped or pending.retry_at <= now):
+            request_finished = self._receive_and_start(pending)
+        self._hints.forward_unused_wakeups()
+        if self._pending is not None:  # the request has failed, and waits for its retry
             return 0 if self._stopped else self._pending.retry_at
         if self._stopped:
-            self._begin(
-                self._inflight.take_partial_batches()
-            )  # `begin` releases them, as we are stopping
-        return (
-            0
-            if request_finished and self._inflight.has_ready_queues
-            else self._inflight.earliest_partial_batch_deadline()
-        )
+            self._start_or_release(self._inflight.take_partial_batches())
+        if request_finished and self._inflight.has_ready_queues:
+            return 0
+        return self._inflight.earliest_partial_batch_deadline()
 
-    def _claim(self, pending: _PendingReceive) -> bool:
-        """Receives messages for the reserved slots. Returns False if the request must be
-        retried."""
-        lane, claims = pending.lane, []
+    def _receive_and_start(self, pending: _PendingReceive) -> bool:
+        """Receives messages and starts their handlers. Returns False if a retry is needed."""
+        lane = pending.lane
+        claims = []
         try:
-            if (messages := self._receive(pending)) is None:
+            messages = self._receive_or_schedule_retry(pending)
+            if messages is None:
                 return False
             claims = lane.group.executor.make_claims(lane, messages) if messages else []
         except BaseException as error:
             lane.reporter.report_queue_error("stopped receiving from", error)
-            self._fail(error)
+            self._stop_with_error(error)
         for claim in claims:
             claim.lane = lane
         self._pending = None
-        self._batch_and_start(pending, claims)
+        if lane.settings.batch:
+            self._collect_into_batch(pending, claims)
+        else:
+            self._start_individually(pending, claims)
         return True
 
-    def _batch_and_start(self, pending: _PendingReceive, claims: list[Claim]) -> None:
-        """Puts new claims into batches and starts them. A partial batch is kept until it is full or
-        its `batch_wait` has passed."""
-        lane, batch, now = pending.lane, pending.filling, self._now()
-        batch_size, batches = lane.settings.batch, []
-        # Add the claims to the partial batch. Create new batches if there is none, or if a shutdown
-        # has released it.
-        if batch is None or not self._inflight.add_to_partial_batch(batch, claims):
-            parts = [claims] if batch_size and claims else [[claim] for claim in claims]
-            batches = [Batch(lane, part, now) for part in parts]
-            self._inflight.assign_slots(
-                pending.reservation, batches, crash_kills_dispatcher=pending.singly
-            )
-            batch = batches[0] if batch_size and batches else None
+    def _start_individually(self, pending: _PendingReceive, claims: list[Claim]) -> None:
+        """Starts one handler call for each claim."""
+        now = self._now()
+        batches = [Batch(pending.lane, [claim], now) for claim in claims]
+        self._inflight.assign_slots(
+            pending.reservation, batches, protect_last_delivery=pending.crash_kills_dispatcher
+        )
         self._track_claims(claims)
-        if batch_size:
-            if batch is not None and len(batch.claims) < batch_size:
-                # The batch is not full. Make it the lane's partial batch (`set_partial_batch`) if the queue
-                # returned all that was requested, or if there is still time to wait.
-                may_have_more = len(claims) == pending.max_messages
-                if may_have_more or now < batch.claimed_at + lane.settings.batch_wait_ms:
-                    self._inflight.set_partial_batch(lane, batch)
-                    return
-            self._inflight.set_partial_batch(lane, None)  # the lane has no partial batch any more
-            batches = [batch] if batch else []
-        self._begin(batches)
+        self._start_or_release(batches)
 
-    def _receive(self, pending: _PendingReceive) -> list[Message] | None:
+    def _collect_into_batch(self, pending: _PendingReceive, claims: list[Claim]) -> None:
+        """Adds the claims to the queue's batch, and starts it unless it should wait for more."""
+        lane = pending.lane
+        now = self._now()
+        batch = pending.partial_batch
+        # Create a new batch if there is none, or if a shutdown has released it.
+        if batch is None or not self._inflight.add_to_partial_batch(batch, claims):
+            batch = Batch(lane, claims, now) if claims else None
+            self._inflight.assign_slots(
+                pending.reservation, [batch] if batch else [], protect_last_delivery=False
+            )
+        self._track_claims(claims)
+        if batch is not None and len(batch.claims) < lane.settings.batch:
+            queue_may_have_more = len(claims) == pending.max_messages
+            has_time_to_wait = now < batch.claimed_at + lane.settings.batch_wait_ms
+            if queue_may_have_more or has_time_to_wait:
+                self._inflight.set_partial_batch(lane, batch)
+                return
+        self._inflight.set_partial_batch(lane, None)
+        self._start_or_release([batch] if batch else [])
+
+    def _receive_or_schedule_retry(self, pending: _PendingReceive) -> list[Message] | None:
         """Returns the messages, or None after a transient error. Raises permanent errors."""
         lane = pending.lane
         self._request_began_s = time.monotonic()
@@ -217,12 +221,12 @@ class Claimer:
         if self._remote:
             self._responded.clear()
         try:
-            messages = self._request(pending)
+            messages = self._send_request(pending)
         except MqliteError as error:
             if self._wait_for_queues and isinstance(error, NotFound):
                 self._hints.on_queue_missing(lane)
                 return []
-            self._on_failure(pending, error)
+            self._schedule_retry_or_raise(pending, error)
             return None
         finally:
             if self._remote:
@@ -231,30 +235,27 @@ class Claimer:
             self._in_outage = False
             lane.reporter.log(logging.WARNING, "receiving from %r again", lane.queue)
         self._hints.on_queue_found(lane)
-        # Send another request without waiting for a hint in three cases:
-        # - The requests are long polls, which take the place of hints.
-        # - The response was full, so more messages are likely. A request to a store for a single
-        #   message is exempt: the store sends a hint if any are left.
-        # - The request excluded final deliveries, so such messages might have been left behind.
-        got_full_response = len(messages) == pending.max_messages and (
-            self._remote or pending.max_messages > 1
-        )
-        if self._long_polls or got_full_response or not pending.max_final:
+        # Decide whether to receive from this queue again, or to wait for a hint. After a request
+        # for one message, a local database sends a hint if more are left, but a broker does not.
+        got_full_response = len(messages) == pending.max_messages
+        more_are_likely = got_full_response and (self._remote or pending.max_messages > 1)
+        may_have_skipped_messages = pending.max_last_deliveries == 0
+        if self._uses_long_polls or more_are_likely or may_have_skipped_messages:
             self._inflight.mark_queues_ready([lane.queue])
         else:
             self._hints.on_queue_emptied()
         return messages
 
-    def _request(self, pending: _PendingReceive) -> list[Message]:
+    def _send_request(self, pending: _PendingReceive) -> list[Message]:
         """Sends the receive request. If an older broker rejects the newer fields, it is sent again
         without them."""
-        # During an outage the request does not long-poll, so that the recovery is logged
-        # immediately.
+        # Do not wait during an outage, so that the recovery is logged immediately.
+        should_wait = self._uses_long_polls and not self._in_outage
         request = Receive(
             queue=pending.lane.queue,
             max_messages=pending.max_messages,
-            wait_time_ms=pending.wait_ms if self._long_polls and not self._in_outage else 0,
-            receive_attempt_id=pending.id,
+            wait_time_ms=pending.wait_ms if should_wait else 0,
+            receive_attempt_id=pending.attempt_id,
         )
         if not self._is_old_broker:
             request.report_due = True  # include when each message became due
@@ -262,23 +263,21 @@ class Claimer:
             request.strict_order = bool(self._served_queues) and self._inflight.strict_order
             # The field `worker` says whether we will renew the leases.
             request.worker = pending.lane.settings.auto_renew
-            request.max_last_deliveries = (
-                pending.max_final if pending.max_final < pending.max_messages else None
-            )
+            if pending.max_last_deliveries < pending.max_messages:
+                request.max_last_deliveries = pending.max_last_deliveries
         try:
-            # `hints.claims` is a second handle like `mq`, only for receive requests.
             return self._hints.claim_handle._receive(request)
         except Unsupported:
             if self._is_old_broker:
                 raise
             self._is_old_broker = True
-            return self._request(pending)
+            return self._send_request(pending)
 
-    def _on_failure(self, pending: _PendingReceive, error: MqliteError) -> None:
+    def _schedule_retry_or_raise(self, pending: _PendingReceive, error: MqliteError) -> None:
         """Schedules a retry, or raises a permanent error.
 
-        A local store's first failure is retried immediately. An HTTP client has already done that
-        itself.
+        The first retry to a local database is immediate. For a broker, the HTTP client has already
+        made that retry.
         """
         pending.failures += 1
         if self._stopped:
@@ -291,12 +290,12 @@ class Claimer:
             pending.lane.reporter.report_queue_error("cannot receive from", error)
 
     def _recover_claimed(self, pending: _PendingReceive) -> list[Message]:
-        """Fetches any messages that the interrupted poll had claimed, so that they can be
+        """Repeats the interrupted poll to get the messages that it leased, so that they can be
         released."""
         lane = pending.lane
         try:
             return self._mq.receive(
-                lane.queue, max_messages=pending.max_messages, attempt_id=pending.id
+                lane.queue, max_messages=pending.max_messages, attempt_id=pending.attempt_id
             )
         except Closed:
             return []

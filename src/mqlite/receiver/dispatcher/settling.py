@@ -1,8 +1,8 @@
-"""Settles messages: sends the outcomes of handlers to the database or broker. Completions and
-releases are sent in batches.
+"""Settles messages: sends the outcomes of their handlers to the database or broker.
 
-A `Claim` is one leased message, and `InFlight` tracks all claims until they are settled. A claim's
-`lane` is the state of its queue, and its `attempt_report` is an optional report for the job's history.
+Completions and releases are sent in batches, and other outcomes one at a time. After a transient
+error, the request is retried until the message's lease ends. A `Claim` is one leased message, and
+carries the outcome to send.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from mqlite.errors import (
 )
 from mqlite.receiver.backoff import NEVER, backoff_ms, is_permanent
 from mqlite.receiver.dispatcher.inflight import InFlight
+from mqlite.receiver.dispatcher.slots import has_prefetched
 from mqlite.receiver.dispatcher.timers import TimerScheduler
 from mqlite.receiver.outcome_settlement import settle
 from mqlite.receiver.outcomes import Complete, Release
@@ -41,40 +42,36 @@ if TYPE_CHECKING:
 
 
 _BATCH_WINDOW_S: Final = 0.005
-"""How long a finished message waits for others to finish, if more are prefetched."""
+"""How long a finished message waits to be batched with others, if more are about to run."""
 _FLUSH_SIZE: Final = 3 * MAX_RECEIVE_BATCH // 4
 """Once this many messages have finished, they are settled without further waiting, because too many
 unsettled messages stop the dispatcher from receiving."""
 _TIME_SLICE_S: Final = 0.005
-"""After settling for this long, the loop runs its other duties before it continues."""
+"""After settling for this long, the thread runs its other timers before it continues."""
 
 
 class Settler:
-    """Settles messages on the dispatcher's `loop` thread. Calling `fail` stops the worker.
-
-    After a transient error or an unknown outcome, the request is retried until the lease ends. A
-    message counts as settled only when the database or broker has confirmed it.
-    """
+    """Queues finished messages from any thread, and settles them on the scheduler's thread."""
 
     def __init__(
         self,
         mq: BaseMQ,
         inflight: InFlight,
-        loop: TimerScheduler,
-        fail: Callable[[BaseException], None],
+        scheduler: TimerScheduler,
+        stop_with_error: Callable[[BaseException], None],
     ) -> None:
         self._mq = mq
         self._inflight = inflight
+        """Holds each claim until `forget_claims` is called, whether or not it was settled."""
         self._clock = mq.clock
-        self._fail = fail
-        self._timer = loop.add(self._settle_some)
+        self._stop_with_error = stop_with_error
+        self._timer = scheduler.add(self._settle_for_time_slice)
         self._new_claims: deque[Claim] = deque()
         self._pending_requests: deque[Callable[[], object]] = deque()
         """Functions that each send one prepared request and handle its result."""
         self._claims_to_retry: list[Claim] = []
-        self._batch_until_s = 0.0
-        """The `monotonic` time until which new claims are collected for a batch; 0 if none is being
-        collected."""
+        self._batch_window_end_s = 0.0
+        """The `monotonic` time until which new claims are collected for a batch, or 0."""
         self._stopped = False
         self.ignores_failures = False
         """Set when the shutdown has reported the unsettled messages. Later failures are ignored."""
@@ -88,11 +85,13 @@ class Settler:
         """Schedules claims to be settled with their `outcome`. The calling code must have acquired
         the right to settle each, with `Claim.try_begin_settlement`."""
         self._new_claims.extend(claims)
-        if claims and (not self._batch_until_s or len(self._new_claims) >= _FLUSH_SIZE):
+        # While a batch is being collected, the timer is already set for the end of its window.
+        if claims and (not self._batch_window_end_s or len(self._new_claims) >= _FLUSH_SIZE):
             self._timer.wake()
 
     def drop_without_settling(self, claim: Claim) -> None:
-        """Drops a claim whose attempt has ended with nothing to settle."""
+        """Drops a claim whose attempt has ended with nothing to settle. A canceled job is released
+        first."""
         if claim.canceled:
             self._pending_requests.append(partial(self._release_canceled_job, claim))
             self._timer.wake()
@@ -103,44 +102,53 @@ class Settler:
         """Releases a canceled job. Otherwise the job would count toward its concurrency limit until
         its lease's deadline."""
         with suppress(MqliteError):
-            self._release([claim])
+            self._send_releases([claim])
         self._inflight.forget_claims([claim])
 
-    def _settle_some(self, now: int) -> int:
+    def _settle_for_time_slice(self, now: int) -> int:
         """Sends settlements for one time slice. Returns when to run again; 0 means immediately."""
         began_s = monotonic()
-        if not self._pending_requests and not self._waits_for_batch(began_s):
-            # `NEVER` is later than any retry time, so after `stop` all retries are due.
-            self._prepare_requests(self._take_due(NEVER if self._stopped else now))
+        if not self._pending_requests:
+            self._update_batch_window(began_s)
+            if not self._batch_window_end_s:
+                self._prepare_requests(self._take_due_claims(now))
         while self._pending_requests:
-            self._pending_requests.popleft()()
+            send_request = self._pending_requests.popleft()
+            send_request()
             if monotonic() - began_s >= _TIME_SLICE_S:
                 break
-        if self._pending_requests or (self._new_claims and not self._batch_until_s):
+
+        if self._pending_requests:
             return 0
-        if self._batch_until_s:
-            self._timer.schedule_within_seconds(self._batch_until_s - monotonic())
+        if self._batch_window_end_s:
+            # The window is in real time, so it cannot be returned as a time of `mq.clock`.
+            self._timer.schedule_within_seconds(self._batch_window_end_s - monotonic())
             return NEVER
+        if self._new_claims:
+            return 0
         retry_times = [0 if self._stopped else claim.retry_at for claim in self._claims_to_retry]
         return min(retry_times, default=NEVER)
 
-    def _waits_for_batch(self, now_s: float) -> bool:
-        """Returns whether to wait for messages that are about to finish, to batch them."""
-        until_s, new = self._batch_until_s, self._new_claims
-        if not until_s and new and self._inflight.has_prefetched(new[0].lane):
-            until_s = now_s + _BATCH_WINDOW_S
-        waits = now_s < until_s and len(new) < _FLUSH_SIZE and not self._stopped
-        self._batch_until_s = until_s if waits else 0.0
-        return waits
+    def _update_batch_window(self, now_s: float) -> None:
+        """Opens the window if more messages are about to finish. Closes it when its time is up,
+        enough claims have been collected, or the worker is stopping."""
+        end_s = self._batch_window_end_s
+        new_claims = self._new_claims
+        if not end_s and new_claims and has_prefetched(new_claims[0].lane):
+            end_s = now_s + _BATCH_WINDOW_S
+        is_open = now_s < end_s and len(new_claims) < _FLUSH_SIZE and not self._stopped
+        self._batch_window_end_s = end_s if is_open else 0.0
 
-    def _take_due(self, now: int) -> list[Claim]:
-        """Takes the new claims, and the failed ones whose retry is due."""
-        take = self._new_claims.popleft
-        claims = [take() for _ in range(min(len(self._new_claims), MAX_RECEIVE_BATCH))]
+    def _take_due_claims(self, now: int) -> list[Claim]:
+        """Takes the new claims, and the failed ones whose retry is due. After `stop`, every retry
+        is due."""
+        cutoff = NEVER if self._stopped else now
+        count = min(len(self._new_claims), MAX_RECEIVE_BATCH)
+        claims = [self._new_claims.popleft() for _ in range(count)]
         if self._claims_to_retry and len(claims) < MAX_RECEIVE_BATCH:
-            claims += [claim for claim in self._claims_to_retry if claim.retry_at <= now]
+            claims += [claim for claim in self._claims_to_retry if claim.retry_at <= cutoff]
             self._claims_to_retry = [
-                claim for claim in self._claims_to_retry if claim.retry_at > now
+                claim for claim in self._claims_to_retry if claim.retry_at > cutoff
             ]
         return claims
 
@@ -151,22 +159,23 @@ class Settler:
         individual = []
         for claim in claims:
             outcome = claim.outcome
-            completes = isinstance(outcome, Complete)
-            if completes or (isinstance(outcome, Release) and not outcome.delay):
-                batchable[claim.queue, completes].append(claim)
+            is_completion = isinstance(outcome, Complete)
+            if is_completion or (isinstance(outcome, Release) and not outcome.delay):
+                batchable[claim.queue, is_completion].append(claim)
             else:
                 individual.append(claim)
-        for (_, completes), group in batchable.items():
-            settle_all = self._complete if completes else self._release
+        for (_, is_completion), group in batchable.items():
+            send_batch = self._send_completions if is_completion else self._send_releases
             for start in range(0, len(group), MAX_RECEIVE_BATCH):
                 part = group[start : start + MAX_RECEIVE_BATCH]
-                self._pending_requests.append(partial(self._settle_batch, part, settle_all))
+                self._pending_requests.append(partial(self._settle_batch, part, send_batch))
         self._pending_requests += [partial(self._settle_one, claim) for claim in individual]
 
-    def _complete(self, claims: Sequence[Claim]) -> list[SettleResult]:
-        leases, results = [each.lease for each in claims], [each.result for each in claims]
+    def _send_completions(self, claims: Sequence[Claim]) -> list[SettleResult]:
+        leases = [claim.lease for claim in claims]
+        results = [claim.result for claim in claims]
         queue = claims[0].queue
-        attempts = [each.attempt_report for each in claims]
+        attempts = [claim.attempt_report for claim in claims]
         return self._mq.complete_batch(
             queue,
             leases,
@@ -174,23 +183,26 @@ class Settler:
             attempts=attempts if any(attempts) else (),
         )
 
-    def _release(self, claims: Sequence[Claim]) -> list[SettleResult]:
+    def _send_releases(self, claims: Sequence[Claim]) -> list[SettleResult]:
+        """Returns the messages to their queue. The attempt reports, which go into each job's
+        history, say why."""
         request = release_batch(claims[0].queue, [claim.lease for claim in claims])
         for claim in claims:
             if claim.attempt_report is not None and isinstance(claim.outcome, Release):
                 claim.attempt_report.reason = claim.outcome._reason
         attempts = [None if claim.canceled else claim.attempt_report for claim in claims]
-        if any(attempts) and isinstance(request, ReleaseBatch):
+        if any(attempts) and isinstance(request, ReleaseBatch):  # `isinstance` narrows the type
             with suppress(Unsupported):  # an older broker does not record released attempts
                 return run_requests(self._mq, replace(request, attempts=attempts))
         return run_requests(self._mq, request)
 
     def _settle_batch(
-        self, claims: Sequence[Claim], settle_all: Callable[[Sequence[Claim]], list[SettleResult]]
+        self, claims: Sequence[Claim], send_batch: Callable[[Sequence[Claim]], list[SettleResult]]
     ) -> None:
+        """Sends the handlers' replies, if any, and then settles the claims in one request."""
         try:
             send_replies(self._mq, claims)
-            results = settle_all(claims)
+            results = send_batch(claims)
         except Unsupported:  # an older broker has no batch release
             for claim in claims:
                 self._settle_one(claim)
@@ -201,7 +213,7 @@ class Settler:
             # cancel its job. Settle them singly, so that only the locked message has to wait.
             if is_locked and len(claims) > 1:
                 for claim in claims:
-                    self._settle_batch([claim], settle_all)
+                    self._settle_batch([claim], send_batch)
             else:
                 self._on_failure(claims, error)
             return
@@ -215,15 +227,17 @@ class Settler:
 
     def _settle_one(self, claim: Claim) -> None:
         try:
-            # If `claim.dead`, the handler has dead-lettered the message, so nothing is sent.
-            dead = claim.is_dead_lettered or settle(
-                self._mq,
-                claim.queue,
-                claim.lease,
-                claim.outcome,
-                claim.result,
-                claim.attempt_report,
-            )
+            if claim.is_dead_lettered:  # by its handler, so there is nothing left to send
+                is_dead_letter = True
+            else:
+                is_dead_letter = settle(
+                    self._mq,
+                    claim.queue,
+                    claim.lease,
+                    claim.outcome,
+                    claim.result,
+                    claim.attempt_report,
+                )
         except LockLost as error:
             self._on_lease_lost(claim, error)
         except Exception as error:
@@ -232,16 +246,16 @@ class Settler:
                 return self._settle_one(claim)
             self._on_failure([claim], error)
         else:
-            if dead:
+            if is_dead_letter:
                 self._report_dead_letter(claim)
             self._on_settled([claim])
 
     def _report_dead_letter(self, claim: Claim) -> None:
         """Logs a new dead letter. If the message's sender waits for a reply, sends it the
         failure."""
-        why = claim.outcome.why
-        claim.lane.reporter.report_dead_letter(claim.message, why)
-        claim.reply = build_error_reply(claim.message, why[:MAX_TEXT_BYTES])
+        reason = claim.outcome.why
+        claim.lane.reporter.report_dead_letter(claim.message, reason)
+        claim.reply = build_error_reply(claim.message, reason[:MAX_TEXT_BYTES])
         try:
             send_replies(self._mq, [claim])
         except MqliteError as error:
@@ -273,19 +287,19 @@ class Settler:
             return
         now = self._clock.elapsed()
         permanent = is_permanent(error)
-        hopeless = [
+        given_up = [
             claim for claim in claims if permanent or self._stopped or now >= claim.deadline
         ]
         for claim in claims:
             claim.settlement_failures += 1
             claim.retry_at = min(now + backoff_ms(claim.settlement_failures, error), claim.deadline)
-        self._claims_to_retry += [claim for claim in claims if claim not in hopeless]
-        what = "may not be settled" if isinstance(error, OutcomeUnknown) else "not settled"
-        for claim in hopeless:
+        self._claims_to_retry += [claim for claim in claims if claim not in given_up]
+        problem = "may not be settled" if isinstance(error, OutcomeUnknown) else "not settled"
+        for claim in given_up:
             claim.give_up_settling()
-            claim.lane.reporter.report_message_error(what, error, claim.message)
-        claims[0].lane.reporter.increment_count("unsettled", len(hopeless))
+            claim.lane.reporter.report_message_error(problem, error, claim.message)
+        claims[0].lane.reporter.increment_count("unsettled", len(given_up))
         # InvalidArgument is the handler's mistake, and no reason to stop the worker.
         if permanent and not isinstance(error, InvalidArgument):
-            self._fail(error)
-        self._inflight.forget_claims(hopeless)
+            self._stop_with_error(error)
+        self._inflight.forget_claims(given_up)

@@ -1,4 +1,8 @@
-"""Logs the runs of cron functions and periodic tasks that were skipped."""
+"""Logs a warning for each skipped run of a cron function or periodic task.
+
+Any process may skip a run, but the warning belongs in the log of the worker that runs the function.
+So that worker polls the schedule's history while the function runs, and once more afterwards.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from mqlite.errors import MqliteError
 from mqlite.receiver.backoff import NEVER
-from mqlite.receiver.dispatcher.lease_renewal import GetHeldClaims
+from mqlite.receiver.dispatcher.renewer import GetHeldClaims
 from mqlite.receiver.dispatcher.timers import TimerScheduler
 from mqlite.receiver.reports import log
 from mqlite.receiver.schedules import CRON_QUEUE_PREFIX, PERIODIC_TASK_PROPERTY
@@ -34,18 +38,15 @@ def _schedule_of(claim: Claim) -> _ScheduleKey | None:
 
 
 class SkippedRunLogger:
-    """Finds skipped runs in the history of schedules.
+    """Polls the history of the schedules whose messages this worker is handling."""
 
-    Any process may have skipped a run, but the warning belongs in the log of the worker that runs
-    the function. So that worker polls the history while the function runs, and once more
-    afterwards.
-    """
-
-    def __init__(self, mq: BaseMQ, held: GetHeldClaims, scheduler: TimerScheduler) -> None:
-        self._timer = scheduler.add(self._check)
+    def __init__(
+        self, mq: BaseMQ, get_held_claims: GetHeldClaims, scheduler: TimerScheduler
+    ) -> None:
+        self._timer = scheduler.add(self._poll_schedules)
         self._mq = mq
-        self._held = held
-        self._watched_since: dict[_ScheduleKey, int] = {}
+        self._get_held_claims = get_held_claims
+        self._watched_since_ms: dict[_ScheduleKey, int] = {}
         """The schedules that are being polled. Runs that were skipped before the given time are not
         logged."""
         self._logged_run_ids: dict[_ScheduleKey, set[str]] = {}
@@ -54,24 +55,26 @@ class SkippedRunLogger:
         """Starts watching the schedules of newly received messages."""
         for claim in claims:
             if key := _schedule_of(claim):
-                self._watched_since.setdefault(key, claim.message.enqueued_at_ms)
+                self._watched_since_ms.setdefault(key, claim.message.enqueued_at_ms)
                 self._timer.wake()
 
-    def _check(self, now: int) -> int:
+    def _poll_schedules(self, now: int) -> int:
         """Polls the watched schedules, and returns when to poll again."""
-        watched = self._watched_since.copy()
-        running = {*map(_schedule_of, self._held())}
-        for key, since in watched.items():
-            if key not in running:
-                del self._watched_since[key]
-            with suppress(MqliteError):  # failed claims already report an outage
-                self._log_new_skips(key, since)
-        return now + _POLL_MS if self._watched_since else NEVER
+        watched = self._watched_since_ms.copy()
+        running_schedules = {*map(_schedule_of, self._get_held_claims())}
+        for key, since_ms in watched.items():
+            if key not in running_schedules:
+                del self._watched_since_ms[key]
+            with suppress(MqliteError):  # failing receive requests already report an outage
+                self._log_new_skips(key, since_ms)
+        return now + _POLL_MS if self._watched_since_ms else NEVER
 
-    def _log_new_skips(self, key: _ScheduleKey, since: int) -> None:
+    def _log_new_skips(self, key: _ScheduleKey, since_ms: int) -> None:
         queue, name = key
         runs = self._mq.schedule_runs(name, queue=queue, limit=_MAX_RUNS_READ)
-        skipped = [run for run in runs if run.status == "skipped" and run.finished_at_ms >= since]
+        skipped = [
+            run for run in runs if run.status == "skipped" and run.finished_at_ms >= since_ms
+        ]
         for run in reversed(skipped):
             if run.id not in self._logged_run_ids.get(key, ()):
                 log.warning("skipped a run of schedule %r: %s", name, run.error)

@@ -1,7 +1,7 @@
-"""Runs several recurring functions (duties) on one thread, each when its timer is due.
+"""Runs several recurring callbacks on one thread, each when its timer is due.
 
-There are two kinds of time. `due_at_clock_ms` and `now` are milliseconds of the handle's `Clock.elapsed`, which
-a test may control. Names that end in `_s` are real seconds of `monotonic`.
+A timer can be set by two clocks. `Clock.elapsed` counts milliseconds, and a test may stop or
+advance it. `time.monotonic` counts real seconds.
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ from mqlite.runtime.locks import new_lock
 from mqlite.runtime.threads import new_daemon_thread
 
 TimerCallback = Callable[[int], int | None]
-"""Receives the current `Clock.elapsed`, and returns when it is next due, or None."""
+"""Receives the current `Clock.elapsed`. Returns the time at which to run again (0 for immediately),
+or None to wait until other code sets the timer."""
 
 
 class ThreadWakeupEvent(InterruptibleEvent):
-    """The event on which a scheduler's thread sleeps.
-
-    Every wait ends by `deadline_monotonic_s`, a time of `monotonic`, even if a test controls the clock.
-    """
+    """The event on which a scheduler's thread sleeps."""
 
     deadline_monotonic_s = inf
+    """The real time at which `wait` returns at the latest, even if a test has stopped the clock."""
 
     def wait(self, timeout: float | None = None) -> bool:
+        """Like `Event.wait`, but also returns at `deadline_monotonic_s`."""
         remaining_s = min(
             self.deadline_monotonic_s - monotonic(), inf if timeout is None else timeout
         )
@@ -38,7 +38,7 @@ class ThreadWakeupEvent(InterruptibleEvent):
         return self.is_set()
 
     def sleep(self, timeout: float | None) -> None:
-        """Blocks until the event is set or the timeout expires. A subclass may do I/O meanwhile."""
+        """The blocking part of `wait`. A subclass overrides it to do I/O while it waits."""
         super().wait(timeout)
 
     def close(self) -> None:
@@ -46,74 +46,78 @@ class ThreadWakeupEvent(InterruptibleEvent):
 
 
 class Timer:
-    """Holds the time at which a duty is due. Any thread may set it, and each run of the duty resets
-    it.
+    """A callback, and the time at which it must run next. Any thread may set that time.
 
-    The duty is due as soon as `woken` is set, the handle's clock reaches `due_at_clock_ms`, or real time reaches
-    `due_at_monotonic_s`.
+    The timer is due once it has been woken, or either clock has reached its due time.
     """
 
-    def __init__(self, duty: TimerCallback, bell: ThreadWakeupEvent) -> None:
-        self.callback = duty
+    def __init__(self, callback: TimerCallback, wake_event: ThreadWakeupEvent) -> None:
+        self.callback = callback
         self.woken = False
         self.due_at_clock_ms = NEVER
         self.due_at_monotonic_s = inf
-        self._bell = bell
+        self._wake_event = wake_event
         self._lock = new_lock()
 
     def wake(self) -> None:
-        """Makes the duty due now. This takes no lock, so a signal handler may call it."""
+        """Makes the timer due now. This takes no lock, so a signal handler may call it."""
         self.woken = True
-        self._bell.set()
+        self._wake_event.set()
 
-    def schedule_by(self, at: int) -> None:
-        """Makes the duty due no later than `at`.
+    def schedule_by(self, clock_ms: int) -> None:
+        """Makes the timer due no later than this time of `Clock.elapsed`.
 
-        The thread is woken only if that is earlier than the current setting, so a stream of short
+        The thread is woken only if that is earlier than the current due time, so a stream of short
         jobs does not keep waking it.
         """
-        if at < self.due_at_clock_ms:
+        if clock_ms < self.due_at_clock_ms:
             with self._lock:
-                self.due_at_clock_ms = min(self.due_at_clock_ms, at)
-            self._bell.set()
+                self.due_at_clock_ms = min(self.due_at_clock_ms, clock_ms)
+            self._wake_event.set()
 
     def schedule_within_seconds(self, seconds: float) -> None:
-        """Like `schedule_by`, but in real time, for duties that do not depend on the handle's clock."""
+        """Makes the timer due after at most this much real time."""
         with self._lock:
             self.due_at_monotonic_s = min(self.due_at_monotonic_s, monotonic() + seconds)
-        self._bell.set()
+        self._wake_event.set()
 
     def run(self, now: int) -> None:
+        """Resets the timer, runs the callback, and schedules the next run that it asks for."""
         with self._lock:
-            self.woken, self.due_at_clock_ms, self.due_at_monotonic_s = False, NEVER, inf
-        if (at := self.callback(now)) is not None:
-            self.schedule_by(at)
+            self.woken = False
+            self.due_at_clock_ms = NEVER
+            self.due_at_monotonic_s = inf
+        next_run_at = self.callback(now)
+        if next_run_at is not None:
+            self.schedule_by(next_run_at)
 
 
 class TimerScheduler:
-    """Runs the timers of one thread, in the order in which they were added. An exception from a
-    duty is passed to `fail`."""
+    """Runs the timers of one thread, in the order in which they were added. It passes a callback's
+    exception to `on_error`, and continues."""
 
     def __init__(
         self,
         clock: Clock,
-        fail: Callable[[Exception], object],
-        bell: ThreadWakeupEvent | None = None,
+        on_error: Callable[[Exception], object],
+        wake_event: ThreadWakeupEvent | None = None,
     ) -> None:
-        self.wake_event = bell or ThreadWakeupEvent()
+        self.wake_event = wake_event or ThreadWakeupEvent()
         self._clock = clock
-        self._fail = fail
+        self._on_error = on_error
         self._timers: list[Timer] = []
-        self._calls: deque[Callable[[], object]] = deque()
+        self._queued_calls: deque[Callable[[], object]] = deque()
         self.stopped = False
         self._thread: threading.Thread | None = None
 
-    def add(self, duty: TimerCallback) -> Timer:
-        self._timers.append(timer := Timer(duty, self.wake_event))
+    def add(self, callback: TimerCallback) -> Timer:
+        """Adds a timer. It does not run until it is woken or scheduled."""
+        timer = Timer(callback, self.wake_event)
+        self._timers.append(timer)
         return timer
 
     def start(self, name: str, on_exit: Callable[[], object] = lambda: None) -> None:
-        """Run the timers on a new thread until `stop`, and then call `on_exit`."""
+        """Runs the timers on a new thread until `stop`, and then calls `on_exit` there."""
 
         def run() -> None:
             self.run_until(lambda: self.stopped)
@@ -131,23 +135,26 @@ class TimerScheduler:
             self._thread.join(timeout)
 
     def call_soon(self, call: Callable[[], object]) -> None:
-        """Schedules a call on the scheduler's thread, before its next duty."""
-        self._calls.append(call)
+        """Queues a call, which the scheduler's thread makes before it runs its next timer."""
+        self._queued_calls.append(call)
         self.wake_event.set()
 
     def run_due(self) -> bool:
-        """Runs each due timer once. Returns whether anything ran."""
-        now, now_s, ran = self._clock.elapsed(), monotonic(), False
+        """Runs the queued calls, and each due timer once. Returns whether anything ran."""
+        now = self._clock.elapsed()
+        now_s = monotonic()
+        ran_any = False
         for timer in self._timers:
             if (
-                self._calls
+                self._queued_calls
                 or timer.woken
                 or timer.due_at_clock_ms <= now
                 or timer.due_at_monotonic_s <= now_s
             ):
                 try:
-                    while self._calls:
-                        self._calls.popleft()()
+                    while self._queued_calls:
+                        self._queued_calls.popleft()()
+                    # Check the timer again, because one of those calls may have made it due.
                     if (
                         timer.woken
                         or timer.due_at_clock_ms <= now
@@ -155,33 +162,35 @@ class TimerScheduler:
                     ):
                         timer.run(now)
                 except Exception as error:
-                    self._fail(error)
-                now, now_s, ran = self._clock.elapsed(), monotonic(), True
-        return ran
+                    self._on_error(error)
+                now = self._clock.elapsed()
+                now_s = monotonic()
+                ran_any = True
+        return ran_any
 
-    def run_until(self, done: Callable[[], bool], within_s: float = inf) -> None:
-        """Runs the timers on this thread until `done` returns true, for at most `within_s` seconds.
+    def run_until(self, is_done: Callable[[], bool], timeout_s: float = inf) -> None:
+        """Runs the timers on this thread until `is_done` returns true, or the timeout expires.
 
-        Code that makes `done` true must also set the bell or a timer, to wake this thread.
+        Code that makes `is_done` true must also set `wake_event` or a timer, to wake this thread.
         """
-        bell, end_s = self.wake_event, monotonic() + within_s
+        wake_event = self.wake_event
+        give_up_at_s = monotonic() + timeout_s
         while True:
             self.run_due()
-            bell.clear()
-            if done() or monotonic() >= end_s:
+            wake_event.clear()
+            if is_done() or monotonic() >= give_up_at_s:
                 return
-            # Sleep until the earliest timer is due, by either kind of time.
-            at, at_s = (0 if self._calls else NEVER), end_s
+            # Find the earliest due time by each clock, and sleep until one of the two is reached.
+            next_clock_ms = 0 if self._queued_calls else NEVER
+            next_monotonic_s = give_up_at_s
             for timer in self._timers:
-                at, at_s = (
-                    min(at, 0 if timer.woken else timer.due_at_clock_ms),
-                    min(at_s, timer.due_at_monotonic_s),
-                )
-            bell.deadline_monotonic_s = at_s
-            if at == NEVER:
-                bell.wait()
-            elif at <= self._clock.elapsed():
-                # This does not block, but lets a subclass of the bell poll its sockets.
-                bell.sleep(0)
+                next_clock_ms = min(next_clock_ms, 0 if timer.woken else timer.due_at_clock_ms)
+                next_monotonic_s = min(next_monotonic_s, timer.due_at_monotonic_s)
+            wake_event.deadline_monotonic_s = next_monotonic_s
+            if next_clock_ms == NEVER:
+                wake_event.wait()
+            elif next_clock_ms <= self._clock.elapsed():
+                # This does not block, but lets a subclass of the event poll its sockets.
+                wake_event.sleep(0)
             else:
-                wait_until(self._clock, at, bell)
+                wait_until(self._clock, next_clock_ms, wake_event)

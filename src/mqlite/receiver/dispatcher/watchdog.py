@@ -1,7 +1,8 @@
 """Enforces the deadlines of leases and handlers.
 
-This code never calls the queue, so a slow database cannot delay it. A claim is one leased message,
-and a batch is the claims of one handler call. Each `_check` method returns when it is next due.
+The checks run on the dispatcher's watchdog thread. That thread sends no database requests, so a
+slow database cannot delay them. A `Claim` is one leased message, and a `Batch` holds the claims for
+one handler call.
 """
 
 from __future__ import annotations
@@ -11,58 +12,78 @@ from typing import Final
 
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.dispatcher.inflight import InFlight
-from mqlite.receiver.dispatcher.lease_renewal import ReportLost
+from mqlite.receiver.dispatcher.renewer import ReportLost
 from mqlite.receiver.dispatcher.timers import TimerScheduler
 from mqlite.receiver.state import Batch, ClaimState
 
 PREFETCH_WAIT_MS: Final = 100
-"""How long a prefetched message may wait for a handler before it is released to other workers."""
+"""How long a message may wait for a free handler before it is released to other workers."""
 
 
 class DeadlineWatch:
-    """Detects expired leases, handlers that have timed out, and prefetched messages that wait too
-    long.
-
-    The caller sets the timer `lease_timer` to the end of each new lease, and the timer `handler_timer` to
-    each new timeout.
-    """
+    """Detects expired leases, handler timeouts, and messages that wait too long for a handler."""
 
     def __init__(
         self,
         inflight: InFlight,
-        watchdog: TimerScheduler,
-        lost: ReportLost,
-        take_back: Callable[[Sequence[Batch]], object],
+        scheduler: TimerScheduler,
+        report_lost: ReportLost,
+        release_unstarted: Callable[[Sequence[Batch]], object],
     ) -> None:
-        self.lease_timer = watchdog.add(self._check_leases)
-        self.handler_timer = watchdog.add(self._check_handlers)
+        self.lease_timer = scheduler.add(self._check_leases)
+        """The dispatcher schedules this for the end of each new lease."""
+        self.handler_timer = scheduler.add(self._check_batches)
+        """The dispatcher schedules this for the deadline by which a batch must start or end."""
         self._inflight = inflight
-        self._lost = lost
-        self._take_back = take_back
-        self._timed_out: dict[Batch, int] = {}
-        """The start time of each batch that has timed out. After a crash a batch can start again,
-        with a new timeout."""
+        self._report_lost = report_lost
+        self._release_unstarted = release_unstarted
+        self._timed_out_start_times: dict[Batch, int] = {}
+        """The start time of each batch that has timed out, so that it is interrupted only once. A
+        batch that restarts after a crash has a new start time, and can time out again."""
 
     def _check_leases(self, now: int) -> int:
-        held = [claim for claim in self._inflight.held_claims() if claim.state is ClaimState.HELD]
-        self._lost([claim for claim in held if claim.deadline <= now], "expired")
-        return min((claim.deadline for claim in held if claim.deadline > now), default=NEVER)
+        """Reports the leases that have expired. Returns when the next one expires."""
+        # Skip the claims that are already lost, settled or being settled.
+        leased = [claim for claim in self._inflight.held_claims() if claim.state is ClaimState.HELD]
+        self._report_lost([claim for claim in leased if claim.deadline <= now], "expired")
+        return min((claim.deadline for claim in leased if claim.deadline > now), default=NEVER)
 
-    def _check_handlers(self, now: int) -> int:
+    def _check_batches(self, now: int) -> int:
+        """Checks the waiting and the running batches. Returns when to check again."""
         batches = self._inflight.active_batches()
+        next_release_at = self._release_long_waiting(batches, now)
+        next_timeout_at = self._time_out_overdue(batches, now)
+        return min(next_release_at, next_timeout_at)
+
+    def _release_long_waiting(self, batches: Sequence[Batch], now: int) -> int:
+        """Releases all batches without a free handler, once the oldest has waited too long. Returns
+        when to check again."""
         claim_times = [batch.claimed_at for batch in batches if batch.began_at is None]
-        next_due = min(claim_times, default=NEVER) + PREFETCH_WAIT_MS
-        if next_due <= now:
-            self._take_back(self._inflight.prefetched_batches())
-            next_due = now + PREFETCH_WAIT_MS
-        self._timed_out = {b: self._timed_out[b] for b in batches if b in self._timed_out}
+        release_at = min(claim_times, default=NEVER) + PREFETCH_WAIT_MS
+        if release_at > now:
+            return release_at
+        self._release_unstarted(self._inflight.prefetched_batches())
+        return now + PREFETCH_WAIT_MS
+
+    def _time_out_overdue(self, batches: Sequence[Batch], now: int) -> int:
+        """Interrupts the handlers that have exceeded their timeouts. Returns the next timeout."""
+        # Forget the batches that have ended.
+        self._timed_out_start_times = {
+            batch: self._timed_out_start_times[batch]
+            for batch in batches
+            if batch in self._timed_out_start_times
+        }
+        next_timeout_at = NEVER
         for batch in batches:
-            began = batch.began_at
-            if began is None or not batch.timeout_ms or self._timed_out.get(batch) == began:
+            began_at = batch.began_at
+            if began_at is None or not batch.timeout_ms:
                 continue
-            if began + batch.timeout_ms <= now:
-                self._timed_out[batch] = began
+            if self._timed_out_start_times.get(batch) == began_at:
+                continue
+            timeout_at = began_at + batch.timeout_ms
+            if timeout_at <= now:
+                self._timed_out_start_times[batch] = began_at
                 batch.lane.group.executor.time_out(batch)
             else:
-                next_due = min(next_due, began + batch.timeout_ms)
-        return next_due
+                next_timeout_at = min(next_timeout_at, timeout_at)
+        return next_timeout_at

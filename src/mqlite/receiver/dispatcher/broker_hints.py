@@ -1,0 +1,173 @@
+"""Tells a dispatcher that uses a broker over HTTP which of its queues might have messages.
+
+Two background threads long-poll the broker: one for queues with messages, and one for canceled
+jobs. Each thread starts when it is first needed. With a single queue, the dispatcher's receive
+requests are long polls themselves, so that queue is watched here only while it does not exist.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from mqlite.errors import MqliteError, NotFound, Unsupported
+from mqlite.receiver.backoff import backoff_ms, is_permanent, wait_until
+from mqlite.receiver.dispatcher.hints import RECHECK_MS, QueueHints
+from mqlite.receiver.dispatcher.inflight import InFlight
+from mqlite.requests.jobs import CanceledJobs
+from mqlite.requests.receiving import Readiness, WaitForMessages
+from mqlite.runtime.threads import new_daemon_thread
+from mqlite.types.limits import MAX_WAIT_MS
+
+if TYPE_CHECKING:
+    from mqlite.api.operations import BaseMQ
+
+_BUSY_POLL_MS: Final = 50
+"""The polling interval while a queue has messages, but no free handler."""
+_OLD_BROKER_POLL_MS: Final = 250
+
+
+class _PollerThread:
+    """A thread that calls `poll` repeatedly. It has its own connection to the broker, which `stop`
+    closes to interrupt the poll."""
+
+    def __init__(self, name: str, mq: BaseMQ, poll: Callable[[BaseMQ], object]) -> None:
+        self.stopped = False
+        self.consecutive_failures = 0
+        self._mq = mq
+        self._poll_mq: BaseMQ | None = None
+        self._end_pause = threading.Event()
+        self._thread = new_daemon_thread(partial(self._run, poll), f"mqlite {name}")
+
+    def start(self) -> None:
+        """Starts the thread, unless it has been started before."""
+        if self._thread.ident is None:
+            self._thread.start()
+
+    def stop(self, timeout: float) -> None:
+        self.stopped = True
+        self._end_pause.set()
+        poll_mq, self._poll_mq = self._poll_mq, None
+        if poll_mq is not None:
+            # Close in another thread, because closing may wait for a connection attempt.
+            new_daemon_thread(poll_mq.close, "mqlite closing").start()
+            self._thread.join(timeout)
+
+    def _run(self, poll: Callable[[BaseMQ], object]) -> None:
+        with suppress(MqliteError), self._mq.blocking() as poll_mq:  # a new connection
+            self._poll_mq = poll_mq
+            while not self.stopped:
+                poll(poll_mq)
+
+    def pause(self, ms: int) -> None:
+        wait_until(self._mq.clock, self._mq.clock.elapsed() + ms, self._end_pause)
+        self._end_pause.clear()
+
+
+class BrokerHints(QueueHints):
+    """Marks queues as ready to receive from, and leased messages (claims) as canceled."""
+
+    def __init__(
+        self, mq: BaseMQ, inflight: InFlight, on_fatal_error: Callable[[BaseException], None]
+    ) -> None:
+        super().__init__(mq, inflight)
+        self.claim_handle = mq.blocking()
+        self._on_fatal_error = on_fatal_error
+        self._last_readiness = Readiness()
+        """The queues that had messages, and those that were missing, in the last response."""
+        self._queue_emptied = threading.Event()
+        """Set when a receive request has emptied a queue, so that the poller continues."""
+        self._queue_poller = _PollerThread("queue watch", mq, self._poll_queues)
+        self._cancellation_poller = _PollerThread("cancellations", mq, self._poll_cancellations)
+
+    def on_queue_emptied(self) -> None:
+        self._queue_poller.start()
+        self._queue_emptied.set()
+
+    def _poll_queues(self, poll_mq: BaseMQ) -> None:
+        self._queue_emptied.clear()
+        try:
+            self._wait_for_messages(poll_mq, self._last_readiness)
+            self._queue_poller.consecutive_failures = 0
+        except Unsupported:  # an older broker cannot report readiness, so just try to receive
+            threading.Event().wait(_OLD_BROKER_POLL_MS / 1000)
+            self._inflight.mark_queues_ready(self._lanes)
+        except MqliteError as error:
+            if not self._queue_poller.stopped:
+                self._on_queue_poll_failure(error)
+
+    def _wait_for_messages(self, poll_mq: BaseMQ, previous: Readiness) -> None:
+        """Long-polls until the ready or missing queues differ from `previous`."""
+        # The receive requests already long-poll the only queue, so there is nothing to watch.
+        if len(self._lanes) == 1 and not self._missing_queues:
+            self._queue_emptied.wait(RECHECK_MS / 1000)
+            self._last_readiness = Readiness()
+            return
+        # Wait only briefly if a queue is ready or missing, because some changes to such a queue do
+        # not end the long poll.
+        needs_recheck = previous.ready or previous.missing or self._missing_queues
+        self._last_readiness = readiness = poll_mq.do(
+            WaitForMessages(
+                queues=[*self._lanes],
+                known=previous.ready,
+                missing=previous.missing,
+                wait_time_ms=min(self._wait_ms, RECHECK_MS) if needs_recheck else self._wait_ms,
+            )
+        )
+        # Also receive from a queue that was created or deleted: the request logs that change.
+        existence_changed = self._missing_queues.symmetric_difference(readiness.missing)
+        any_newly_ready = self._inflight.mark_queues_ready([*readiness.ready, *existence_changed])
+        if readiness.ready and not any_newly_ready:
+            # The dispatcher has not acted on the previous hint yet, because its handlers are busy.
+            self._queue_emptied.wait(_BUSY_POLL_MS / 1000)
+
+    def _on_queue_poll_failure(self, error: MqliteError) -> None:
+        """Stops the worker after a permanent error, and pauses after a transient one."""
+        reporter = next(iter(self._lanes.values())).reporter
+        if is_permanent(error):
+            reporter.report_queue_error("stopped receiving from", error)
+            self._queue_poller.stopped = True
+            self._on_fatal_error(error)
+            return
+        self._queue_poller.consecutive_failures += 1
+        if self._queue_poller.consecutive_failures > 1:
+            reporter.report_queue_error("cannot receive from", error)
+        self._queue_poller.pause(backoff_ms(self._queue_poller.consecutive_failures, error))
+
+    def _watch_cancellations(self) -> None:
+        self._cancellation_poller.start()
+
+    def _poll_cancellations(self, poll_mq: BaseMQ) -> None:
+        try:
+            self._wait_for_cancellations(poll_mq)
+            self._cancellation_poller.consecutive_failures = 0
+        except MqliteError as error:
+            if is_permanent(error) and not isinstance(error, NotFound):
+                raise  # ends the thread silently; the worker can run without these hints
+            self._cancellation_poller.consecutive_failures += 1
+            self._cancellation_poller.pause(
+                backoff_ms(self._cancellation_poller.consecutive_failures)
+            )
+        self._mark_canceled(self._inflight.held_claims())
+
+    def _wait_for_cancellations(self, poll_mq: BaseMQ) -> None:
+        try:
+            self._read_cancellations(poll_mq, MAX_WAIT_MS)
+        except Unsupported:  # an older broker takes only one queue per request
+            if len(self._lanes) == 1:
+                raise
+            self._cancellation_poller.pause(RECHECK_MS)
+            queues = {claim.queue for claim in self._inflight.held_claims() if claim.message.job_id}
+            canceled_ids: set[str] = set()
+            for queue in queues:
+                canceled_ids.update(poll_mq.do(CanceledJobs(queue=queue)))
+            self._canceled_job_ids = frozenset(canceled_ids)
+
+    def stop_claiming(self) -> None:
+        self._queue_poller.stop(timeout=0)
+
+    def stop(self, timeout: float) -> None:
+        self._cancellation_poller.stop(timeout)

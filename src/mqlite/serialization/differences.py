@@ -1,0 +1,116 @@
+"""Compares a value with its copy after a round trip through JSON, to find what was lost or changed.
+
+`sent` is the sender's original value, and `received` is what the handler's decoder makes of its
+JSON. The sender uses the result to refuse a value that would not arrive intact.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Any, Final
+
+import msgspec
+
+_MISSING: Final = object()
+"""Stands for a key or field that a value does not have."""
+
+
+def first_difference(sent: Any, received: Any, path: str, require_same_types: bool) -> str:
+    """Returns the path, such as `$.items[0]`, of the first value that is lost or changed, or "" if
+    there is none.
+
+    A value may arrive as another type, such as a datetime that arrives as text. That counts as a
+    change only with `require_same_types`.
+    """
+    if _equal_or_incomparable(sent, received):
+        return ""
+    if require_same_types and _loses_type(sent, received):
+        return path
+    parts = _paired_parts(sent, received)
+    if parts is None:
+        has_vanished = received is None or received is _MISSING
+        # `!=` proves a change only between values of the same type, if that type defines equality.
+        is_reliably_unequal = type(sent) is type(received) and _has_equality(type(sent))
+        return path if has_vanished or is_reliably_unequal else ""
+    for segment, sent_part, received_part in parts:
+        difference = first_difference(sent_part, received_part, path + segment, require_same_types)
+        if difference:
+            return difference
+    return ""
+
+
+def _loses_type(sent: Any, received: Any) -> bool:
+    """Returns whether two unequal values differ because the type was lost in JSON."""
+    if isinstance(received, dict):
+        if not isinstance(sent, Mapping):
+            return True  # an object, such as a dataclass, became a dict
+        # Keys of other types, such as integers, may have become strings.
+        has_only_text_keys = all(type(key) is str for key in received)
+        return has_only_text_keys and sent.keys() != received.keys()
+    if isinstance(received, list):
+        return not isinstance(sent, list | tuple)  # a set, for example, became a list
+    if isinstance(received, bytes | bytearray):
+        return True  # a string was decoded as base64
+    if _field_names(sent) is not None:
+        return type(sent) is not type(received)  # an object arrived as another class
+    # A value such as a datetime or a UUID became a JSON scalar.
+    return type(received) in (str, int, float, bool) and type(sent) is not type(received)
+
+
+def _has_equality(cls: type) -> bool:
+    """Returns whether the class or a base class other than `object` defines `__eq__`."""
+    return any("__eq__" in vars(base) for base in cls.__mro__[:-1])
+
+
+def _equal_or_incomparable(sent: Any, received: Any) -> bool:
+    try:
+        if sent == received:
+            return True
+        if isinstance(sent, datetime) and isinstance(received, datetime):
+            # Compare timestamps, because `==` is always False between a time in the hour that
+            # repeats at a clock change and a time in another zone.
+            return sent.timestamp() == received.timestamp()
+        return bool(sent != sent and received != received)  # both are NaN
+    except (TypeError, ValueError, ArithmeticError):  # as for NumPy arrays
+        return True
+
+
+def _paired_parts(sent: Any, received: Any) -> list[tuple[str, Any, Any]] | None:
+    """Pairs up the items or fields of two containers. Returns None if they cannot be paired.
+
+    Each result is (path segment, sent part, received part).
+    """
+    if isinstance(sent, Mapping) and isinstance(received, Mapping):
+        if len(sent) != len(received):
+            return [("[...]", value, received.get(key, _MISSING)) for key, value in sent.items()]
+        # Keys that were converted to strings are matched by position.
+        pairs = zip(sent.items(), received.values(), strict=True)
+        return [
+            ("[...]", value, received.get(key, at_same_position))
+            for (key, value), at_same_position in pairs
+        ]
+    if isinstance(sent, list | tuple) and isinstance(received, list | tuple):
+        if len(sent) != len(received):
+            return None
+        item_pairs = zip(sent, received, strict=True)
+        return [(f"[{index}]", *pair) for index, pair in enumerate(item_pairs)]
+    field_names = _field_names(sent)
+    if field_names is None or _field_names(received) is None:
+        return None
+    return [
+        (f".{name}", getattr(sent, name, _MISSING), getattr(received, name, _MISSING))
+        for name in field_names
+    ]
+
+
+def _field_names(value: Any) -> list[str] | None:
+    """Returns the field names of a struct, dataclass or pydantic model; None for other values."""
+    if isinstance(value, msgspec.Struct):
+        return [*value.__struct_fields__]
+    if dataclasses.is_dataclass(value):
+        return [field.name for field in dataclasses.fields(value)]
+    if hasattr(value, "__pydantic_fields_set__"):
+        return [*type(value).model_fields, *(value.model_extra or ())]
+    return None

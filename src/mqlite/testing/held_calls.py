@@ -1,0 +1,73 @@
+"""The calls that a test has made to mqlite inside an application's transaction, until it ends.
+
+`mqlite.testing.sessions` holds such calls back, and sends them when the transaction commits. The
+classes here store them, grouped by savepoint, so that a partial rollback drops only its own calls.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+from mqlite.errors import LockLost, NotFound
+from mqlite.requests.base import Request, run_requests
+from mqlite.types.jobs import Job, OutJob
+
+
+class HeldCall:
+    """Either the `jobs` of one enqueue call, or a `request` that signals a job or stores a job
+    step."""
+
+    def __init__(self, jobs: list[OutJob], request: Request[Any] | None = None) -> None:
+        self.jobs = jobs
+        self.request = request
+        self.is_sent = False
+        self.enqueued_ids: list[str] = []
+        """The ids of the jobs that sending this call created."""
+
+    def run_on(self, target: Any) -> list[Job]:
+        """Makes the call on a database handle or transaction, and returns the enqueued jobs."""
+        if self.request is None:
+            enqueued: list[Job] = target.enqueue_batch(self.jobs)
+            return enqueued
+        with suppress(NotFound, LockLost):  # the job or its attempt ended before the commit
+            run_requests(target, self.request)
+        return []
+
+
+class HeldCallStack:
+    """The held calls of one SQLAlchemy session or connection."""
+
+    def __init__(self, open_savepoints: int, fixture_connection: Any = None) -> None:
+        self._levels: list[list[HeldCall]] = [[] for _ in range(open_savepoints + 1)]
+        """The calls of the transaction itself, followed by those of each open savepoint."""
+        self.fixture_connection = fixture_connection
+        """The connection to which a test fixture has bound the session, in order to roll everything
+        back after the test. None if there is no such fixture."""
+
+    def all_calls(self) -> list[HeldCall]:
+        return [call for level in self._levels for call in level]
+
+    def add(self, call: HeldCall) -> None:
+        self._levels[-1].append(call)
+
+    def push_savepoint(self) -> None:
+        self._levels.append([])
+
+    def pop_level(self, *, committed: bool) -> list[HeldCall]:
+        """Ends the innermost savepoint or transaction. Returns the calls whose fate is decided."""
+        calls = self._levels.pop()
+        was_savepoint = bool(self._levels)
+        if not was_savepoint:
+            self._levels.append([])  # for the next transaction
+        elif committed:
+            # The enclosing level can still roll these calls back.
+            self._levels[-1] += calls
+            return []
+        return calls
+
+    def pop_all(self) -> list[HeldCall]:
+        """Ends the transaction together with its savepoints, and returns all calls."""
+        calls = self.all_calls()
+        self._levels = [[]]
+        return calls
