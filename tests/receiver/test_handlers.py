@@ -24,6 +24,7 @@ from mqlite import (
     Snooze,
     Unavailable,
 )
+from mqlite.receiver.state import Claim
 from mqlite.requests import settling
 from mqlite.requests.base import Request
 from mqlite.testing import drain, drain_async
@@ -233,13 +234,23 @@ def test_the_run_fails_and_releases_its_message_if_no_thread_can_start(
 
 
 @pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("ends_just_before_the_wait", [False, True])
 def test_a_settlement_in_another_thread_of_the_handler_is_waited_for(
-    mq: mqlite.Embedded, monkeypatch: pytest.MonkeyPatch, fails: bool
+    mq: mqlite.Embedded,
+    monkeypatch: pytest.MonkeyPatch,
+    fails: bool,
+    ends_just_before_the_wait: bool,
 ) -> None:
     class Returned(Complete):
         def __init__(self) -> None:
             super().__init__()
-            returned.set()
+            if not ends_just_before_the_wait:
+                returned.set()
+
+    def wait_too_late(claim: Claim, callback: Callable[[], object]) -> bool:
+        returned.set()
+        assert ended.wait(10)
+        return after_settling(claim, callback)
 
     def complete_later(request: Request[Any]) -> Any:
         if isinstance(request, settling.Complete):
@@ -252,13 +263,17 @@ def test_a_settlement_in_another_thread_of_the_handler_is_waited_for(
     def settle(message: Any) -> None:
         with suppress(Unavailable):
             message.complete()
+        ended.set()
 
     def handle(message: Any) -> type[Outcome]:
         threading.Thread(target=settle, args=[message]).start()
         assert begun.wait(10)
         return Returned
 
-    returned, begun = threading.Event(), threading.Event()
+    returned, begun, ended = threading.Event(), threading.Event(), threading.Event()
+    after_settling = Claim.after_settling
+    if ends_just_before_the_wait:
+        monkeypatch.setattr(Claim, "after_settling", wait_too_late)
     do = mq.do
     monkeypatch.setattr(mq, "do", complete_later)
     receiver = mq.receiver("q")

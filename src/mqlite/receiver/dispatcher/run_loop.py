@@ -279,7 +279,11 @@ class Dispatcher:
         """
         resubmit = partial(self.submit_outcomes, batch, [(claim, outcome)])
         is_being_settled = claim.after_settling(resubmit)
-        if not is_being_settled:
+        if is_being_settled:
+            return
+        if claim.settled or not claim.lost:  # The other settlement has ended just now.
+            resubmit()
+        else:
             self._report_lost([claim], "expired")
             self._settler.drop_without_settling(claim)
 
