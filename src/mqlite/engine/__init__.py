@@ -1,7 +1,8 @@
 """Queue logic as generators that yield SQL and do no I/O.
 
 The modules at this level are shared. Each subpackage imports only those before it: `state`,
-`messages`, `jobs`, `schedules`, `admin`, `maintenance`. `doctor` checks the rules of all of them.
+`messages`, `jobs`, `schedules`, `admin`, `activity`, `maintenance`. `doctor` checks the invariants
+of all of them.
 """
 
 from typing import TYPE_CHECKING

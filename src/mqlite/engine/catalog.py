@@ -1,9 +1,10 @@
-"""Resolves names to queues with their settings, or to topics with their subscriptions.
+"""Looks up queues with their settings, and topics with their subscriptions.
 
-A *backing queue* holds the messages of one subscription. To *claim* a message is to lease it to a
-receiver. `ResolveName` and `GetQueueById` are lookups that the store can serve from its cache.
+Each subscription keeps its messages in a queue of its own, called its *backing queue*. Most lookups
+here go through the store's cache. On a miss, the store calls the `load_` functions, which read the
+database.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
+The generators here yield SQL or cache lookups to the store, which sends back the results; see
 `engine/steps.py`.
 """
 
@@ -23,24 +24,26 @@ from mqlite.types.queues import SETTING_TYPES, QueueConfig, QueueKind
 
 SETTING_NAMES: Final = tuple(SETTING_TYPES)
 """The names of the fields of `QueueConfig`, which are also columns of `mqlite_queues`."""
-_TOPIC_PAUSED: Final = """
+_IS_TOPIC_PAUSED: Final = """
     EXISTS (SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
              WHERE s.queue_id = mqlite_queues.id AND t.paused = 1)
 """
-_COLUMNS: Final = ", ".join(("id", "name", "kind", "paused", _TOPIC_PAUSED, *SETTING_NAMES))
-_BOOLEAN_INDEXES: Final = tuple(
-    index for index, kind in enumerate(SETTING_TYPES.values()) if kind is bool
+_QUEUE_COLUMNS: Final = ", ".join(
+    ("id", "name", "kind", "paused", _IS_TOPIC_PAUSED, *SETTING_NAMES)
 )
-"""The indexes of the settings that are booleans, which the database stores as integers."""
+_BOOLEAN_SETTING_INDEXES: Final = tuple(
+    index for index, type_ in enumerate(SETTING_TYPES.values()) if type_ is bool
+)
+"""The database stores these settings as integers, so they need converting."""
 
 SELECT_QUEUE: Final = Sql.no_lock(
-    f"SELECT {_COLUMNS} FROM mqlite_queues WHERE name = ? AND deleted_at IS NULL"
+    f"SELECT {_QUEUE_COLUMNS} FROM mqlite_queues WHERE name = ? AND deleted_at IS NULL"
 )
 SELECT_QUEUE_BY_ID: Final = Sql.no_lock(
-    f"SELECT {_COLUMNS} FROM mqlite_queues WHERE id = ? AND deleted_at IS NULL"
+    f"SELECT {_QUEUE_COLUMNS} FROM mqlite_queues WHERE id = ? AND deleted_at IS NULL"
 )
 SELECT_QUEUES: Final = Sql.no_lock(
-    f"SELECT {_COLUMNS} FROM mqlite_queues WHERE deleted_at IS NULL ORDER BY name"
+    f"SELECT {_QUEUE_COLUMNS} FROM mqlite_queues WHERE deleted_at IS NULL ORDER BY name"
 )
 SELECT_TOPIC: Final = Sql.no_lock(
     "SELECT id, uuid, name, paused, created_at FROM mqlite_topics WHERE name = ?"
@@ -50,11 +53,11 @@ SELECT_SUBSCRIPTIONS_OF: Final = Sql.no_lock(
 )
 
 
-def queue_exists_sql(row: str) -> str:
-    """Returns the SQL condition that the queue of the table alias `row` is not deleted. A deleted
-    queue's rows remain until maintenance removes them."""
+def queue_exists_sql(table_alias: str) -> str:
+    """Returns the SQL condition that a row of this table belongs to a queue that is not deleted. A
+    deleted queue's rows remain until maintenance removes them."""
     return f"""EXISTS (
-        SELECT 1 FROM mqlite_queues AS q WHERE q.id = {row}.queue_id AND q.deleted_at IS NULL)"""
+        SELECT 1 FROM mqlite_queues AS q WHERE q.id = {table_alias}.queue_id AND q.deleted_at IS NULL)"""
 
 
 class Queue(msgspec.Struct, frozen=True):
@@ -69,7 +72,7 @@ class Queue(msgspec.Struct, frozen=True):
 
     @property
     def is_delivery_paused(self) -> bool:
-        """Whether the queue or its topic is paused, so that no message can be claimed."""
+        """Whether the queue or its topic is paused, so that no message can be received."""
         return self.paused or self.topic_paused
 
     @property
@@ -83,14 +86,19 @@ class Queue(msgspec.Struct, frozen=True):
         return str(self.id)
 
     def sort_time_for(self, visible_at: int) -> int:
-        """Returns the value of a message's `sort_time_for` column. Messages are claimed in order of
-        priority, `sort_time_for` and sequence number. So with a constant 0, due times do not affect the
-        order."""
+        """Returns the value for the `sort_at` column of a message that is due at `visible_at`.
+
+        Messages are delivered in order of priority, `sort_at` and sequence number. A constant 0
+        therefore makes the order ignore due times.
+        """
         return visible_at if self.config.claim_order == "due_time" else 0
 
     def fifo_group_of(self, group_id: str | None) -> str | None:
-        """Returns the value of a message's `line` column, which names its FIFO group: "" for all
-        messages of a strict queue, otherwise the group id, or None for no group."""
+        """Returns the FIFO group of a message with this group id, as stored in the `line` column.
+
+        All messages of a strict FIFO queue are in the group "". In other queues, a message without
+        a group id is in no group, which is None.
+        """
         return "" if self.is_strict_fifo else group_id or None
 
 
@@ -113,7 +121,6 @@ class Topic(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def has_filters(self) -> bool:
-        """Whether any subscription has a filter."""
         return any(subscription.expr for subscription in self.subscriptions)
 
     @cached_property
@@ -126,7 +133,7 @@ class Topic(msgspec.Struct, frozen=True, dict=True):
 
 def queue_from_row(row: Row) -> Queue:
     id_, name, kind, paused, topic_paused, *settings = row
-    for index in _BOOLEAN_INDEXES:
+    for index in _BOOLEAN_SETTING_INDEXES:
         settings[index] = bool(settings[index])
     return Queue(
         id_,
@@ -139,23 +146,32 @@ def queue_from_row(row: Row) -> Queue:
 
 
 def load_queue_or_topic(name: str) -> OperationSteps[Queue | Topic | None]:
-    """Reads the queue or topic of this name from the database, bypassing the store's cache."""
-    rows = yield Statement(SELECT_QUEUE, (name,))
-    if rows:
-        return queue_from_row(rows[0])
-    rows = yield Statement(SELECT_TOPIC, (name,))
-    if not rows:
+    """Reads the queue or topic of this name from the database, bypassing the cache."""
+    queue_rows = yield Statement(SELECT_QUEUE, (name,))
+    if queue_rows:
+        return queue_from_row(queue_rows[0])
+    topic_rows = yield Statement(SELECT_TOPIC, (name,))
+    if not topic_rows:
         return None
-    id_, uuid, _, paused, created_at = rows[0]
-    subscriptions = yield Statement(SELECT_SUBSCRIPTIONS_OF, (name,))
-    return Topic(
-        id_,
-        uuid,
-        name,
-        bool(paused),
-        created_at,
-        tuple(Subscription(*row) for row in subscriptions),
-    )
+    id_, uuid, _, paused, created_at = topic_rows[0]
+    subscription_rows = yield Statement(SELECT_SUBSCRIPTIONS_OF, (name,))
+    subscriptions = tuple(Subscription(*row) for row in subscription_rows)
+    return Topic(id_, uuid, name, bool(paused), created_at, subscriptions)
+
+
+def load_queue_by_id(id_: int) -> OperationSteps[Queue | None]:
+    """Reads the queue from the database, bypassing the cache."""
+    rows = yield Statement(SELECT_QUEUE_BY_ID, (id_,))
+    return queue_from_row(rows[0]) if rows else None
+
+
+@operation(read_only=True)
+def all_queues() -> OperationSteps[list[Queue]]:
+    """Reads all queues from the database, sorted by name."""
+    return [queue_from_row(row) for row in (yield Statement(SELECT_QUEUES))]
+
+
+# The lookups below use the cache: the store answers `ResolveName` and `GetQueueById` from it.
 
 
 @operation(read_only=True)
@@ -163,16 +179,6 @@ def look_up(name: str) -> OperationSteps[Queue | Topic | None]:
     """Returns the queue or topic of this name, or None."""
     target: Queue | Topic | None = yield ResolveName(name)
     return target
-
-
-@operation(read_only=True)
-def all_queues() -> OperationSteps[list[Queue]]:
-    return [queue_from_row(row) for row in (yield Statement(SELECT_QUEUES))]
-
-
-def load_queue_by_id(id_: int) -> OperationSteps[Queue | None]:
-    rows = yield Statement(SELECT_QUEUE_BY_ID, (id_,))
-    return queue_from_row(rows[0]) if rows else None
 
 
 def resolve_queue(name: str) -> OperationSteps[Queue | None]:

@@ -1,10 +1,8 @@
-"""The column lists of a message, defined in one place.
+"""Builds the SQL column lists of a message, and converts between messages and rows.
 
-The fields that a sender sets are stored in columns named after the fields of `OutMessage`. Every
-statement that writes, copies or reads a whole message is built from these lists, so a new field
-needs only a column in a migration, and no other change in the engine.
-
-A *payload* is a separate row that holds a large or shared body with its properties; see `content`.
+The lists are derived from the fields of `OutMessage` (what a sender sets) and `MessageData` (a
+stored message). Every statement that writes, copies or reads a whole message uses them, so a new
+field needs only a column in a migration, and no other change in the engine.
 """
 
 from __future__ import annotations
@@ -26,15 +24,14 @@ _SENDER_COLUMNS: Final = (
     "group_id",
     "body_size",
     *_UNCONVERTED_FIELDS,
-    "payload_id",
+    "payload_id",  # refers to a separate row, if that holds the properties and the body
     "properties",
     "body",
 )
-_unconverted_values: Final = attrgetter(*_UNCONVERTED_FIELDS)
+_get_unconverted_values: Final = attrgetter(*_UNCONVERTED_FIELDS)
 
 SENDER_COLUMN_LIST: Final = ", ".join(_SENDER_COLUMNS)
-"""The columns of the sender's fields. The tables of live and of finished messages both have
-them."""
+"""The columns of the sender's fields, which `mqlite_messages` and `mqlite_finished` both have."""
 _NULLABLE_PLACEHOLDERS: Final = {"group_id": "nullif(?, '')", "payload_id": "nullif(?, 0)"}
 """The placeholders of nullable columns. We bind '' or 0 instead of None, and `nullif` turns that
 into NULL. Binding None is slow: `sqlite3` searches for an adapter each time, which takes as long as
@@ -51,14 +48,14 @@ def sender_column_values(message: OutMessage | MessageData, content: ContentColu
     return (
         message.group_id,
         len(message.body),
-        *_unconverted_values(message),
+        *_get_unconverted_values(message),
         payload_id or 0,
         properties,
         body,
     )
 
 
-_FIELD_EXPRESSIONS: Final = {
+_SQL_BY_FIELD: Final = {
     "seq_number": "seq",
     "lock_token": "coalesce(lock_token, '')",
     "dead_letter_reason": "coalesce(dead_letter_reason, '')",
@@ -72,9 +69,9 @@ the column of its name, without the suffix `_ms`."""
 
 
 OUT_MESSAGE_COLUMNS: Final = ", ".join(
-    _FIELD_EXPRESSIONS.get(name, name) for name in OutMessage.__struct_fields__
+    _SQL_BY_FIELD.get(name, name) for name in OutMessage.__struct_fields__
 )
-"""Selects the fields of `OutMessage` from a live or finished message; `out_message_from_row` decodes the row."""
+"""Selects the fields of `OutMessage` from `mqlite_messages` or `mqlite_finished`."""
 
 
 def out_message_from_row(row: Row) -> OutMessage:
@@ -84,18 +81,18 @@ def out_message_from_row(row: Row) -> OutMessage:
     return OutMessage(**fields)
 
 
-def _select_list(*omitted: str) -> str:
-    """Returns a select list with one column for each field of `MessageData`, in order. For the
-    fields in `omitted`, it selects the field's default instead."""
+def _message_columns_without(*omitted: str) -> str:
+    """Returns a select list for the fields of `MessageData`, in order. An omitted field keeps its
+    position, but is filled with its default value instead of being read."""
     return ", ".join(
         repr(field.default)
         if field.name in omitted
-        else _FIELD_EXPRESSIONS.get(field.name, field.name.removesuffix("_ms"))
+        else _SQL_BY_FIELD.get(field.name, field.name.removesuffix("_ms"))
         for field in msgspec.structs.fields(MessageData)
     )
 
 
-CLAIM_COLUMNS: Final = _select_list(
+CLAIM_COLUMNS: Final = _message_columns_without(
     "expires_at_ms",
     "visible_at_ms",
     "state",
@@ -103,18 +100,19 @@ CLAIM_COLUMNS: Final = _select_list(
     "dead_letter_description",
     "lease_ms",
 )
-"""The columns that a receive returns. They omit the state, visibility and expiry."""
+"""The select list for receiving (claiming) messages."""
 
-PEEK_COLUMNS: Final = _select_list("lock_token", "lease_ms")
-"""The columns that a peek returns. They omit the lock token."""
+PEEK_COLUMNS: Final = _message_columns_without("lock_token", "lease_ms")
+"""The select list for peeking at messages."""
 
 MESSAGE_COLUMN_COUNT: Final = len(MessageData.__struct_fields__)
-"""The number of columns in `CLAIM_COLUMNS` and in `PEEK_COLUMNS`. A statement may select more after them."""
+"""The number of columns in `CLAIM_COLUMNS` and in `PEEK_COLUMNS`. A statement may select more after
+them."""
 _PROPERTIES_INDEX: Final = MessageData.__struct_fields__.index("properties")
 
 
 def message_from_row(row: Row) -> MessageData:
     """Builds a message from a row that begins with `CLAIM_COLUMNS` or `PEEK_COLUMNS`."""
-    data = MessageData(*row[:MESSAGE_COLUMN_COUNT])
-    data.properties = decode_properties(row[_PROPERTIES_INDEX])
-    return data
+    message = MessageData(*row[:MESSAGE_COLUMN_COUNT])
+    message.properties = decode_properties(row[_PROPERTIES_INDEX])
+    return message

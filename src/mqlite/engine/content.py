@@ -1,9 +1,8 @@
-"""Decides where a message's content, its body and properties, is stored.
+"""Decides where a message's content, which is its body and properties, is written.
 
-Every claim rewrites the message's row. So content that is large, or shared by several deliveries,
-is stored in a separate payload row, which state changes do not touch.
-
-A *delivery* is one copy of a message; a message to a topic has one for each subscription.
+Small content goes into the message's own row. That row is rewritten at every change of state, so
+large content goes into a separate *payload* row. So does content that several messages share, as
+when a topic copies a message to each subscription.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -11,24 +10,25 @@ The generators here yield SQL to the store, which runs it and sends back the row
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import msgspec
 
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, Insert, OperationSteps
+from mqlite.types.limits import ReserveMemory as ReserveMemory  # MOVED
 from mqlite.types.messages import MessageData, OutMessage
 
 MAX_INLINE_BYTES: Final = 1024
-"""The largest content that is stored in the message's row. With 64 KiB in the row, each claim was
+"""The largest content that stays in the message's row. With 64 KiB in the row, each receive was
 measured to take six times as long and to write seven times as much to the write-ahead log."""
 
+# SQL expressions for a message's body and properties, wherever they are stored.
 BODY_SQL: Final = (
     "CASE WHEN payload_id IS NULL THEN body "
     "ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END"
 )
-"""SQL for a message's body, wherever it is stored. `PROPERTIES_SQL` is the same for its properties."""
 PROPERTIES_SQL: Final = (
     "CASE WHEN payload_id IS NULL THEN properties "
     "ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END"
@@ -48,12 +48,8 @@ _encoder: Final = msgspec.json.Encoder(order="deterministic")
 _decoder: Final = msgspec.json.Decoder(dict[str, str])
 
 ContentColumns = tuple[int | None, str, bytes]
-"""The columns `payload_id`, `properties` (as JSON) and `body` of a message's row. Either
-`payload_id` is None, or it refers to a payload row and the other two are empty."""
-
-ReserveMemory = Callable[[int], object]
-"""A callback that reserves memory for this many bytes of messages before they are read. It raises
-Unavailable to refuse the read."""
+"""The columns `payload_id`, `properties` (as JSON) and `body` of a message's row. This is either
+`(None, properties, body)`, or `(payload_id, "", b"")` if a payload row has the content."""
 
 
 def encode_properties(properties: dict[str, str]) -> str:
@@ -65,8 +61,8 @@ def decode_properties(text: str) -> dict[str, str]:
 
 
 def try_inline_contents(messages: Sequence[OutMessage]) -> list[ContentColumns] | None:
-    """Returns the content columns of messages that have one delivery each, or None if any of them
-    is too large for its row."""
+    """A shortcut for `store_contents` when no content is shared. Returns the content columns of
+    each message, or None if any message is too large and needs a payload row."""
     contents: list[ContentColumns] = []
     for message in messages:
         properties = encode_properties(message.properties)
@@ -79,19 +75,19 @@ def try_inline_contents(messages: Sequence[OutMessage]) -> list[ContentColumns] 
 def store_contents(
     messages: Sequence[OutMessage | MessageData], copy_counts: Sequence[int] = ()
 ) -> OperationSteps[list[ContentColumns]]:
-    """Stores large or shared content in payload rows, and returns the content columns of each
+    """Writes large or shared content to payload rows, and returns the content columns of each
     message.
 
-    `copy_counts` gives the number of rows that each message will get; the default is one.
+    `copy_counts` says how many copies of each message will be stored. The default is one.
     """
     contents: list[ContentColumns] = []
     payload_rows: list[tuple[bytes, str]] = []
-    payload_indexes: list[int] = []
+    indexes_with_payload: list[int] = []
     for index, message in enumerate(messages):
         properties = encode_properties(message.properties)
-        shared = copy_counts and copy_counts[index] > 1
-        if shared or len(message.body) + len(properties) > MAX_INLINE_BYTES:
-            payload_indexes.append(index)
+        is_shared = copy_counts and copy_counts[index] > 1
+        if is_shared or len(message.body) + len(properties) > MAX_INLINE_BYTES:
+            indexes_with_payload.append(index)
             payload_rows.append((message.body, properties))
             # The payload's id is filled in below.
             contents.append((None, "", b""))
@@ -99,7 +95,7 @@ def store_contents(
             contents.append((None, properties, message.body))
     if payload_rows:
         payload_ids: list[int] = yield Insert(INSERT_PAYLOADS_PREFIX, "(?, ?)", payload_rows)
-        for index, payload_id in zip(payload_indexes, payload_ids, strict=True):
+        for index, payload_id in zip(indexes_with_payload, payload_ids, strict=True):
             contents[index] = (payload_id, "", b"")
     return contents
 

@@ -79,7 +79,7 @@ def _compile_cached(expr: str) -> Filter | InvalidFilter:
     try:
         return compile_filter(expr)
     except Exception as error:
-        return InvalidFilter(_error_text(error))
+        return InvalidFilter(_full_error_text(error))
 
 
 def compile_or_raise(expr: str) -> Filter:
@@ -101,14 +101,16 @@ def build_filter_input(
 
 
 def build_filter_budget(
-    messages: Sequence[OutMessage | MessageData], filters: int, seconds: float | None = None
+    messages: Sequence[OutMessage | MessageData], filter_count: int, seconds: float | None = None
 ) -> Budget:
-    """Returns the total budget for running several filters on each of the messages; `filters` is
-    their number. `seconds` overrides the base time limit, whose default suits a publish."""
+    """Returns the total budget for running each filter on each of the messages. `seconds` overrides
+    the base time limit, whose default suits a publish."""
     from mqlite.expr import WORK_BUDGET, Budget
 
     body_bytes = sum(len(message.body) for message in messages)
-    extra_units = len(messages) * filters * _UNITS_PER_EVALUATION + body_bytes // _BYTES_PER_UNIT
+    extra_units = (
+        len(messages) * filter_count * _UNITS_PER_EVALUATION + body_bytes // _BYTES_PER_UNIT
+    )
     return Budget(
         WORK_BUDGET + extra_units,
         (_BASE_SECONDS if seconds is None else seconds) + extra_units * 1e-6,
@@ -124,9 +126,9 @@ def dry_run(expr: str, message: OutMessage | None, enqueued_at: int, visible_at:
         return FilterTest(valid=True, ran=False, matched=False)
     try:
         sample = build_filter_input(message, enqueued_at, visible_at)
-        matched = compiled_filter.matches(sample, build_filter_budget([message], 1))
+        matched = compiled_filter.matches(sample, build_filter_budget([message], filter_count=1))
     except Exception as error:
-        return FilterTest(valid=True, error=_error_text(error), ran=True, matched=False)
+        return FilterTest(valid=True, error=_full_error_text(error), ran=True, matched=False)
     return FilterTest(valid=True, ran=True, matched=matched)
 
 
@@ -139,7 +141,7 @@ def loggable_error_text(error: Exception, expr: str) -> str:
     from mqlite.expr import ExprError
 
     if not isinstance(error, ExprError):
-        return _error_text(error).partition("\n")[0]
+        return _full_error_text(error).partition("\n")[0]
     position = f" ({error.line}:{error.column})" if error.line else ""
     message = _CONVERSION_ERROR.sub(r"\1(…)", error.message)
     missing_field = _MISSING_FIELD_ERROR.match(message)
@@ -148,7 +150,7 @@ def loggable_error_text(error: Exception, expr: str) -> str:
     return f"failed{position}: try it with a sample to see why"
 
 
-def _error_text(error: Exception) -> str:
+def _full_error_text(error: Exception) -> str:
     from mqlite.expr import ExprError
 
     if isinstance(error, ExprError | FilterCompileError):

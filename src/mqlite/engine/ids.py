@@ -33,7 +33,7 @@ def encode_row_uuid(kind: RowKind, number: int) -> str:
 
 
 def decode_row_uuid(kind: RowKind, text: str) -> int:
-    """Decodes the row number from a UUID made by `encode_row_uuid`. Returns 0 for any other text."""
+    """Decodes the row number from a UUID made by `encode_row_uuid`. Other text gives 0."""
     # The last two groups of digits hold the variant and the number.
     number = int(text[19:23] + text[24:], 16) & _NUMBER_MASK if is_uuid(text) else 0
     return number if number and encode_row_uuid(kind, number) == text else 0

@@ -68,9 +68,9 @@ def check_choice(field: str, value: str, choices: tuple[str, ...]) -> None:
         raise InvalidArgument(f"{field} must be one of {', '.join(choices)}; got {value!r}")
 
 
-def check_range(name: str, value: int, low: int, high: int) -> None:
+def check_range(field: str, value: int, low: int, high: int) -> None:
     if not low <= value <= high:
-        raise InvalidArgument(f"{name} must be {low} to {high}, got {value}")
+        raise InvalidArgument(f"{field} must be {low} to {high}, got {value}")
 
 
 def queue_not_found_error(name: str) -> NotFound:

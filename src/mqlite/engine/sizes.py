@@ -1,10 +1,8 @@
 """Measures messages, in Python and in SQL, and checks their size limits.
 
-Only writes are checked. A message that an earlier version stored may exceed the limits, and counts
-toward a page with its real size.
-
-A *payload* is a separate row that holds a message's body and properties, if they are large or
-shared.
+Sizes serve two purposes. Writes are refused if a message is too large, and reads are split so that
+each response stays small enough. Reads check no limit on a single message, because an earlier
+version may have stored one that exceeds today's limits.
 """
 
 from __future__ import annotations
@@ -35,14 +33,16 @@ def byte_length_sql(column: str) -> str:
     return f"length(CAST({column} AS BLOB))"
 
 
-_TEXTS: Final = " || ".join(MESSAGE_TEXT_FIELDS).replace("group_id", "coalesce(group_id, '')")
-"""SQL that concatenates a message's text fields."""
+_CONCATENATED_TEXT_FIELDS_SQL: Final = " || ".join(MESSAGE_TEXT_FIELDS).replace(
+    "group_id", "coalesce(group_id, '')"
+)
 MESSAGE_SIZE_SQL: Final = f"""(
-    body_size + {byte_length_sql(_TEXTS)}
+    body_size + {byte_length_sql(_CONCATENATED_TEXT_FIELDS_SQL)}
     + CASE WHEN payload_id IS NULL THEN {byte_length_sql("properties")} ELSE coalesce(
         (SELECT {byte_length_sql("p.properties")} FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
 """
-"""The SQL equivalent of `size_of`, for a stored message."""
+"""The SQL equivalent of `size_of`, for a stored message. If the message has a `payload_id`, its
+properties are in that row of `mqlite_payloads`."""
 SIZE_WITH_DEAD_LETTER_TEXT_SQL: Final = f"""{MESSAGE_SIZE_SQL} + coalesce({byte_length_sql("dead_letter_reason")}, 0)
     + coalesce({byte_length_sql("dead_letter_description")}, 0)
 """
@@ -60,15 +60,18 @@ def size_of(message: OutMessage | MessageData) -> int:
 
 
 def metadata_length(message: OutMessage) -> int:
-    """Returns the number of characters in a message's text fields and properties, as a quick
-    estimate for sends. The count also bounds their size as JSON, which is at most six bytes per
-    character, plus six bytes per property."""
-    m = message
+    """Returns the number of characters in a message's text fields and properties. Sends use this as
+    a cheap estimate: as JSON, these take at most six bytes per character and six per property."""
     length = len(
-        m.message_id + m.group_id + m.subject + m.correlation_id + m.reply_to + m.content_type
+        message.message_id
+        + message.group_id
+        + message.subject
+        + message.correlation_id
+        + message.reply_to
+        + message.content_type
     )
-    if m.properties:
-        length += sum(map(len, m.properties)) + sum(map(len, m.properties.values()))
+    if message.properties:
+        length += sum(map(len, message.properties)) + sum(map(len, message.properties.values()))
     return length
 
 
@@ -94,21 +97,25 @@ def check_text(text: str, field: str) -> None:
         raise MessageTooLarge(f"{field} is over the limit of {MAX_TEXT_BYTES} bytes")
 
 
-def check_metadata(message: OutMessage, place: str) -> None:
-    """Raises MessageTooLarge for an oversized text field or properties. `place` says where the
-    message is in the request, and is prefixed to the field's name in the error."""
+def check_metadata(message: OutMessage, field_prefix: str) -> None:
+    """Raises MessageTooLarge for an oversized text field or properties. The error puts
+    `field_prefix` before the field's name, to show which message of the request is meant."""
     for field in MESSAGE_TEXT_FIELDS:
-        check_text(getattr(message, field), f"{place}{field}")
-    if (number := len(message.properties)) > MAX_PROPERTIES:
-        raise MessageTooLarge(f"{place}properties has {number} keys, the limit is {MAX_PROPERTIES}")
+        check_text(getattr(message, field), f"{field_prefix}{field}")
+    key_count = len(message.properties)
+    if key_count > MAX_PROPERTIES:
+        raise MessageTooLarge(
+            f"{field_prefix}properties has {key_count} keys, the limit is {MAX_PROPERTIES}"
+        )
     if _properties_bytes(message.properties) > MAX_PROPERTIES_BYTES:
         raise MessageTooLarge(
-            f"{place}properties are over the limit of {MAX_PROPERTIES_BYTES} bytes of JSON"
+            f"{field_prefix}properties are over the limit of {MAX_PROPERTIES_BYTES} bytes of JSON"
         )
 
 
 def check_fan_out(deliveries: int) -> None:
-    """Raises MessageTooLarge if a batch would create too many deliveries."""
+    """Raises MessageTooLarge if publishing a batch would create too many deliveries. A delivery is
+    the copy of one message for one subscription."""
     if deliveries > MAX_FAN_OUT:
         raise MessageTooLarge(
             f"the batch makes more than {MAX_FAN_OUT} deliveries to the topic's subscriptions;"
@@ -117,27 +124,29 @@ def check_fan_out(deliveries: int) -> None:
 
 
 def count_rows_fitting_response(rows: Sequence[Row], max_bytes: int = 0) -> tuple[int, int]:
-    """Returns how many of the rows fit into one response, and their total size. Each row is an id
-    and a size in bytes. A `max_bytes` of 0 means `MAX_RESPONSE_BYTES`. The row that crosses the
-    limit is included, so that even a very large row gets into a page."""
+    """Returns how many of the rows fit into one response, and their total size.
+
+    Each row is an id and a size in bytes. A `max_bytes` of 0 means `MAX_RESPONSE_BYTES`. The row
+    that crosses the limit is included, so that even a very large message can be read.
+    """
     max_bytes = max_bytes or MAX_RESPONSE_BYTES
-    total = 0
+    total_bytes = 0
     for count, (_, size) in enumerate(rows):
-        if total >= max_bytes:
-            return count, total
-        total += size
-    return len(rows), total
+        if total_bytes >= max_bytes:
+            return count, total_bytes
+        total_bytes += size
+    return len(rows), total_bytes
 
 
 def split_into_read_batches(messages: Iterable[tuple[int, int]]) -> list[list[int]]:
-    """Splits messages, given as pairs of sequence number and size, into lists of sequence numbers.
-    Each list has at most `MAX_READ_BATCH_BYTES`, or else a single message."""
-    lists: list[list[int]] = []
-    bytes_left = -1  # so that the first message starts a list
+    """Splits messages, given as pairs of sequence number and size, into batches of sequence
+    numbers. Each batch has at most `MAX_READ_BATCH_BYTES`, or else a single message."""
+    batches: list[list[int]] = []
+    bytes_left = -1  # so that the first message starts a batch
     for seq, size in messages:
         if size > bytes_left:
-            lists.append([])
+            batches.append([])
             bytes_left = MAX_READ_BATCH_BYTES
-        lists[-1].append(seq)
+        batches[-1].append(seq)
         bytes_left -= size
-    return lists
+    return batches

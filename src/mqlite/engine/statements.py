@@ -17,41 +17,39 @@ import msgspec
 LockMode = Literal[
     "no_lock", "write", "for_update", "skip_locked", "try_update", "keep", "advisory", "exclusive"
 ]
-LockKind = Literal["key", "unique", "dedup", "group_send", "engine", "named"]
-"""The kinds of advisory lock. Such a lock is on a name instead of a row, and lasts until the
-transaction ends.
+"""How a statement locks on PostgreSQL. Each constructor of `Sql` sets one mode, and explains it."""
 
-Two kinds are taken only in the engine's own short transactions:
-
-- `engine`: the general kind.
-- `named`: like `engine`, but each string in the statement's JSON list is a complete lock name,
-  which gets no prefix; see `LockKeySpec.lock_names`.
-
-The others are also taken in an application's transaction, which may stay open for long:
-
-- `key` (the default), `unique` (for a job's unique key) and `dedup` (for a deduplication key) block
-  only the transactions that need the lock of exactly the same name.
-- `group_send` blocks other senders to a FIFO group, and also stops the engine from changing which
-  message is first in it.
-"""
+LockKind = Literal[
+    # An application's own transaction may take these kinds, and may hold them for long. So they
+    # must not block unrelated names.
+    "key",  # any name that needs no special treatment
+    "unique",  # a job's unique key
+    "dedup",  # a deduplication key
+    "group_send",  # a FIFO group: blocks its other senders, and changes of its first message
+    # Only mqlite's own short transactions take these kinds.
+    "engine",  # any name
+    "named",  # like "engine", but the names come from a JSON list and get no prefix
+]
+"""What an advisory lock protects. Such a lock is on a name instead of a row, and lasts until the
+transaction ends. The PostgreSQL store picks the way of locking by the kind."""
 
 
 class LockKeySpec(msgspec.Struct, frozen=True):
-    """Says which parameters of a statement form the name of its advisory lock.
-
-    `parameter_indexes` has their indexes, from 0. For example, `LockKey((0, 1))` names the lock after the
-    first two. If `json_list_index` is set, it is the index of a JSON list, and one lock is taken for each
-    string in that list. The other parameters then form the prefix of each lock's name.
-    """
+    """Says how a statement's parameters form the names of its advisory locks. For example,
+    `LockKeySpec((0, 1))` takes one lock, which is named after the first two parameters."""
 
     parameter_indexes: tuple[int, ...]
     json_list_index: int | None = None
+    """If set, the parameter at this index is a JSON list of strings, and each string gets its own
+    lock. The parameters at `parameter_indexes` then form a prefix for every name."""
     kind: LockKind = "key"
 
     def lock_names(self, values: Sequence[Any]) -> list[str]:
-        """Returns the names of the locks, given the statement's parameters. A process of version
-        0.2 may share the database, and excludes this one only if both use the same names, so the
-        format must not change."""
+        """Returns the names of the locks, given the values of the statement's parameters.
+
+        Do not change the format. Processes of mqlite 0.2 may share the database, and both versions
+        must lock the same names.
+        """
         name = "\n".join(str(values[index]) for index in self.parameter_indexes)
         if self.json_list_index is None:
             return [name]
@@ -60,21 +58,27 @@ class LockKeySpec(msgspec.Struct, frozen=True):
 
 
 class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
-    """A statement in SQLite's dialect. Stores cache statements by identity, so create each one
-    once, as a constant.
-
-    `postgres` replaces the text on PostgreSQL, for statements that automatic translation cannot
-    handle. It uses numbered parameters. The constructors below explain the other fields.
-    """
+    """A statement in SQLite's dialect. Create it with one of the class methods, and only once, as a
+    constant, because stores cache statements by identity."""
 
     text: str
     lock_mode: LockMode
     postgres: str = ""
+    """Replaces `text` on PostgreSQL, if automatic translation cannot handle the statement. It uses
+    numbered parameters."""
     advisory_key: LockKeySpec | None = None
     only_changes_leases: bool = False
+    """Whether it only takes or extends leases. Its commit then need not wait for the disk: if the
+    server crashes, the message is simply delivered again."""
     stores_error_text: bool = False
+    """Whether it stores errors, reasons or notes. The store then escapes characters that the
+    database's encoding lacks, so that reporting a failure cannot itself fail."""
     lock_fifo_groups: bool = False
+    """Whether it also locks the FIFO group of each message that it selects, and skips the messages
+    of locked groups."""
     never_locked_by_app: bool = False
+    """Whether it changes a row that an application's own transaction never locks. The store then
+    needs no lock timeout, and can run the statement without opening a transaction."""
 
     @classmethod
     def no_lock(cls, text: str, *, postgres: str = "") -> Sql:
@@ -92,15 +96,7 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
         stores_error_text: bool = False,
         never_locked_by_app: bool = False,
     ) -> Sql:
-        """An INSERT, UPDATE or DELETE. The database locks the rows that it changes.
-
-        - `only_changes_leases`: it only takes or extends leases, so its commit need not wait for the disk. If the
-          server crashes, the message is delivered again.
-        - `stores_error_text`: it stores errors, reasons or notes. Characters that the database's encoding
-          lacks are escaped, because a settlement must not fail because of its error text.
-        - `never_locked_by_app`: it changes a row that an application's transaction never locks. So the store
-          need not set a lock timeout, and can run it without opening a transaction.
-        """
+        """An INSERT, UPDATE or DELETE. The database locks the rows that it changes."""
         return cls(
             text,
             "write",
@@ -117,9 +113,7 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
 
     @classmethod
     def skip_locked(cls, text: str, *, lock_fifo_groups: bool = False) -> Sql:
-        """A SELECT that locks its rows, and skips rows that other transactions have locked. With
-        `lock_fifo_groups`, it also locks each message's FIFO group, and skips the messages of locked
-        groups."""
+        """A SELECT that locks its rows, and skips rows that other transactions have locked."""
         return cls(text, "skip_locked", lock_fifo_groups=lock_fifo_groups)
 
     @classmethod
@@ -130,8 +124,8 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
 
     @classmethod
     def skip_locked_no_delete(cls, text: str) -> Sql:
-        """Like `skip_locked`, for rows that will be updated but not deleted. It does not skip rows
-        that other transactions only `for_key_share`."""
+        """Like `skip_locked`, for rows that will be updated but not deleted. So it does not skip
+        rows that other transactions have only protected with `for_key_share`."""
         return cls(text, "try_update")
 
     @classmethod

@@ -1,8 +1,8 @@
 """Detects forks and gevent's monkey-patching, and resets process state after them.
 
-Modules register functions that reset their state with `on_fork` and `after_gevent_patch`, and `reset_if_forked_and_get_pid`
-runs those functions when needed. Python's fork hooks do not run if a server forks in C, as uWSGI
-does. So every public entry point of mqlite also calls `reset_if_forked_and_get_pid`.
+Modules register functions that reset their state with `on_fork` and `after_gevent_patch`.
+`reset_if_forked_and_get_pid` runs those functions when needed. Every public entry point of mqlite
+calls it, because Python's fork hooks do not run if a server forks in C, as uWSGI does.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from mqlite.runtime.locks import new_lock
 _JOIN_TIMEOUT_S: Final = 2.0
 
 last_seen_pid = os.getpid()
-"""The process id that `reset_if_forked_and_get_pid` saw last. If `os.getpid()` differs, the process has forked."""
+"""The process id at the last reset. If `os.getpid()` differs, the process has forked."""
 _lock_factory = threading.Lock
-"""`threading.Lock` as of the last `reset_if_forked_and_get_pid`. gevent replaces it when it patches, so a difference
-shows that gevent has patched since."""
+"""`threading.Lock` at the last reset. gevent replaces it when it patches, so a difference shows
+that gevent has patched since."""
 
 _after_fork: Final[list[Callable[[], object]]] = []
 _before_patch: Final[list[Callable[[], object]]] = []

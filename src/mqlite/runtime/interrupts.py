@@ -1,8 +1,8 @@
-"""Locks and events that survive exceptions raised by signal handlers.
+"""Locks, events, calls and logging that survive exceptions raised by signal handlers.
 
-Ctrl-C, a SIGALRM timeout and `PyThreadState_SetAsyncExc` raise wherever CPython checks for them:
-after a C function returns, on entry to a Python function, and at a backward jump. Such an exception
-is called an interrupt here. Code that holds a resource must therefore follow three rules:
+Ctrl-C, a SIGALRM timeout and `PyThreadState_SetAsyncExc` raise an exception, called an *interrupt*
+here, wherever CPython checks for signals: after a C function returns, on entry to a Python
+function, and at a backward jump. Code that holds a resource must therefore follow three rules:
 
 - A single C call is atomic. So `with lock:` is safe, and so is a C function such as `lock.release`
   as the first call of a `finally`. Attribute reads and writes with no call in between are also
@@ -17,15 +17,15 @@ from __future__ import annotations
 import _thread
 import logging
 import threading
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from contextvars import copy_context
-from functools import cached_property, partial
-from types import TracebackType
-from typing import Any, Final, Generic, TypeVar
-from weakref import ref
+from functools import partial
+from typing import Final, Generic, TypeVar
 
 from mqlite.runtime import forks
+from mqlite.runtime.context_managers import (
+    InterruptSafeContextManager as InterruptSafeContextManager,  # MOVED
+)
 from mqlite.runtime.locks import new_lock
 from mqlite.runtime.safe_logging import sanitize
 from mqlite.runtime.threads import new_daemon_thread
@@ -33,16 +33,15 @@ from mqlite.runtime.threads import new_daemon_thread
 T = TypeVar("T")
 
 CLEANUP_TIMEOUT_S: Final = 1.0
-"""The longest time for which an interrupted thread waits for its cleanup, before it lets the
-exception propagate."""
+"""How long a thread waits for another thread that cleans up, or writes a log record, for it."""
 
 
 def try_acquire(lock: threading.Lock, timeout: float = 0) -> bool:
     """Acquires the lock within `timeout` seconds, and returns whether it succeeded.
 
     This is `lock.acquire(True, timeout)`, except that an interrupt cannot lose the result. CPython
-    checks for signals after a direct call to `acquire`. It does not check when `map` makes the call
-    during unpacking, nor before this function has returned.
+    checks for signals after a direct call. When `map` makes the call, there is no check between
+    acquiring the lock and returning to our caller.
     """
     (acquired,) = map(lock.acquire, (True,), (timeout,))
     return acquired
@@ -62,6 +61,7 @@ class InterruptibleEvent(threading.Event):
     such an interrupt, `wait` may return early although the event is not set."""
 
     def __init__(self) -> None:
+        # This class replaces the state of `Event`, so it does not call `super().__init__`.
         self._is_set = False
         self._gate = new_lock()
         """Locked while the event is not set. Waiters block on it."""
@@ -93,13 +93,13 @@ class InterruptibleEvent(threading.Event):
 
 
 def run_in_new_thread(call: Callable[[], object]) -> None:
-    """Runs `call` in a new thread. Signal handlers interrupt only the main thread.
+    """Runs `call` in a new `threading.Thread`, where no signal handler can interrupt it.
 
-    Use it as `_thread.start_new_thread(detach, (call,))`. That is a single C call, so no interrupt
-    can prevent it if it comes first in a `finally` or an `except`.
+    Invoke it as `_thread.start_new_thread(run_in_new_thread, (call,))`. That starts two threads.
+    The first, a raw one, takes only a single C call to start, so no interrupt can prevent it. It
+    starts the second, because a raw thread that logs stays in `threading.enumerate()` forever.
     """
     try:
-        # Use a `Thread`, because a raw thread that logs stays in `threading.enumerate()` forever.
         new_daemon_thread(call, "mqlite-call").start()
     except RuntimeError:
         call()  # the interpreter is shutting down, and starts no more threads
@@ -121,12 +121,14 @@ class ThreadCall(Generic[T]):
         self._work = work
 
     def start(self) -> None:
+        """Runs `__call__` in a new thread."""
         try:
             _thread.start_new_thread(run_in_new_thread, (self,))
         except RuntimeError:  # the interpreter is shutting down
             self()
 
     def __call__(self) -> None:
+        """Does the work in the current thread, and keeps its result or error for `result`."""
         try:
             self._result = self._context.run(self._work)
         except BaseException as error:
@@ -168,6 +170,7 @@ def run_uninterrupted(work: Callable[[], T], undo: Callable[[T], object] = lambd
     except BaseException:
         # Unless `work` itself has raised, this is an interrupt, and the result must be undone.
         if not call.failed:
+            # `undo_call.start()` is a Python call, which a second interrupt could prevent.
             _thread.start_new_thread(run_in_new_thread, (undo_call,))
             undo_call.wait_briefly()
         raise
@@ -194,89 +197,3 @@ class InterruptSafeLogger(logging.Logger):
         # The wait is limited: this thread may have been interrupted while logging, and still hold
         # the lock that the writing thread needs.
         write_call.wait_briefly()
-
-
-class _Exit:
-    """The descriptor for `InterruptSafeContextManager.__exit__`; `InterruptSafeContextManager` below explains the design."""
-
-    def __get__(
-        self, block: InterruptSafeContextManager[Any] | None, _: type
-    ) -> Callable[..., None]:
-        if block is None:  # Looked up on the class, as ExitStack does.
-            return lambda block, *exc_info: _leave(block._explicitly_entered.pop, *exc_info)
-        if block._explicitly_entered:  # `__enter__` was called by hand, and has already run.
-            return partial(_leave, block._explicitly_entered.pop)
-        generator = block._block()
-        block._pending_generator = ref(generator)
-        leave: Any = partial(_leave, block._pending_generator)
-        leave.generator = generator  # the only strong reference
-        return leave  # type: ignore[no-any-return]
-
-
-def _leave(
-    get_generator: Callable[[], Generator[Any] | None],
-    kind: type[BaseException] | None,
-    error: BaseException | None,
-    traceback: TracebackType | None,
-) -> None:
-    """Resumes a `InterruptSafeContextManager`'s generator after its `yield`. If the `with` body has raised an exception,
-    that is thrown into the generator."""
-    generator = get_generator()
-    assert generator is not None
-    try:
-        if error is None:
-            next(generator, None)
-        else:
-            generator.throw(error)
-    except BaseException as raised:
-        if raised is not error:
-            raise
-        # The generator has re-raised the `with` body's exception. The `with` statement raises it
-        # again when this returns, so restore its original traceback.
-        raised.__traceback__ = traceback
-    finally:
-        generator.close()
-
-
-class InterruptSafeContextManager(ABC, Generic[T]):
-    """A context manager written as a generator, whose cleanup runs however the `with` body ends.
-
-    An ordinary `__exit__` cannot guarantee that, because an interrupt can arrive before its first
-    instruction. This class relies on reference counting instead:
-
-    - The `with` statement first looks up `__exit__`. That runs `_Exit.__get__`, which creates the
-      generator and returns an exit callable. Only that callable keeps the generator alive.
-    - `__enter__` finds the generator through a weak reference, and runs it up to its `yield`.
-    - When the statement ends, it calls the exit callable, which resumes the generator. If an
-      interrupt prevents that, the callable is still freed, and CPython closes the generator.
-
-    The generator cannot be a local variable of an `__exit__` method, because the interrupt's
-    traceback would keep that frame, and so the generator, alive.
-    """
-
-    _pending_generator: Callable[[], Generator[T] | None] | None = None
-    """A weak reference to the generator of the `with` statement that is being entered."""
-
-    @cached_property
-    def _explicitly_entered(self) -> list[Generator[T]]:
-        """The generators that were entered by an explicit `__enter__` or an ExitStack."""
-        return []
-
-    @abstractmethod
-    def _block(self) -> Generator[T]:
-        """Sets up, yields the value for `as` once, and cleans up, as with `contextmanager`."""
-
-    def __enter__(self) -> T:
-        get_generator, self._pending_generator = self._pending_generator, None
-        # There is no generator yet if `__enter__` is called by hand or by an ExitStack.
-        generator = get_generator and get_generator()
-        if generator is None:
-            generator = self._block()
-            self._explicitly_entered.append(generator)
-        try:
-            return next(generator)
-        except BaseException:
-            generator.close()
-            raise
-
-    __exit__ = _Exit()

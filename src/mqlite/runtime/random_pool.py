@@ -17,12 +17,12 @@ _BATCH_SIZE: Final = 256
 
 
 class RandomPool:
-    """A callable that returns a new random string of `digits` hexadecimal digits, formatted by the
-    function `form`. The pool is cleared after a fork, so that processes never share values."""
+    """A callable that returns a new random string of `digits` hexadecimal digits, passed through
+    `format_value`. The pool is cleared after a fork, so that processes never share values."""
 
-    def __init__(self, digits: int, form: Callable[[str], str] = str) -> None:
+    def __init__(self, digits: int, format_value: Callable[[str], str] = str) -> None:
         self._digits = digits
-        self._format_value = form
+        self._format_value = format_value
         self._values: deque[str] = deque()
         forks.on_fork(self._values.clear)
 

@@ -1,5 +1,5 @@
-"""Loggers that escape control characters, so that user text cannot forge a line or control a
-terminal."""
+"""Loggers that replace control characters with spaces, so that user text cannot forge a log line or
+control a terminal."""
 
 from __future__ import annotations
 
@@ -66,8 +66,8 @@ class LineHandler(logging.StreamHandler[TextIO]):
 
 
 def sanitize(record: logging.LogRecord) -> bool:
-    """A logging filter that puts the message, and the text of each exception in the traceback, on
-    one line without control characters. Other records are left unchanged."""
+    """Puts the record's message, and the text of each exception in its traceback, on one line
+    without control characters. It returns True, so that as a logging filter it drops no record."""
     with suppress(Exception):  # the handler reports a message that cannot be formatted
         message = record.getMessage()
         if not message.isprintable():

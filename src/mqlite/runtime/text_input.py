@@ -19,7 +19,8 @@ _ENCODINGS_BY_BOM: Final = {
     codecs.BOM_UTF16_BE: "utf-16",
 }
 _ALL_BOMS: Final = tuple(_ENCODINGS_BY_BOM)
-_PLACEHOLDER: Final = (
+_UTF16_AND_UTF32_BOMS: Final = tuple(bom for bom in _ALL_BOMS if bom != codecs.BOM_UTF8)
+_VARIABLE_PATTERN: Final = (
     r"\$\{.*\}|^\$\{|\$\(.*\)|\{\{.*\}\}"
     r"|^\$+(?:env:)?[A-Za-z_]\w*$|[_-]\$[A-Z][A-Z0-9_]{2,}$|^%[A-Za-z_]\w*%$"
 )
@@ -36,10 +37,9 @@ def strip_quotes_and_whitespace(text: str) -> str:
 def is_unexpanded_variable(text: str) -> bool:
     """Whether a setting refers to a variable that no shell or template engine has expanded, such
     as `$TOKEN`, `${TOKEN:?}`, `$(TOKEN)`, `%TOKEN%` or `{{ token }}`."""
-    may_match = any(
-        mark in text for mark in "${%"
-    )  # This cheap test usually avoids compiling the pattern.
-    return may_match and re.search(_PLACEHOLDER, text) is not None
+    # This cheap test usually avoids compiling the pattern.
+    may_match = any(mark in text for mark in "${%")
+    return may_match and re.search(_VARIABLE_PATTERN, text) is not None
 
 
 def to_utf8_without_bom(data: bytes) -> bytes:
@@ -57,9 +57,8 @@ def decode_text(data: bytes) -> str:
     """Decodes a file in UTF-8, or in UTF-16 or UTF-32 with a byte order mark. Raises ValueError,
     which names the encoding and quotes none of the data."""
     data = to_utf8_without_bom(data)
-    # A UTF-16 or UTF-32 mark (all but the first) is still there only if `to_utf8_without_bom` could not
-    # decode the data.
-    if data.startswith(_ALL_BOMS[1:]):
+    # Such a mark is still there only if the data could not be decoded.
+    if data.startswith(_UTF16_AND_UTF32_BOMS):
         raise ValueError("the UTF-16 or UTF-32 encoding is damaged; save it as UTF-8")
     if b"\0" in data[:2]:
         raise ValueError(

@@ -1,4 +1,4 @@
-"""Starts background threads, which stay in the process that started them."""
+"""Creates background threads that never continue in a forked child, even under gevent."""
 
 from __future__ import annotations
 

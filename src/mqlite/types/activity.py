@@ -14,12 +14,12 @@ WORKER_DEAD_AFTER_MS: Final = 30_000
 WORKER_REMOVED_AFTER_MS: Final = 5 * 60_000
 """A worker that has sent no heartbeat for this long is no longer listed."""
 MAX_LISTED_WORKERS: Final = 10_000
-"""The most workers that are listed."""
 MAX_RUNNING_JOBS_PER_HEARTBEAT: Final = 1_000
-"""The most running jobs that one heartbeat lists."""
 MAX_TRACEBACK_BYTES: Final = 16 * 1024
 MAX_TASK_CHARS: Final = 255
+"""Statistics and failure groups cut a task's name to this length."""
 MAX_TASKS: Final = 2_000
+"""How many distinct tasks get their own statistics."""
 MAX_TASKS_OF_QUEUE: Final = 200
 OTHER_TASKS_NAME: Final = "(other)"
 """The name under which tasks beyond `MAX_TASKS` or `MAX_TASKS_OF_QUEUE` are counted."""
@@ -30,9 +30,9 @@ DEFAULT_STATS_WINDOW_MS: Final = 3600 * 1000
 HISTOGRAM_BOUNDS_MS: Final[tuple[int, ...]] = tuple(
     sorted(
         {
-            step * 10**power // 10
+            tenths * 10**power // 10
             for power in range(9)
-            for step in (10, 12, 15, 20, 25, 30, 40, 50, 60, 80)
+            for tenths in (10, 12, 15, 20, 25, 30, 40, 50, 60, 80)
         }
     )
 )
@@ -53,19 +53,21 @@ AttemptOutcome = Literal[
     "snoozed",
     "deferred",
 ]
-"""The outcome of an attempt. The last four do not count toward the limit of attempts."""
+"""How a run of a handler ended. The last four outcomes do not count toward the job's limit of
+attempts."""
 UNKNOWN_TASK_REASON_PREFIX: Final = "UnknownTask"
 """The prefix of the reason that a worker gives when it releases a job whose task it does not
 know."""
 
 
 class AttemptReport(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
-    """The details that a worker adds to a settlement, which `attempts` and `failure_groups` show.
+    """The details of an attempt that a worker sends when it completes, fails or gives back a
+    message. `attempts` and `failure_groups` show them.
 
     `waited_ms` is the time from when the message was due until its handler started. This is attempt
     `number` of `max_attempts`; if they are 0, the queue's own count and limit are used. `location`
-    is where the exception was raised. For a start that does not count as an attempt, `reason` says
-    why it ended.
+    is where the exception was raised. If the run does not count as an attempt, as after a snooze,
+    `reason` says why it ended.
     """
 
     worker: str = ""
@@ -99,7 +101,7 @@ class JobAttempt(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 class RunningJob(msgspec.Struct, kw_only=True, omit_defaults=True):
     """A message whose handler runs in process `pid`, as attempt `number` of `max_attempts`.
-    `job_id` is empty for a plain message."""
+    `job_id` is empty if the message is not a job."""
 
     queue: str
     seq_number: JsonSafeCount
@@ -114,10 +116,7 @@ class RunningJob(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class WorkerReport(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """The status that a worker reports. `capacity` is how many jobs it can run concurrently, `busy`
-    is how many it is running, and `running` lists up to 1,000 of them. `memory_bytes` includes its
-    child processes. `problem` says why it cannot run jobs, if that is so. `process_mark` identifies
-    the worker's process to other processes on the same machine."""
+    """The status that a worker sends with each heartbeat."""
 
     id: str
     host: str = ""
@@ -125,16 +124,22 @@ class WorkerReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     version: str = ""
     queues: list[str] = []
     capacity: JsonSafeCount = 0
+    """How many jobs it can run concurrently."""
     busy: JsonSafeCount = 0
+    """How many jobs it is running."""
     memory_bytes: JsonSafeCount = 0
+    """The memory that it uses, including its child processes."""
     running: list[RunningJob] = []
+    """Up to 1,000 of the jobs that it is running."""
     problem: str = ""
+    """Why it cannot run jobs, or empty if it can."""
     process_mark: str = ""
+    """Identifies the worker's process to other processes on the same machine."""
 
 
 class WorkerInfo(WorkerReport, kw_only=True, omit_defaults=True):
-    """A worker as of its last heartbeat. It is `dead` after 30 seconds without one, and while it has a
-    `problem`."""
+    """A worker as of its last heartbeat. It is `dead` after 30 seconds without one, and while it
+    has a `problem`."""
 
     state: WorkerState
     started_at_ms: int
@@ -142,7 +147,8 @@ class WorkerInfo(WorkerReport, kw_only=True, omit_defaults=True):
 
 
 class TimeHistogram(msgspec.Struct, omit_defaults=True):
-    """A histogram. `buckets` maps an index into `HISTOGRAM_BOUNDS_MS` to a count."""
+    """A histogram of durations. `buckets` maps an index into `HISTOGRAM_BOUNDS_MS` to a count, and
+    `sum_ms` is the sum of all the durations."""
 
     buckets: dict[
         Annotated[int, msgspec.Meta(ge=0, lt=len(HISTOGRAM_BOUNDS_MS))], JsonSafeCount
@@ -179,15 +185,16 @@ class Percentiles(msgspec.Struct, frozen=True):
 
 
 class TaskSample(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """The attempts of one task that ended in some period. `waiting` has the times that they waited
-    to start, and `running` has the times that they ran."""
+    """The attempts of one task that ended in some period."""
 
     queue: str = ""
     task: str = ""
     succeeded: JsonSafeCount = 0
     failed: JsonSafeCount = 0
     waiting: TimeHistogram = msgspec.field(default_factory=TimeHistogram)
+    """How long the attempts waited to start."""
     running: TimeHistogram = msgspec.field(default_factory=TimeHistogram)
+    """How long the attempts ran."""
 
     def add(self, other: TaskSample) -> None:
         self.succeeded += other.succeeded
@@ -201,7 +208,8 @@ class TaskStats(msgspec.Struct, kw_only=True):
 
     `counts` maps job states to the number of its jobs and messages at `counted_at_ms`. The other
     fields describe the attempts that ended in the last `window_ms`, in all workers: `per_second`
-    counts the successful ones, and `failure_rate` is the share that failed.
+    counts the successful ones, and `failure_rate` is the share that failed. `waiting` is how long
+    they waited to start, and `running` is how long they ran.
     """
 
     queue: str
@@ -216,7 +224,7 @@ class TaskStats(msgspec.Struct, kw_only=True):
     waiting: Percentiles | None
     running: Percentiles | None
     job_counts: dict[str, int] = {}
-    """Like `counts`, but only for jobs, not plain messages. States with no job are omitted."""
+    """Like `counts`, but only for messages that are jobs. States with no job are omitted."""
 
 
 class FailureGroup(msgspec.Struct, kw_only=True):

@@ -1,4 +1,8 @@
-"""Public types for the steps of a resumable job. Units are those of `mqlite.types`."""
+"""Public types for the steps of a resumable job.
+
+A resumable job stores its progress as it runs, so that it can continue after a crash or a long
+wait. Each stored record is a `JobStep`. Times are epoch milliseconds.
+"""
 
 from __future__ import annotations
 
@@ -12,36 +16,41 @@ StepKind = Literal["step", "checkpoint", "sleep", "gather", "wait", "signal"]
 StepState = Literal["completed", "waiting", "timed_out", "failed", "abandoned"]
 
 MAX_STEPS: Final = 10_000
-"""The most steps, checkpoints and waits of one job. Separately, it can receive this many
-signals."""
+"""The most records that one job can store. The same limit applies, separately, to the signals that
+it receives."""
 
 
 class JobStep(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """A record that a resumable job has stored. Its meaning depends on `kind`:
+    """A record that a resumable job has stored. Three kinds hold data:
 
-    - `step`: the `value` is the step's result.
-    - `checkpoint`: the `value` is the latest one that was saved.
+    - `step`: a finished piece of work, whose result is the `value`.
+    - `checkpoint`: the latest `value` that the job saved under this name.
     - `signal`: a signal that was sent to the job, with this `value`.
-    - `sleep`: a pause until `due_at_ms`.
-    - `wait`: a wait for the signal of this name, until `due_at_ms` unless that is 0. The `value`
-      counts how often it has `timed_out`.
-    - `gather`: a wait for `children` child jobs. If it has `failed`, the `value` is the child that
-      did not complete.
 
-    At most one record is `waiting`: the job's current wait. A wait is `abandoned` if the job ended
-    or continued without it. `fatal` marks the timeout or failed child that made the job's last
-    attempt fail; `retry_job` clears it. It also marks a signal of the wrong type, which the next
-    signal of that name replaces. `number` gives the order in which the records were first stored.
+    The other three kinds suspend the job:
+
+    - `sleep`: until `due_at_ms`.
+    - `wait`: until the signal of this name arrives, or until `due_at_ms` unless that is 0. The
+      `value` counts how often it has `timed_out`.
+    - `gather`: until its child jobs have finished. If it has `failed`, the `value` is the child
+      that did not complete.
     """
 
     number: int
+    """The order in which the job's records were first stored."""
     kind: StepKind
     name: str
     state: StepState
+    """At most one record is `waiting`: the one that suspends the job now. It becomes `abandoned` if
+    the job ends or continues without it."""
     saved_at_ms: int
     due_at_ms: int = 0
     children: int = 0
+    """The number of child jobs of a `gather`."""
     fatal: bool = False
+    """On a `wait` or `gather`: its timeout or failed child made the job's last attempt fail, and
+    `retry_job` clears this. On a `signal`: its value has the wrong type, and the next signal of
+    that name replaces it."""
     value: Any = None
 
     def __repr__(self) -> str:
@@ -50,14 +59,15 @@ class JobStep(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class StepPage(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """A page of a job's steps, read at the store's time `now_ms`. The next page starts after
-    `next_after`, which is 0 at the end. `waiting` is the job's current wait, and is set on every
-    page."""
+    """A page of a job's records, of all kinds."""
 
     steps: list[JobStep] = []
     next_after: int = 0
+    """The next page starts after this, which is 0 on the last page."""
     waiting: JobStep | None = None
+    """The record that suspends the job now. Every page repeats it."""
     now_ms: int = 0
+    """The store's time when it read the page."""
 
 
 class ChildPage(msgspec.Struct, kw_only=True, omit_defaults=True):

@@ -35,7 +35,8 @@ JOB_STATE_BY_MESSAGE_STATE: Final = {
 """Maps a message's state to its job's state, for the states whose names differ."""
 
 HANDLER_NOT_NEEDED_ERROR: Final = "not needed: no job before it has failed"
-"""The error of a failure handler (`if_failed`) that is canceled because nothing failed."""
+"""A job with `if_failed` runs only if a job before it has failed. Otherwise it is canceled with
+this error."""
 
 MAX_JOBS_PER_ENQUEUE: Final = 10_000
 MAX_DEPENDENCIES: Final = 100_000
@@ -43,7 +44,7 @@ MAX_DEPENDENCIES: Final = 100_000
 MAX_CONCURRENCY_OR_RATE: Final = 10_000
 """The largest `concurrency` or `rate` of a `Limit`."""
 DEFAULT_MAX_RESULT_BYTES: Final = 64 * 1024
-"""The default of `max_result_bytes`."""
+"""The default of the option `max_result_bytes`, which limits the size of a job's result."""
 MAX_CONFIGURABLE_RESULT_BYTES: Final = 30 * 1024 * 1024
 """The upper limit of `max_result_bytes`, because a result must fit into one HTTP request."""
 MAX_RESULT_DEPTH: Final = 100
@@ -99,25 +100,13 @@ class OutJob(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fi
 class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     """A snapshot of a job.
 
-    Before a job is `queued` for a worker, it may be in one of three waiting states. It is
-    `scheduled` until `due_at_ms`, also before a retry. It is `blocked` until the jobs in `after`
-    have finished; `waiting_for` counts the unfinished ones. It is `limited` until the limit
-    `limit_key` lets it run.
+    Before a job is `queued` for a worker, it may wait in one of three states:
 
-    A job ends as `completed`, with a `result`, or as `failed` or `canceled`. `error` holds the
-    reason, or the last attempt's error.
+    - `scheduled`: until `due_at_ms`, which also happens before a retry.
+    - `blocked`: until the jobs in `after` have finished.
+    - `limited`: until its concurrency or rate limit lets it run.
 
-    The job's handler reports `progress`, from 0 to 1, and `note`. `step` is the job's depth in its
-    workflow, and is unrelated to the steps that a task stores.
-
-    `duplicate` means that an enqueue returned this earlier job with the same `id` or `unique` key.
-    Only `get_job`, `cancel_job` and `retry_job` return `result` and `after`.
-
-    `arguments` is the body of its message as text, or only its beginning if `arguments_cut` is
-    true. An enqueue does not return it.
-
-    Only `retry_job` returns the ids of the dependent jobs that it has `restored`, and of those that
-    are `still_canceled`, at most 1,000 of each.
+    A job ends as `completed`, `failed` or `canceled`.
     """
 
     id: str
@@ -127,21 +116,37 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     subject: str = ""
     attempts: int = 0
     progress: float = 0.0
+    """From 0 to 1, as the job's handler has reported it."""
     note: str = ""
+    """The text that the handler has reported with its progress."""
     error: str = ""
+    """Why the job failed or was canceled, or else the error of its last attempt."""
     enqueued_at_ms: int = 0
     due_at_ms: int = 0
     finished_at_ms: int = 0
     limit_key: str = ""
+    """The key of its concurrency or rate limit."""
     waiting_for: int = 0
+    """How many of the jobs in `after` have not finished."""
     step: int = 0
+    """The job's depth in its workflow, the graph of jobs that `after` links together."""
     after: list[str] = []
+    """The ids of the jobs that it runs after. Only `get_job`, `cancel_job` and `retry_job` return
+    them."""
     result: Any = None
+    """The result of a completed job. Only `get_job`, `cancel_job` and `retry_job` return it."""
     duplicate: bool = False
+    """Whether an enqueue returned this earlier job, which has the same `id` or `unique` key."""
     arguments: str = ""
+    """The body of its message, as text. An enqueue does not return it."""
     arguments_cut: bool = False
+    """Whether `arguments` is only the beginning of the body."""
     restored: list[str] = []
+    """The ids of up to 1,000 dependent jobs that a retry has restored. Only `retry_job` returns
+    them."""
     still_canceled: list[str] = []
+    """The ids of up to 1,000 dependent jobs that stay canceled after a retry. Only `retry_job`
+    returns them."""
 
     @property
     def finished(self) -> bool:

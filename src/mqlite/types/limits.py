@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 MAX_SEND_MESSAGES: Final = 100_000
@@ -32,3 +33,7 @@ MAX_PROPERTIES_BYTES: Final = 1024 * 1024
 MAX_RESPONSE_BYTES: Final = 32 * 1024 * 1024
 """A response includes no further messages once their bodies, properties and text fields reach this
 size."""
+
+ReserveMemory = Callable[[int], object]
+"""A callback that limits the memory that responses use. A reader calls it with the size of the
+messages in bytes before it loads them. It raises Unavailable to refuse the read."""

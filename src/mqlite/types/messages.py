@@ -188,7 +188,8 @@ class MessageData(msgspec.Struct, omit_defaults=True):
 
     @property
     def locked_until(self) -> datetime | None:
-        """When the lease ends on the broker's clock, capped at the year 9999; None without a lease."""
+        """When the lease ends on the broker's clock, capped at the year 9999; None without a
+        lease."""
         return from_epoch_ms(self.locked_until_ms) if self.locked_until_ms else None
 
     def __repr__(self) -> str:
@@ -201,9 +202,9 @@ class MessageData(msgspec.Struct, omit_defaults=True):
 
 
 class Hold(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Why a message is not being delivered now; `reason` is one of `HOLD_REASONS`. `until_ms` is when a
-    scheduled message is due or a lease expires. `seq_number` is the message that must be delivered
-    first."""
+    """Why a message is not being delivered now; `reason` is one of `HOLD_REASONS`. `until_ms` is
+    when a scheduled message is due or a lease expires. `seq_number` is the message that must be
+    delivered first."""
 
     reason: str
     until_ms: int = 0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import dropwhile
 from typing import Annotated, Any, Final, Literal, TypedDict, get_type_hints
 
 import msgspec
@@ -22,16 +21,15 @@ class QueueConfig(msgspec.Struct, kw_only=True, frozen=True):
 
     The `dlq_*` settings limit the dead letters, the messages that have failed for good. 0 inherits
     the limit given to `mqlite.open` or the broker, and -1 is unlimited.
-
-    `claim_order` says whether messages of equal priority are delivered by sequence number or by due
-    time.
     """
 
-    # The text in each annotation is the help for that setting's command-line option.
+    # The text in each annotation is the help for that setting's command-line option. In it,
+    # "(0: 30s)" means that the value 0 stands for 30 seconds.
     lock_duration_ms: Annotated[int, "lease of a delivery (0: 30s)"] = 30_000
     max_delivery_count: Annotated[int, "deliveries before a message is dead-lettered (0: 10)"] = 10
     default_ttl_ms: Annotated[int, "default time to live (0: unlimited)"] = 0
     dead_letter_on_expire: Annotated[bool, "dead-letter what expires (default true)"] = True
+    """Whether a message whose time to live ends becomes a dead letter, or is discarded."""
     dedup_window_ms: Annotated[int, "dedup window (0: off)"] = 0
     ordering_mode: Annotated[OrderingMode, ", ".join(ORDERING_MODES)] = "standard"
     dlq_max_age_ms: Annotated[
@@ -39,24 +37,30 @@ class QueueConfig(msgspec.Struct, kw_only=True, frozen=True):
     ] = 0
     dlq_max_count: Annotated[int, "keep this many dead letters (0, -1: as above)"] = 0
     dlq_max_bytes: Annotated[int, "keep dead letters up to this size (0, -1: as above)"] = 0
+
+    # Add new settings at the end: `PYTHON_ONLY_SETTINGS` is all the settings from here on.
     retry_initial_delay_ms: Annotated[int, "delay before the first retry"] = 0
     retry_max_delay_ms: Annotated[int, "upper bound of the retry delay"] = 0
     retry_multiplier: Annotated[float, "growth of the retry delay"] = 2.0
     retry_jitter: Annotated[float, "share of the retry delay that varies"] = 0.0
+    """Spreads retries out: 0.1 makes each delay up to 10% shorter or longer."""
     max_counts: Annotated[MaxCounts, "what --max-delivery counts: deliveries or failures"] = (
         "deliveries"
     )
+    """Whether `max_delivery_count` counts all deliveries of a message, or only the failed ones."""
     retain_completed_ms: Annotated[int, "keep finished messages this long"] = 0
     keep_leases: Annotated[bool, "leases taken directly on the file outlive their process"] = False
+    """Whether leases always last until they expire. By default, a process that opens the database
+    itself, without a broker, loses its leases when it ends."""
     claim_order: Annotated[ClaimOrder, "sequence or due_time"] = "sequence"
+    """Whether messages of equal priority are delivered by sequence number or by due time."""
 
 
 SETTING_TYPES: Final[dict[str, Any]] = get_type_hints(QueueConfig)
-PYTHON_ONLY_SETTINGS: Final = frozenset(
-    dropwhile(lambda name: name != "retry_initial_delay_ms", SETTING_TYPES)
-)
-"""The settings that Go mqlite, the original implementation, lacks: `retry_initial_delay_ms` and all
-after it. An update that omits one keeps its value, because the client may not know the setting."""
+_NAMES: Final = list(SETTING_TYPES)
+PYTHON_ONLY_SETTINGS: Final = frozenset(_NAMES[_NAMES.index("retry_initial_delay_ms") :])
+"""The settings that Go mqlite, the original implementation, lacks. An update that omits one keeps
+its value, because the client may not know the setting."""
 
 
 class QueueSettings(TypedDict, total=False):

@@ -1,10 +1,11 @@
-"""Groups dead letters and retrying messages by task, exception type and location.
+"""Groups failed messages, so that an operator sees each kind of failure once, with a count.
 
-A *task* is a message's subject. `OTHER_TASKS_NAME` is the placeholder name for whatever is summed up beyond a
-limit.
+A failed message is a dead letter, or a message that will be retried. A group has the messages of
+one queue and task (the message's subject) whose latest failures share an exception type and
+location.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. A `TransactionPlan` yields whole operations instead, each of which is one transaction.
+An `OperationSteps` generator yields SQL to the store, which runs it and sends back the rows. A
+`TransactionPlan` yields whole operations, each of which is one transaction; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -29,9 +30,9 @@ from mqlite.types.activity import MAX_TASK_CHARS, OTHER_TASKS_NAME, FailureGroup
 
 ROWS_PER_READ: Final = 2_000
 MAX_LISTED_GROUPS: Final = 1_000
-_MAX_GROUPS: Final = 10_000
-"""Once there are this many groups, each queue's further failures are counted in one group without
-an id."""
+_MAX_COLLECTED_GROUPS: Final = 10_000
+"""Once there are this many groups, a failure that would start another one goes into its queue's
+overflow group instead."""
 
 SELECT_FAILING_QUEUES: Final = Sql.no_lock(
     "SELECT q.id, q.name FROM mqlite_queues AS q WHERE q.deleted_at IS NULL AND ("
@@ -41,6 +42,7 @@ SELECT_FAILING_QUEUES: Final = Sql.no_lock(
     )
     + ")"
 )
+"""Selects the id and name of each queue that has a failed message."""
 SELECT_FAILING: Final = {
     kind: Sql.no_lock(f"""
     SELECT m.seq, m.job_id, substr(m.subject, 1, {MAX_TASK_CHARS}), {failure_causes.CAUSE_COLUMNS}
@@ -50,36 +52,40 @@ SELECT_FAILING: Final = {
     """)
     for kind, condition in FAILED_CONDITIONS.items()
 }
-"""Two statements, one for dead letters and one for retrying messages, that select a chunk of such
+"""One statement for dead letters, and one for retrying messages. Each selects the next of these
 messages with their latest failure. Parameters: the queue id, the sequence number to start after,
-and the chunk size."""
+and the row limit."""
 
 
 def collect_failure_groups() -> TransactionPlan[tuple[list[FailureGroup], int]]:
     """Returns all failure groups, largest first, and the total number of their messages."""
     groups: dict[str, FailureGroup] = {}
-    for queue_id, name in (yield _read(SELECT_FAILING_QUEUES)):
+    for queue_id, queue_name in (yield _read(SELECT_FAILING_QUEUES)):
         for sql in SELECT_FAILING.values():
-            after_seq, rows_read = 0, ROWS_PER_READ
-            while rows_read == ROWS_PER_READ and (
-                rows := (yield _read(sql, queue_id, after_seq, ROWS_PER_READ))
-            ):
-                # `BlockingCall` has the store run this slow function outside any transaction.
-                yield BlockingCall(partial(_add_to_groups, groups, name, rows))
-                after_seq, rows_read = rows[-1][0], len(rows)
-    by_size = sorted(groups.values(), key=lambda group: (-group.count, -group.last_at_ms, group.id))
-    return by_size, sum(group.count for group in by_size)
+            after_seq = 0
+            while rows := (yield _read(sql, queue_id, after_seq, ROWS_PER_READ)):
+                # Grouping is slow, so the store runs it outside any transaction or event loop.
+                yield BlockingCall(partial(_add_to_groups, groups, queue_name, rows))
+                if len(rows) != ROWS_PER_READ:
+                    break
+                after_seq, *_ = rows[-1]
+    largest_first = sorted(
+        groups.values(), key=lambda group: (-group.count, -group.last_at_ms, group.id)
+    )
+    message_count = sum(group.count for group in largest_first)
+    return largest_first, message_count
 
 
 def truncate_groups(groups: list[FailureGroup]) -> list[FailureGroup]:
-    """Returns the first `MAX_LISTED_GROUPS` groups, followed by one without an id that sums up the
-    rest."""
-    first, rest = groups[:MAX_LISTED_GROUPS], groups[MAX_LISTED_GROUPS:]
+    """Returns the first `MAX_LISTED_GROUPS` groups, followed by one that sums up the rest. That one
+    has no id, and "(other)" as its task and error type."""
+    listed, rest = groups[:MAX_LISTED_GROUPS], groups[MAX_LISTED_GROUPS:]
     if not rest:
-        return first
+        return listed
     queues = {group.queue for group in rest}
-    other = replace(
-        max(rest, key=lambda group: group.last_at_ms),
+    latest = max(rest, key=lambda group: group.last_at_ms)
+    summary = replace(
+        latest,
         id="",
         queue=queues.pop() if len(queues) == 1 else OTHER_TASKS_NAME,
         task=OTHER_TASKS_NAME,
@@ -89,7 +95,7 @@ def truncate_groups(groups: list[FailureGroup]) -> list[FailureGroup]:
         retrying=sum(group.retrying for group in rest),
         first_at_ms=min(group.first_at_ms for group in rest),
     )
-    return [*first, other]
+    return [*listed, summary]
 
 
 @operation(read_only=True)
@@ -99,32 +105,51 @@ def _read(sql: Sql, *values: int) -> OperationSteps[list[Row]]:
 
 
 def _add_to_groups(groups: dict[str, FailureGroup], queue: str, rows: list[Row]) -> None:
-    """Adds a queue's rows of `SELECT_FAILING` to their groups. Each group keeps its latest failure
-    as an example."""
-    for row in rows:
-        seq, job_id, task, state = row[:4]
-        # `failure_causes.CAUSE_COLUMNS` begins with the state.
-        if (cause := failure_causes.cause_from_row(row[3:])) is None:
+    """Counts a queue's rows of `SELECT_FAILING` in their groups. Each group keeps its latest
+    failure as an example."""
+    for seq, job_id, task, state, *failure_columns in rows:
+        cause = failure_causes.cause_from_row((state, *failure_columns))
+        if cause is None:
             continue
-        key = id_ = cause.group_id(queue, task)
-        if key not in groups and len(groups) >= _MAX_GROUPS:
-            # Use the queue's overflow group, which has a key in `groups` but no public id.
-            key, id_, task = f"{OTHER_TASKS_NAME} {queue}", "", OTHER_TASKS_NAME
-            cause = cause._replace(error_type=OTHER_TASKS_NAME, location="")
-        if (group := groups.get(key)) is None:
-            group = groups[key] = FailureGroup(
-                id=id_,
-                queue=queue,
-                task=task,
-                error_type=cause.error_type,
-                location=cause.location,
-                first_at_ms=cause.failed_at_ms,
-            )
+        group = _get_or_create_group(groups, queue, task, cause)
         if state == "dead_lettered":
             group.dead += 1
         else:
             group.retrying += 1
         group.first_at_ms = min(group.first_at_ms, cause.failed_at_ms)
         if cause.failed_at_ms >= group.last_at_ms:
-            group.last_at_ms, group.error = cause.failed_at_ms, cause.error
-            group.seq_number, group.job_id = seq, job_id
+            group.last_at_ms = cause.failed_at_ms
+            group.error = cause.error
+            group.seq_number = seq
+            group.job_id = job_id
+
+
+def _get_or_create_group(
+    groups: dict[str, FailureGroup], queue: str, task: str, cause: failure_causes.FailureCause
+) -> FailureGroup:
+    """Returns the group of this failure. `groups` is keyed by group id, except that a queue's
+    overflow group has no id and so gets a made-up key."""
+    group_id = cause.group_id(queue, task)
+    if group_id in groups:
+        return groups[group_id]
+    if len(groups) < _MAX_COLLECTED_GROUPS:
+        groups[group_id] = FailureGroup(
+            id=group_id,
+            queue=queue,
+            task=task,
+            error_type=cause.error_type,
+            location=cause.location,
+            first_at_ms=cause.failed_at_ms,
+        )
+        return groups[group_id]
+    overflow_key = f"{OTHER_TASKS_NAME} {queue}"
+    if overflow_key not in groups:
+        groups[overflow_key] = FailureGroup(
+            id="",
+            queue=queue,
+            task=OTHER_TASKS_NAME,
+            error_type=OTHER_TASKS_NAME,
+            location="",
+            first_at_ms=cause.failed_at_ms,
+        )
+    return groups[overflow_key]

@@ -1,26 +1,25 @@
-"""Sums up the samples that workers report for each task: in total, by minute and by hour.
+"""Stores how many attempts of each task succeeded and failed, and how long they waited and ran.
 
-A *sample* has the numbers of successful and failed attempts, and histograms of their waiting and
-running times. A *period* is one minute or hour, identified by its length (`span_ms`) and start.
-Sums are stored as the JSON array `[succeeded, failed, waiting, running]`, in which each histogram
-is `[buckets, sum_ms]`.
+Workers send these numbers with their heartbeats, as a `TaskSample` for each task. This module adds
+each sample to three running totals: for the task's lifetime (in `mqlite_tasks`), and for the
+current minute and hour (in `mqlite_task_periods`, where `span_ms` is the period's length).
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
+The generators here yield SQL to the store, which runs it and sends back the rows. A tuple of
+statements gets a list of rows for each; see `engine/steps.py`.
 """
 
 from __future__ import annotations
 
 import json
-from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from hashlib import sha256
 from typing import Final, NamedTuple
 
 import msgspec
 
 from mqlite.engine.statements import LockKeySpec, Sql
-from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
+from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Row, Statement, operation
 from mqlite.types.activity import (
     MAX_STATS_WINDOW_MS,
     MAX_TASK_CHARS,
@@ -35,22 +34,22 @@ TaskKey = tuple[str, str]
 """A queue name and a task name."""
 
 MAX_PERIODS_PER_DELETE: Final = 1_000
-_MINUTE: Final = 60_000
-_HOUR: Final = 60 * _MINUTE
-_RETENTION_MS: Final = {_MINUTE: 2 * _HOUR, _HOUR: MAX_STATS_WINDOW_MS}
-"""The retention time for each period length."""
+_MINUTE_MS: Final = 60_000
+_HOUR_MS: Final = 60 * _MINUTE_MS
+_RETENTION_MS_BY_SPAN: Final = {_MINUTE_MS: 2 * _HOUR_MS, _HOUR_MS: MAX_STATS_WINDOW_MS}
+"""How long the totals of a minute, and of an hour, are kept."""
 
 _TASK_IN_LIST: Final = "task_id IN (SELECT value FROM json_each(?))"
 LOCK_TASK_HISTORY: Final = Sql.with_advisory_lock(
     "SELECT CAST(? AS TEXT)", key=LockKeySpec((0,), kind="engine")
 )
-"""Serializes calls of `add`, which reads sums, adds to them in Python and writes them back. The
-lock's key is the statement's parameter 0."""
+"""Takes a lock that is named by the statement's parameter. `add_samples` needs it because it reads
+totals, adds to them in Python, and writes them back."""
 SELECT_TOTALS_BY_ID: Final = Sql.no_lock(
     f"SELECT task_id, totals FROM mqlite_tasks WHERE {_TASK_IN_LIST}"
 )
 SELECT_NAMES: Final = Sql.no_lock("SELECT task_id, name, first_at FROM mqlite_tasks")
-"""Selects each task's id, its `TaskKey` as JSON, and the time of its first sample."""
+"""Selects each task's id, its `TaskKey` as JSON (the column `name`), and when it first ran."""
 SELECT_TOTALS: Final = Sql.no_lock("SELECT name, totals FROM mqlite_tasks ORDER BY first_at, name")
 SELECT_PERIOD: Final = Sql.no_lock(f"""
     SELECT task_id, totals FROM mqlite_task_periods WHERE span_ms = ? AND start_at = ? AND {_TASK_IN_LIST}
@@ -90,177 +89,200 @@ class MinuteAttempts(NamedTuple):
     failed: int
 
 
+class RecentTotals(NamedTuple):
+    """A task's attempts in a recent window of time."""
+
+    totals: TaskSample
+    covered_ms: int
+    """The time from which to compute rates. It is the task's age, but at least a minute and at most
+    the window's length."""
+
+
 class DistinctTaskLimit:
     """Limits the number of distinct tasks. A task's name is a message's subject, which senders
     choose freely, so the number would otherwise be unbounded."""
 
     def __init__(self) -> None:
         self._known: set[TaskKey] = set()
-        self._by_queue: Counter[str] = Counter()
+        self._count_by_queue: Counter[str] = Counter()
 
     def assign_key(self, key: TaskKey) -> TaskKey:
-        """Returns the key under which the task is counted: its own, or an `OTHER_TASKS_NAME` key once a limit
-        is reached."""
+        """Returns the key under which the task is counted. That is its own key, or a shared
+        "(other)" key if the task is new and a limit has been reached."""
         if key not in self._known:
-            if self._by_queue[key[0]] >= MAX_TASKS_OF_QUEUE:
-                key = key[0], OTHER_TASKS_NAME
+            queue, _ = key
+            if self._count_by_queue[queue] >= MAX_TASKS_OF_QUEUE:
+                key = queue, OTHER_TASKS_NAME
             if key not in self._known and len(self._known) >= MAX_TASKS:
                 key = OTHER_TASKS_NAME, OTHER_TASKS_NAME
-            self.add(key)
+            self.register(key)
         return key
 
-    def add(self, key: TaskKey) -> None:
-        """Registers a task without checking the limits."""
-        self._by_queue[key[0]] += key not in self._known
-        self._known.add(key)
+    def register(self, key: TaskKey) -> None:
+        """Records a task without checking the limits."""
+        if key not in self._known:
+            queue, _ = key
+            self._count_by_queue[queue] += 1
+            self._known.add(key)
 
 
 def add_samples(samples: Sequence[TaskSample], now: int) -> OperationSteps[None]:
-    """Adds samples to the totals, and to the current minute and hour."""
+    """Adds samples to the totals of each task's lifetime, and of the current minute and hour."""
     yield Statement(LOCK_TASK_HISTORY, ("task history",))
     keys = [(each.queue[:MAX_TASK_CHARS], each.task[:MAX_TASK_CHARS]) for each in samples]
-    totals = dict((yield Statement(SELECT_TOTALS_BY_ID, (json.dumps([*map(_task_id, keys)]),))))
-    # Some tasks are new, so apply the limit on the number of tasks.
-    if len(totals) < len({*keys}):
-        limit = DistinctTaskLimit()
-        for _, name, _ in (yield Statement(SELECT_NAMES)):
-            limit.add(_parse_key(name))
-        keys = [*map(limit.assign_key, keys)]
-        totals = dict((yield Statement(SELECT_TOTALS_BY_ID, (json.dumps([*map(_task_id, keys)]),))))
+    lifetime_json_by_id = yield from _read_lifetime_totals(keys)
+    has_new_tasks = len(lifetime_json_by_id) < len(set(keys))
+    if has_new_tasks:
+        keys = yield from _apply_task_limit(keys)
+        lifetime_json_by_id = yield from _read_lifetime_totals(keys)
+
+    # Several samples can have the same key, so combine them.
     key_json_by_id = {_task_id(key): json.dumps(key) for key in keys}
-    new_samples = {id_: TaskSample() for id_ in key_json_by_id}
+    sample_by_id = {id_: TaskSample() for id_ in key_json_by_id}
     for key, sample in zip(keys, samples, strict=True):
-        new_samples[_task_id(key)].add(sample)
+        sample_by_id[_task_id(key)].add(sample)
+
+    updated = _add_to_stored_totals(lifetime_json_by_id, sample_by_id)
     yield ExecuteMany(
         SAVE_TASK,
-        [
-            (id_, key_json_by_id[id_], now, now, sum_json)
-            for id_, sum_json in _sums(totals, new_samples)
-        ],
+        [(id_, key_json_by_id[id_], now, now, totals_json) for id_, totals_json in updated.items()],
     )
-    for span_ms in _RETENTION_MS:
-        start = now - now % span_ms
-        stored = dict(
-            (yield Statement(SELECT_PERIOD, (span_ms, start, json.dumps([*new_samples]))))
-        )
+    for span_ms in _RETENTION_MS_BY_SPAN:
+        start = _period_start(now, span_ms)
+        rows = yield Statement(SELECT_PERIOD, (span_ms, start, json.dumps([*sample_by_id])))
+        updated = _add_to_stored_totals(dict(rows), sample_by_id)
         yield ExecuteMany(
-            SAVE_PERIOD, [(span_ms, start, *each) for each in _sums(stored, new_samples)]
+            SAVE_PERIOD,
+            [(span_ms, start, id_, totals_json) for id_, totals_json in updated.items()],
         )
 
 
-def _sums(
-    stored: Mapping[str, str], new_samples: Mapping[str, TaskSample]
-) -> list[tuple[str, str]]:
-    """Adds the new samples to the stored sums, and returns each task id with its new sum as
-    JSON."""
-    rows = []
-    for id_, sample in new_samples.items():
-        total = _decode(stored[id_]) if id_ in stored else TaskSample()
-        total.add(sample)
-        histograms = [(each.buckets, each.sum_ms) for each in (total.waiting, total.running)]
-        rows.append(
-            (id_, msgspec.json.encode((total.succeeded, total.failed, *histograms)).decode())
-        )
-    return rows
+def _read_lifetime_totals(keys: Sequence[TaskKey]) -> OperationSteps[dict[str, str]]:
+    """Returns the totals as JSON, by task id. Tasks that have never run are omitted."""
+    task_ids = [_task_id(key) for key in keys]
+    return dict((yield Statement(SELECT_TOTALS_BY_ID, (json.dumps(task_ids),))))
 
 
-_StoredHistogram = tuple[dict[int, int], int]
-_decoder: Final = msgspec.json.Decoder(tuple[int, int, _StoredHistogram, _StoredHistogram])
+def _apply_task_limit(keys: Sequence[TaskKey]) -> OperationSteps[list[TaskKey]]:
+    """Replaces the keys of new tasks by "(other)" keys, once too many tasks are stored."""
+    limit = DistinctTaskLimit()
+    for _, key_json, _ in (yield Statement(SELECT_NAMES)):
+        limit.register(_decode_key(key_json))
+    return [limit.assign_key(key) for key in keys]
 
 
-def _decode(text: str) -> TaskSample:
-    succeeded, failed, waiting, running = _decoder.decode(text)
-    return TaskSample(
-        succeeded=succeeded,
-        failed=failed,
-        waiting=TimeHistogram(*waiting),
-        running=TimeHistogram(*running),
-    )
-
-
-def _task_id(key: TaskKey) -> str:
-    return sha256(json.dumps(key).encode()).hexdigest()[:16]
-
-
-def _parse_key(name: str) -> TaskKey:
-    """Decodes the `name` column, a JSON array of queue and task."""
-    queue, task = json.loads(name)
-    return queue, task
+def _add_to_stored_totals(
+    stored_json_by_id: Mapping[str, str], sample_by_id: Mapping[str, TaskSample]
+) -> dict[str, str]:
+    """Returns the new totals of each sample's task as JSON, by task id."""
+    updated = {}
+    for id_, sample in sample_by_id.items():
+        is_stored = id_ in stored_json_by_id
+        task_totals = _decode_totals(stored_json_by_id[id_]) if is_stored else TaskSample()
+        task_totals.add(sample)
+        updated[id_] = _encode_totals(task_totals)
+    return updated
 
 
 @operation(read_only=True)
-def recent(window_ms: int) -> OperationSteps[tuple[int, dict[TaskKey, tuple[TaskSample, int]]]]:
-    """Sums up each task's samples over the last `window_ms`.
-
-    The window is extended back to the start of a minute or hour. Returns the window's actual
-    length, and for each task a pair of its sum and the time that the sum covers. That time is the
-    task's age since its first sample, but at least a minute and at most the window's length.
-    """
+def recent(window_ms: int) -> OperationSteps[tuple[int, dict[TaskKey, RecentTotals]]]:
+    """Sums up each task's attempts over the last `window_ms`, extended back to the start of a
+    minute or hour. Returns the length of that extended window, and the totals by task."""
     now: int = yield GET_TIME
-    span = _MINUTE if window_ms <= _RETENTION_MS[_MINUTE] else _HOUR
-    start = (now - window_ms) // span * span
-    task_rows, rows = yield Statement(SELECT_NAMES), Statement(SELECT_SINCE, (span, start))
-    sums = {id_: TaskSample() for id_, _, _ in task_rows}
-    for id_, sum_json in rows:
-        if id_ in sums:
-            sums[id_].add(_decode(sum_json))
-    return now - start, {
-        _parse_key(name): (sums[id_], min(now - start, max(now - first_at, _MINUTE)))
-        for id_, name, first_at in task_rows
-    }
-
-
-def read_attempts_by_minute(start: int, now: int) -> OperationSteps[list[MinuteAttempts]]:
-    """Returns the attempts per minute since `start`. If only an hour's sum is still stored, it is
-    spread evenly over that hour's minutes."""
-    # `minutes_from` is the start of the oldest hour whose minutes are all still stored. Earlier
-    # hours are read as sums by hour. The last of those hours still has some of its minutes, so the
-    # sums by minute are read from that hour on.
-    minutes_from = now - now % _HOUR - _RETENTION_MS[_MINUTE] + _HOUR
-    task_rows, hours, minutes = yield (
+    span_ms = _MINUTE_MS if window_ms <= _RETENTION_MS_BY_SPAN[_MINUTE_MS] else _HOUR_MS
+    start = _period_start(now - window_ms, span_ms)
+    task_rows, period_rows = yield (
         Statement(SELECT_NAMES),
-        Statement(SELECT_BETWEEN, (_HOUR, start - start % _HOUR, minutes_from)),
-        Statement(SELECT_BETWEEN, (_MINUTE, minutes_from - _HOUR, now + _HOUR)),
+        Statement(SELECT_SINCE, (span_ms, start)),
     )
-    queues = {id_: _parse_key(name)[0] for id_, name, _ in task_rows}
-    # Both counters are keyed by a period's length, its start, and a queue name.
-    succeeded: Counter[tuple[int, int, str]] = Counter()
-    failed = succeeded.copy()
-    for span, rows in ((_HOUR, hours), (_MINUTE, minutes)):
-        for period_start, id_, sum_json in rows:
-            sample, queue = _decode(sum_json), queues.get(id_, OTHER_TASKS_NAME)
-            succeeded[span, period_start, queue] += sample.succeeded
-            failed[span, period_start, queue] += sample.failed
-            # An hour's sum includes its minutes, so subtract each minute that is counted by itself.
-            # If that hour was not read, its entry turns negative and is treated as 0 below.
-            if span == _MINUTE:
-                succeeded[_HOUR, period_start - period_start % _HOUR, queue] -= sample.succeeded
-                failed[_HOUR, period_start - period_start % _HOUR, queue] -= sample.failed
-    result = []
-    for key in succeeded:
-        (span, period_start, queue), sums = key, (max(succeeded[key], 0), max(failed[key], 0))
-        minute_count = span // _MINUTE
-        for minute_index in range(minute_count if any(sums) else 0):
-            # Adding `minute_index` spreads the remainder, so that the shares add up to the total.
-            succeeded_share, failed_share = (
-                (total + minute_index) // minute_count for total in sums
-            )
-            result.append(
-                MinuteAttempts(
-                    period_start + minute_index * _MINUTE, queue, succeeded_share, failed_share
-                )
-            )
-    return result
+    totals_by_id = {id_: TaskSample() for id_, _, _ in task_rows}
+    for id_, totals_json in period_rows:
+        if id_ in totals_by_id:
+            totals_by_id[id_].add(_decode_totals(totals_json))
+    extended_window_ms = now - start
+    recent_by_task = {}
+    for id_, key_json, first_ran_at in task_rows:
+        covered_ms = min(extended_window_ms, max(now - first_ran_at, _MINUTE_MS))
+        recent_by_task[_decode_key(key_json)] = RecentTotals(totals_by_id[id_], covered_ms)
+    return extended_window_ms, recent_by_task
 
 
 @operation(read_only=True)
 def totals() -> OperationSteps[list[TaskSample]]:
-    """Returns each task's sum since it first ran, oldest task first."""
-    samples = []
-    for name, sum_json in (yield Statement(SELECT_TOTALS)):
-        samples.append(total := _decode(sum_json))
-        total.queue, total.task = _parse_key(name)
-    return samples
+    """Returns the lifetime totals of each task, oldest task first."""
+    all_totals = []
+    for key_json, totals_json in (yield Statement(SELECT_TOTALS)):
+        task_totals = _decode_totals(totals_json)
+        task_totals.queue, task_totals.task = _decode_key(key_json)
+        all_totals.append(task_totals)
+    return all_totals
+
+
+class _AttemptCounts(msgspec.Struct):
+    succeeded: int = 0
+    failed: int = 0
+
+
+_CountsByStartAndQueue = dict[tuple[int, str], _AttemptCounts]
+"""Attempts by the start of their minute or hour, and by queue name."""
+
+
+def read_attempts_by_minute(start: int, now: int) -> OperationSteps[list[MinuteAttempts]]:
+    """Returns each queue's attempts per minute, from about `start` on. Minutes are kept for a
+    shorter time than hours, so older minutes are estimated from the totals of their hour."""
+    # The minutes of this hour are expiring one by one. It is the last hour that needs an estimate,
+    # and the first of which any minutes are read.
+    expiring_hour = _period_start(now, _HOUR_MS) - _RETENTION_MS_BY_SPAN[_MINUTE_MS]
+    first_hour = _period_start(start, _HOUR_MS)
+    task_rows, hour_rows, minute_rows = yield (
+        Statement(SELECT_NAMES),
+        Statement(SELECT_BETWEEN, (_HOUR_MS, first_hour, expiring_hour + _HOUR_MS)),
+        Statement(SELECT_BETWEEN, (_MINUTE_MS, expiring_hour, now + _HOUR_MS)),
+    )
+    key_by_id = {id_: _decode_key(key_json) for id_, key_json, _ in task_rows}
+    hours = _sum_by_queue(hour_rows, key_by_id)
+    minutes = _sum_by_queue(minute_rows, key_by_id)
+    _subtract_minutes_from_hours(hours, minutes)
+    return [*_spread_over_minutes(hours, _HOUR_MS), *_spread_over_minutes(minutes, _MINUTE_MS)]
+
+
+def _sum_by_queue(
+    period_rows: list[Row], key_by_id: Mapping[str, TaskKey]
+) -> _CountsByStartAndQueue:
+    """Adds up the tasks of each queue in rows of `SELECT_BETWEEN`."""
+    counts: _CountsByStartAndQueue = defaultdict(_AttemptCounts)
+    for start, id_, totals_json in period_rows:
+        queue, _ = key_by_id.get(id_, (OTHER_TASKS_NAME, OTHER_TASKS_NAME))
+        task_totals = _decode_totals(totals_json)
+        counts[start, queue].succeeded += task_totals.succeeded
+        counts[start, queue].failed += task_totals.failed
+    return counts
+
+
+def _subtract_minutes_from_hours(
+    hours: _CountsByStartAndQueue, minutes: _CountsByStartAndQueue
+) -> None:
+    """An hour's totals include its minutes, which must not be counted twice."""
+    for (start, queue), minute in minutes.items():
+        hour = hours.get((_period_start(start, _HOUR_MS), queue))
+        if hour is not None:
+            hour.succeeded = max(hour.succeeded - minute.succeeded, 0)
+            hour.failed = max(hour.failed - minute.failed, 0)
+
+
+def _spread_over_minutes(periods: _CountsByStartAndQueue, span_ms: int) -> Iterator[MinuteAttempts]:
+    """Divides the attempts of each period evenly among its minutes. Skips empty periods."""
+    minute_count = span_ms // _MINUTE_MS
+    for (start, queue), counts in periods.items():
+        if counts.succeeded or counts.failed:
+            for index in range(minute_count):
+                # Adding `index` spreads the remainder, so that the shares add up to the total.
+                yield MinuteAttempts(
+                    start=start + index * _MINUTE_MS,
+                    queue=queue,
+                    succeeded=(counts.succeeded + index) // minute_count,
+                    failed=(counts.failed + index) // minute_count,
+                )
 
 
 @operation()
@@ -268,15 +290,49 @@ def forget_history(limit: int = MAX_PERIODS_PER_DELETE) -> OperationSteps[int]:
     """Deletes expired periods, and the tasks that have not run in any retained period. Returns the
     number of periods deleted."""
     now: int = yield GET_TIME
-    *periods, idle = yield (
-        *(
-            Statement(SELECT_OLD_PERIODS, (span, now - span - retention_ms, limit))
-            for span, retention_ms in _RETENTION_MS.items()
-        ),
-        Statement(SELECT_IDLE_TASKS, (now - _HOUR - MAX_STATS_WINDOW_MS,)),
+    select_minutes, select_hours = (
+        Statement(SELECT_OLD_PERIODS, (span_ms, now - span_ms - retention_ms, limit))
+        for span_ms, retention_ms in _RETENTION_MS_BY_SPAN.items()
     )
-    if expired := [row for rows in periods for row in rows]:
-        yield ExecuteMany(DELETE_PERIOD, expired)
-    if idle:
-        yield ExecuteMany(DELETE_TASK, idle)
-    return len(expired)
+    select_tasks = Statement(SELECT_IDLE_TASKS, (now - _HOUR_MS - MAX_STATS_WINDOW_MS,))
+    old_minutes, old_hours, idle_tasks = yield select_minutes, select_hours, select_tasks
+    old_periods = [*old_minutes, *old_hours]
+    if old_periods:
+        yield ExecuteMany(DELETE_PERIOD, old_periods)
+    if idle_tasks:
+        yield ExecuteMany(DELETE_TASK, idle_tasks)
+    return len(old_periods)
+
+
+def _period_start(time_ms: int, span_ms: int) -> int:
+    return time_ms - time_ms % span_ms
+
+
+def _task_id(key: TaskKey) -> str:
+    return sha256(json.dumps(key).encode()).hexdigest()[:16]
+
+
+def _decode_key(key_json: str) -> TaskKey:
+    queue, task = json.loads(key_json)
+    return queue, task
+
+
+def _encode_totals(sample: TaskSample) -> str:
+    """Returns the JSON for a `totals` column."""
+    waiting = sample.waiting.buckets, sample.waiting.sum_ms
+    running = sample.running.buckets, sample.running.sum_ms
+    return msgspec.json.encode((sample.succeeded, sample.failed, waiting, running)).decode()
+
+
+_StoredHistogram = tuple[dict[int, int], int]
+_decoder: Final = msgspec.json.Decoder(tuple[int, int, _StoredHistogram, _StoredHistogram])
+
+
+def _decode_totals(totals_json: str) -> TaskSample:
+    succeeded, failed, waiting, running = _decoder.decode(totals_json)
+    return TaskSample(
+        succeeded=succeeded,
+        failed=failed,
+        waiting=TimeHistogram(*waiting),
+        running=TimeHistogram(*running),
+    )

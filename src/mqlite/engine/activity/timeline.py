@@ -1,15 +1,16 @@
 """Lists the attempts of a job or message: the failed ones, followed by the running or final one.
 
-A *report* has a worker's details of an attempt, such as its number and timing. A message's
-*history* is its rows in `mqlite_failures`. A job and its message share one sequence number, `seq`.
+No table has this list, so it is pieced together. Earlier attempts come from the message's history
+in `mqlite_failures`, and the last one from the job's row or the message's state. A job and its
+message share one sequence number, `seq`.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `create_steps()` runs another operation within the current transaction.
+`engine/steps.py`.
 """
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from mqlite.engine.activity.uncounted_starts import UNCOUNTED_OUTCOME_BY_CODE
 from mqlite.engine.activity.workers import list_workers
@@ -23,14 +24,14 @@ from mqlite.engine.steps import GET_TIME, GetQueueById, OperationSteps, Statemen
 from mqlite.errors import InvalidArgument, NotFound
 from mqlite.types.activity import AttemptOutcome, AttemptReport, JobAttempt
 
-_NON_REJECTION_REASONS: Final = (None, removal.REASON_MAX_DELIVERIES, removal.REASON_TTL_EXPIRED)
-"""The dead-letter reasons that do not come from a rejection."""
-_JOB: Final = """
+_AUTOMATIC_DEAD_LETTER_REASONS: Final = (removal.REASON_MAX_DELIVERIES, removal.REASON_TTL_EXPIRED)
+"""Any other reason comes from a receiver that rejected the message."""
+_SELECT_FROM_JOBS: Final = """
     SELECT seq, queue_id, subject, phase, attempts, finished_at, lease_until, last_attempt
       FROM mqlite_jobs
 """
-SELECT_JOB: Final = Sql.no_lock(f"{_JOB} WHERE job_id = ?")
-SELECT_JOB_OF_MESSAGE: Final = Sql.no_lock(f"{_JOB} WHERE seq = ? AND queue_id = ?")
+SELECT_JOB: Final = Sql.no_lock(f"{_SELECT_FROM_JOBS} WHERE job_id = ?")
+SELECT_JOB_OF_MESSAGE: Final = Sql.no_lock(f"{_SELECT_FROM_JOBS} WHERE seq = ? AND queue_id = ?")
 SELECT_MESSAGE: Final = Sql.no_lock("""
     SELECT state, delivery_count, failure_count, dead_lettered_at, dead_letter_reason,
            dead_letter_description
@@ -44,148 +45,266 @@ SELECT_FAILURES: Final = Sql.no_lock("""
            traceback
       FROM mqlite_failures WHERE seq = ? ORDER BY id
 """)
-"""Selects a message's history, oldest first. The `rejected` column is the kind of the row: 0 for a
-failure, 1 for a rejection (which dead-letters the message), and a key of `UNCOUNTED_OUTCOME_BY_CODE` for a run that
-did not count as an attempt, such as a snooze. The `attempt` column is the report as JSON."""
 
 
-class _Timeline:
-    """Collects attempts. If a worker did not report an attempt's number, it is derived from the
-    message's delivery or failure count."""
+class _JobRow(NamedTuple):
+    """A row of `SELECT_JOB` or `SELECT_JOB_OF_MESSAGE`."""
 
-    def __init__(self, queue: Queue | None, of_task: bool, reported_max: int) -> None:
-        """`reported_max` is the maximum number of attempts that a worker reported, or 0 if none
-        did. In that case the queue's delivery limit is used, unless `of_task` says that the job
-        may run a task. A task has its own maximum, which only the workers know."""
-        self.attempts: list[JobAttempt] = []
-        self._limit_counts_failures = queue is not None and queue.config.max_counts == "failures"
-        self._max_attempts = reported_max or (
-            queue.config.max_delivery_count if queue and not of_task else 0
-        )
+    seq: int
+    queue_id: int
+    subject: str
+    phase: str
+    delivery_count: int
+    finished_at: int
+    lease_until: int
+    """Above 0 only if the job was canceled while it was running."""
+    report_json: str | None
+    """The worker's `AttemptReport` of the last attempt, with details such as number and timing."""
 
-    def add(
-        self,
-        outcome: AttemptOutcome,
-        deliveries: int,
-        failures: int,
-        at: int,
-        report: AttemptReport,
-    ) -> JobAttempt:
-        """Adds an attempt that ended at the time `at`. `failures` is the number of failures before
-        it."""
-        self._max_attempts = report.max_attempts or self._max_attempts
-        number = report.number or (failures + 1 if self._limit_counts_failures else deliveries)
-        # After a crash, a job may get more attempts than its maximum. So show 0, meaning no
-        # maximum, if this attempt or the next exceeds it. A task's "failed" attempt always has a
-        # next one, because the worker reports the last failure as a rejection.
-        has_next_attempt = bool(report.max_attempts) and outcome == "failed"
-        attempt = JobAttempt(
-            number=number,
-            max_attempts=self._max_attempts
-            if number + has_next_attempt <= self._max_attempts < UNLIMITED_DELIVERIES
-            else 0,
-            outcome=outcome,
-            worker=report.worker,
-            started_at_ms=0 if report.ran_ms is None else max(at - report.ran_ms, 0),
-            finished_at_ms=0 if outcome == "running" else at,
-            waited_ms=report.waited_ms,
-            ran_ms=report.ran_ms,
-        )
-        self.attempts.append(attempt)
-        return attempt
+
+class _MessageRow(NamedTuple):
+    """A row of `SELECT_MESSAGE`: a message in its queue, or the retained copy of a finished one."""
+
+    state: str
+    delivery_count: int
+    failure_count: int
+    ended_at: int
+    dead_letter_reason: str | None
+    dead_letter_description: str | None
+
+
+class _HistoryRow(NamedTuple):
+    """A row of `SELECT_FAILURES`."""
+
+    outcome_code: int
+    """0 for a failure, and 1 for a rejection, which dead-letters the message. Higher codes are for
+    runs that did not count as attempts, such as a snooze."""
+    delivery_count: int
+    failure_count: int
+    ended_at: int
+    report_json: str | None
+    error: str
+    error_type: str
+    location: str
+    traceback: str
 
 
 @operation(read_only=True)
 def attempts(
-    job_id: str, queue_name: str, seq: int, uncounted: bool = False
+    job_id: str, queue_name: str, seq: int, include_uncounted: bool = False
 ) -> OperationSteps[list[JobAttempt]]:
-    """Returns the attempts of a job or message, oldest first. With `uncounted`, it includes the
-    runs that did not count as attempts. Raises InvalidArgument, NotFound."""
+    """Returns the attempts of a job or message, oldest first. `include_uncounted` adds the runs
+    that did not count as attempts. Raises InvalidArgument, NotFound."""
     if bool(job_id) == bool(queue_name or seq):
         raise InvalidArgument("give either a job's id, or a queue and a seq_number")
     queue: Queue | None
+    job: _JobRow | None
     if job_id:
-        check_name(job_id, "id")
-        if not (jobs := (yield Statement(SELECT_JOB, (job_id,)))):
-            raise job_not_found_error(job_id)
-        seq, queue_id = jobs[0][:2]
+        job = yield from _require_job(job_id)
+        seq, queue_id = job.seq, job.queue_id
         queue = yield GetQueueById(queue_id)
     else:
         queue = yield from require_queue(queue_name)
         queue_id = queue.id
-        jobs = yield Statement(SELECT_JOB_OF_MESSAGE, (seq, queue_id))
-    messages, history_rows = yield (
+        job_rows = yield Statement(SELECT_JOB_OF_MESSAGE, (seq, queue_id))
+        job = _JobRow(*job_rows[0]) if job_rows else None
+    message_rows, history_rows = yield (
         Statement(SELECT_MESSAGE, (seq, queue_id)),
         Statement(SELECT_FAILURES, (seq,)),
     )
-    if not (jobs or messages):
+    if job is None and not message_rows:
         raise NotFound(f"queue {queue_name!r} has no message {seq}")
-    # Decode the `attempt` column of each history row, and the job's `last_attempt`.
-    reports = [
-        *map(
-            failure_history.report_from_json,
-            [row[4] for row in history_rows] + [row[-1] for row in jobs],
-        )
-    ]
-    max_attempts = next((report.max_attempts for report in reports if report.max_attempts), 0)
-    # If no worker has reported an attempt, guess that a job with a subject (`row[2]`) runs a task,
-    # because a task stores its name there.
-    maybe_task = any(row[2] for row in jobs) and not any(report.worker for report in reports)
-    timeline, failures, last_rejection = _Timeline(queue, maybe_task, max_attempts), 0, None
-    # Add the history, and then the job's final attempt or else the message's current state. `jobs`
-    # and `messages` have at most one row each.
-    for kind, deliveries, failures, at, report_json, *error_fields in history_rows:
-        if kind in UNCOUNTED_OUTCOME_BY_CODE:
-            if uncounted:
-                report = failure_history.report_from_json(report_json)
-                timeline.add(
-                    UNCOUNTED_OUTCOME_BY_CODE[kind], deliveries, failures, at, report
-                ).error = error_fields[0]
-            continue
-        outcome: AttemptOutcome = "rejected" if kind else "failed"
-        last_rejection = error_fields[0] if kind else None
-        # A failure's row includes that failure in its count. A rejection does not raise the count.
-        failures_before = failures if kind else failures - 1
-        attempt = timeline.add(
-            outcome, deliveries, failures_before, at, failure_history.report_from_json(report_json)
-        )
-        attempt.error, attempt.error_type, attempt.location, attempt.traceback = error_fields
-    for _, _, _, phase, deliveries, at, lease_until, report_json in jobs:
-        # `lease_until` is above 0 only if the job was canceled while it was running.
-        if phase == "completed" or (phase == "canceled" and lease_until):
-            # `failures` comes from the last history row. Retrying a dead letter resets the
-            # message's counts, so cap it at the number of earlier deliveries.
-            failures = min(failures, deliveries - 1)
-            timeline.add(
-                phase, deliveries, failures, at, failure_history.report_from_json(report_json)
-            )
-            return timeline.attempts
-    for state, deliveries, failures, at, reason, description in messages:
-        if state == "locked" and queue is not None:
-            now: int = yield GET_TIME
-            timeline.add(
-                "running",
-                deliveries,
-                failures,
-                now,
-                (yield from _running_report(seq, deliveries, now)),
-            )
-        elif state == "completed":
-            timeline.add("completed", deliveries, failures, at, AttemptReport())
-        elif reason not in _NON_REJECTION_REASONS:
-            error = f"{reason}: {description}" if description else reason
-            # A rejection without a report leaves no row in the history. Add this one, unless the
-            # history already ends with it.
-            if failure_history.truncate_for_storage(error) != last_rejection:
-                timeline.add("rejected", deliveries, failures, at, AttemptReport()).error = error
+    history = [_HistoryRow(*row) for row in history_rows]
+
+    timeline = _Timeline(queue, _initial_max_attempts(queue, job, history))
+    _add_history(timeline, history, include_uncounted)
+    if job is not None and job.phase == "completed":
+        _add_final_attempt(timeline, "completed", job, history)
+    elif job is not None and job.phase == "canceled" and job.lease_until:
+        _add_final_attempt(timeline, "canceled", job, history)
+    elif message_rows:
+        message = _MessageRow(*message_rows[0])
+        if message.state == "locked" and queue is not None:
+            yield from _add_running_attempt(timeline, seq, message)
+        else:
+            _add_attempt_that_ended_message(timeline, message, history)
     return timeline.attempts
 
 
-def _running_report(seq: int, deliveries: int, now: int) -> OperationSteps[AttemptReport]:
-    """Returns a report of this delivery, built from the workers' latest heartbeats."""
+def _require_job(job_id: str) -> OperationSteps[_JobRow]:
+    check_name(job_id, "id")
+    rows = yield Statement(SELECT_JOB, (job_id,))
+    if not rows:
+        raise job_not_found_error(job_id)
+    return _JobRow(*rows[0])
+
+
+def _initial_max_attempts(
+    queue: Queue | None, job: _JobRow | None, history: list[_HistoryRow]
+) -> int:
+    """Returns the first maximum that a worker reported, or else the queue's delivery limit. Returns
+    0 if the maximum is unknown."""
+    reports = [failure_history.report_from_json(row.report_json) for row in history]
+    if job is not None:
+        reports.append(failure_history.report_from_json(job.report_json))
+    for report in reports:
+        if report.max_attempts:
+            return report.max_attempts
+    # A job with a subject probably runs a task, which stores its name there. A task has its own
+    # maximum, and that stays unknown until a worker reports an attempt.
+    may_run_task = job is not None and bool(job.subject)
+    if queue is None or (may_run_task and not any(report.worker for report in reports)):
+        return 0
+    return queue.config.max_delivery_count
+
+
+class _Timeline:
+    """Collects attempts, and labels each as attempt `number` of `max_attempts`."""
+
+    def __init__(self, queue: Queue | None, max_attempts: int) -> None:
+        self.attempts: list[JobAttempt] = []
+        self._max_attempts = max_attempts
+        self._only_failures_count = queue is not None and queue.config.max_counts == "failures"
+        """Whether the queue's limit applies to a message's failures instead of its deliveries."""
+
+    def add(
+        self,
+        outcome: AttemptOutcome,
+        report: AttemptReport,
+        *,
+        delivery_count: int,
+        earlier_failures: int,
+        ended_at: int,
+        error: str = "",
+    ) -> JobAttempt:
+        """Adds an attempt. The counts give its number if the worker's report does not."""
+        self._max_attempts = report.max_attempts or self._max_attempts
+        number_by_queue = earlier_failures + 1 if self._only_failures_count else delivery_count
+        number = report.number or number_by_queue
+        # A worker reports a task's last failure as a rejection, so "failed" means that it retries.
+        has_next_attempt = bool(report.max_attempts) and outcome == "failed"
+        attempt = JobAttempt(
+            number=number,
+            max_attempts=self._displayed_max_attempts(number + 1 if has_next_attempt else number),
+            outcome=outcome,
+            worker=report.worker,
+            started_at_ms=0 if report.ran_ms is None else max(ended_at - report.ran_ms, 0),
+            finished_at_ms=0 if outcome == "running" else ended_at,
+            waited_ms=report.waited_ms,
+            ran_ms=report.ran_ms,
+            error=error,
+        )
+        self.attempts.append(attempt)
+        return attempt
+
+    def _displayed_max_attempts(self, highest_number: int) -> int:
+        """Returns 0, meaning no maximum, if there is none or the job has gone past it. A job can
+        get extra attempts after a crash, and "attempt 4 of 3" would be confusing."""
+        if self._max_attempts >= UNLIMITED_DELIVERIES or highest_number > self._max_attempts:
+            return 0
+        return self._max_attempts
+
+
+def _add_history(timeline: _Timeline, history: list[_HistoryRow], include_uncounted: bool) -> None:
+    for row in history:
+        outcome = _outcome_of(row)
+        is_uncounted = row.outcome_code in UNCOUNTED_OUTCOME_BY_CODE
+        if is_uncounted and not include_uncounted:
+            continue
+        attempt = timeline.add(
+            outcome,
+            failure_history.report_from_json(row.report_json),
+            delivery_count=row.delivery_count,
+            # A failure's row includes that failure in its count. Other outcomes do not raise it.
+            earlier_failures=row.failure_count - 1 if outcome == "failed" else row.failure_count,
+            ended_at=row.ended_at,
+            error=row.error,
+        )
+        if not is_uncounted:
+            attempt.error_type = row.error_type
+            attempt.location = row.location
+            attempt.traceback = row.traceback
+
+
+def _outcome_of(row: _HistoryRow) -> AttemptOutcome:
+    if row.outcome_code in UNCOUNTED_OUTCOME_BY_CODE:
+        return UNCOUNTED_OUTCOME_BY_CODE[row.outcome_code]
+    return "failed" if row.outcome_code == 0 else "rejected"
+
+
+def _add_final_attempt(
+    timeline: _Timeline, outcome: AttemptOutcome, job: _JobRow, history: list[_HistoryRow]
+) -> None:
+    """Adds the attempt that completed the job, or during which the job was canceled."""
+    recorded_failures = history[-1].failure_count if history else 0
+    timeline.add(
+        outcome,
+        failure_history.report_from_json(job.report_json),
+        delivery_count=job.delivery_count,
+        # Retrying a dead letter resets its counts but keeps its history, whose count may therefore
+        # be too high.
+        earlier_failures=min(recorded_failures, job.delivery_count - 1),
+        ended_at=job.finished_at,
+    )
+
+
+def _add_running_attempt(
+    timeline: _Timeline, seq: int, message: _MessageRow
+) -> OperationSteps[None]:
+    now: int = yield GET_TIME
+    report = yield from _report_from_heartbeats(seq, message.delivery_count, now)
+    timeline.add(
+        "running",
+        report,
+        delivery_count=message.delivery_count,
+        earlier_failures=message.failure_count,
+        ended_at=now,
+    )
+
+
+def _add_attempt_that_ended_message(
+    timeline: _Timeline, message: _MessageRow, history: list[_HistoryRow]
+) -> None:
+    """Adds the attempt that completed or rejected the message, if there was one."""
+    outcome: AttemptOutcome
+    reason, description = message.dead_letter_reason, message.dead_letter_description
+    if message.state == "completed":
+        outcome = "completed"
+        error = ""
+    elif reason is not None and reason not in _AUTOMATIC_DEAD_LETTER_REASONS:
+        outcome = "rejected"
+        error = f"{reason}: {description}" if description else reason
+        # A rejection is in the history only if it came with a worker's report.
+        if _ends_with_rejection(history, error):
+            return
+    else:
+        return
+    timeline.add(
+        outcome,
+        AttemptReport(),
+        delivery_count=message.delivery_count,
+        earlier_failures=message.failure_count,
+        ended_at=message.ended_at,
+        error=error,
+    )
+
+
+def _ends_with_rejection(history: list[_HistoryRow], error: str) -> bool:
+    """Whether the last attempt in the history is a rejection with this error."""
+    counted = [row for row in history if row.outcome_code not in UNCOUNTED_OUTCOME_BY_CODE]
+    if not counted or _outcome_of(counted[-1]) != "rejected":
+        return False
+    return counted[-1].error == failure_history.truncate_for_storage(error)
+
+
+def _report_from_heartbeats(
+    seq: int, delivery_count: int, now: int
+) -> OperationSteps[AttemptReport]:
+    """Returns what a worker last reported about this delivery, or an empty report."""
+    # `create_steps` runs that operation as part of the current transaction.
     for worker in (yield from list_workers().create_steps()):
         for job in worker.running:
-            if (job.seq_number, job.delivery_count) == (seq, deliveries):
+            if (job.seq_number, job.delivery_count) == (seq, delivery_count):
                 return AttemptReport(
                     worker=worker.id,
                     waited_ms=job.waited_ms,

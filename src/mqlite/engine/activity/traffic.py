@@ -1,14 +1,11 @@
-"""Counts recent sends, completions and failures of all processes, from the rows that they leave
-behind.
+"""Counts the recent sends, completions and failures of all processes, for throughput statistics.
 
-These counts cost no extra write. The row of a job or of a *plain* message (one without a job)
-records when it was sent. Each completion leaves a *receipt*, a row that is kept for 30 minutes.
-Only the newest rows are read, so the counts are lower bounds.
-
-A *reading* is one call of `since`.
+The counts cost no extra write, because they come from rows that exist anyway. A job or message
+records when it was sent. A completion leaves a *receipt*, a row that is kept for 30 minutes so that
+a retry is recognized. Only the newest rows are read, so the counts are lower bounds.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `start()` runs another operation within the current transaction.
+`engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -19,10 +16,9 @@ from typing import Final, NamedTuple
 from mqlite.engine.activity import task_history
 from mqlite.engine.state.receipts import RECEIPT_LIFETIME_MS
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import OperationSteps, Statement, operation
+from mqlite.engine.steps import OperationSteps, Row, Statement, operation
 
-MAX_ROWS: Final = 200_000
-"""How many rows of each table are read."""
+MAX_ROWS_PER_TABLE: Final = 200_000
 MINUTE_MS: Final = 60_000
 
 SELECT_JOBS: Final = Sql.no_lock(f"""
@@ -31,14 +27,15 @@ SELECT_JOBS: Final = Sql.no_lock(f"""
          WHERE seq > ? ORDER BY seq DESC LIMIT ?) AS newest
      GROUP BY 1, 2
 """)
-"""Counts the jobs after a sequence number by queue and minute. Each row ends with its highest
-sequence number. The next two statements do the same for plain messages and for failures."""
+"""Counts the jobs that were sent after a sequence number. Each row has a queue id, a minute since
+the epoch, the count, and the highest sequence number counted."""
 SELECT_MESSAGES: Final = Sql.no_lock(f"""
     SELECT queue_id, enqueued_at / {MINUTE_MS}, count(*), max(seq) FROM (
         SELECT seq, queue_id, enqueued_at, job_id FROM mqlite_messages
          WHERE seq > ? ORDER BY seq DESC LIMIT ?) AS newest
      WHERE job_id = '' GROUP BY 1, 2
 """)
+"""The same for messages without a job."""
 SELECT_FAILURES: Final = Sql.no_lock(f"""
     SELECT queue_id, failed_at / {MINUTE_MS}, count(*), max(id) FROM (
         SELECT id, failed_at, coalesce(
@@ -49,11 +46,13 @@ SELECT_FAILURES: Final = Sql.no_lock(f"""
          WHERE rejected IN (0, 1)) AS newest
      GROUP BY 1, 2
 """)
-"""`rejected` is 0 for a failure and 1 for a rejection; higher values mark runs that did not count
-as attempts. The queue id is 0 if neither the message nor its job still exists."""
-# SQL that extracts the queue id from the `digest` column of a completion's receipt. That column has
-# the id, a space (parameter ?5) and the lock token. Other receipts have a hash of 16 bytes there,
-# so `length(digest) > 16` below selects the completions.
+"""The same for failed attempts, by the id of their row. It counts failures (`rejected` is 0) and
+rejections (1), but not runs such as snoozes, which have higher codes. The queue id is 0 if neither
+the message nor its job still exists."""
+
+# The `digest` column of a completion's receipt is "<queue id> <lock token>". These cases find the
+# space, which is the parameter ?5, and return the digits before it. Other receipts have a hash of
+# 16 bytes there, and `length(digest) > 16` below excludes them.
 _QUEUE_ID_CASES: Final = " ".join(
     f"WHEN substr(digest, {digits + 1}, 1) = ?5 THEN substr(digest, 1, {digits})"
     for digits in range(1, 13)
@@ -69,96 +68,156 @@ SELECT_RECEIPTS: Final = Sql.no_lock(f"""
          WHERE expires_at BETWEEN ?1 AND ?2 AND length(digest) > 16) AS completions
      GROUP BY 1, 2
 """)
-"""Counts completions by queue and minute. Each row has the queue id as digits, the minute, the
-count, how many of these fall into the last millisecond of the range, how many are of plain messages
-that no reading has counted as sent, and the highest sequence number.
+"""Counts completions by queue and minute, as `_CompletionRow`s.
 
 Parameters: `?1` and `?2` are the range of the receipts' expiry times, `?3` is the highest sequence
-number already counted, `?4` is a row limit, and `?5` is a space as bytes.
+number already counted as sent, `?4` is a row limit, and `?5` is a space as bytes.
 """
+
+
+class _CompletionRow(NamedTuple):
+    queue_id_digits: bytes | None
+    minute: int
+    """Minutes since the epoch."""
+    completed: int
+    completed_in_final_ms: int
+    """How many of the completions fall into the final millisecond of the range."""
+    not_yet_counted_as_sent: int
+    """How many of the messages have no job, and were sent after the previous read."""
+    highest_seq: int
+
 
 CountsByMinute = defaultdict[int, Counter[int]]
 """Maps the start of a minute to the counts by queue id."""
 
 
+class AttemptTotals(NamedTuple):
+    """A task's attempts since it first ran."""
+
+    succeeded: int = 0
+    failed: int = 0
+
+
 class TrafficPosition(NamedTuple):
-    """Where one reading ended, so that the next reading counts only new rows."""
+    """Records what one read has counted, so that the next read counts only what is new."""
 
     read_at: int
-    """The time of the reading."""
     highest_seq: int
-    """The highest sequence number that has been counted."""
+    """The highest sequence number that has been counted as sent."""
     highest_failure_id: int
     """The highest id in `mqlite_failures` that has been counted."""
-    completed_in_last_ms: Counter[int]
-    """The completions in the millisecond `read_at` that were already counted, by queue id."""
-    attempt_totals: dict[task_history.TaskKey, tuple[int, int]]
-    """Each task's total of successful and of failed attempts."""
+    completed_in_final_ms: Counter[int]
+    """The completions in the millisecond `read_at` that have been counted, by queue id."""
+    attempt_totals: dict[task_history.TaskKey, AttemptTotals]
 
 
 class Traffic(NamedTuple):
+    """What has happened since the previous read."""
+
     sent: CountsByMinute
     completed: CountsByMinute
     failed: CountsByMinute
     attempts: list[task_history.MinuteAttempts]
+    """The attempts that workers have reported in their heartbeats."""
     position: TrafficPosition
+    """Pass this to the next read."""
 
 
 @operation(read_only=True)
-def since(last: TrafficPosition | None, start: int, now: int) -> OperationSteps[Traffic]:
-    """Returns the traffic after `last`, the position of the previous reading. Without one, it
-    returns the traffic since `start`, as far as its rows still exist."""
-    highest_seq, failure_id = (last.highest_seq, last.highest_failure_id) if last else (0, 0)
+def since(
+    previous: TrafficPosition | None, first_read_from: int, now: int
+) -> OperationSteps[Traffic]:
+    """Reads the traffic since the `previous` read. Without one, it goes back to the time
+    `first_read_from`, as far as the rows still exist."""
+    after_seq = previous.highest_seq if previous else 0
+    after_failure_id = previous.highest_failure_id if previous else 0
+    from_time = previous.read_at if previous else first_read_from
     # A receipt stores only its expiry time, which is `RECEIPT_LIFETIME_MS` after the completion.
-    expiry_range = (
-        (last.read_at if last else start) + RECEIPT_LIFETIME_MS,
-        now + RECEIPT_LIFETIME_MS,
-    )
+    expiry_range = (from_time + RECEIPT_LIFETIME_MS, now + RECEIPT_LIFETIME_MS)
     # Receipts are read first, so that a message that is completed between two statements is not
     # counted twice.
-    receipts, failures, *sent_rows = yield (
-        Statement(SELECT_RECEIPTS, (*expiry_range, highest_seq, MAX_ROWS, b" ")),
-        Statement(SELECT_FAILURES, (failure_id, MAX_ROWS)),
-        Statement(SELECT_JOBS, (highest_seq, MAX_ROWS)),
-        Statement(SELECT_MESSAGES, (highest_seq, MAX_ROWS)),
+    receipt_rows, failure_rows, job_rows, message_rows = yield (
+        Statement(SELECT_RECEIPTS, (*expiry_range, after_seq, MAX_ROWS_PER_TABLE, b" ")),
+        Statement(SELECT_FAILURES, (after_failure_id, MAX_ROWS_PER_TABLE)),
+        Statement(SELECT_JOBS, (after_seq, MAX_ROWS_PER_TABLE)),
+        Statement(SELECT_MESSAGES, (after_seq, MAX_ROWS_PER_TABLE)),
     )
-    sent: CountsByMinute = defaultdict(Counter)
-    completed: CountsByMinute = defaultdict(Counter)
-    completed_in_last_ms: Counter[int] = Counter()
-    for queue_digits, minute, count, in_last_millisecond, unseen_messages, seq in receipts:
-        if queue_digits is not None and bytes(queue_digits).isdigit():
-            queue_id, highest_seq = int(bytes(queue_digits)), max(highest_seq, seq)
-            completed[minute * MINUTE_MS][queue_id] += count
-            completed_in_last_ms[queue_id] += in_last_millisecond
-            # A plain message's send time is deleted with it, so use its completion time instead.
-            sent[minute * MINUTE_MS][queue_id] += unseen_messages
-    if last:
-        # The two readings overlap by one millisecond, so subtract what the previous one counted.
-        completed[last.read_at - last.read_at % MINUTE_MS] -= last.completed_in_last_ms
-    for queue_id, minute, count, seq in (row for rows in sent_rows for row in rows):
-        sent[minute * MINUTE_MS][queue_id] += count
-        highest_seq = max(highest_seq, seq)
-    failed: CountsByMinute = defaultdict(Counter)
-    for queue_id, minute, count, highest_id in failures:
-        failed[minute * MINUTE_MS][queue_id] += count
-        failure_id = max(failure_id, highest_id)
-    totals = {
-        (each.queue, each.task): (each.succeeded, each.failed)
+    completions = _completions_with_queue_id(receipt_rows)
+    completed, completed_in_final_ms = _count_completions(completions, previous)
+    # A completed message without a job has no row left with its send time, so it counts as sent
+    # when it was completed.
+    sent_and_completed_rows = [
+        (queue_id, row.minute, row.not_yet_counted_as_sent, row.highest_seq)
+        for queue_id, row in completions
+    ]
+    sent, highest_seq = _sum_by_minute([*sent_and_completed_rows, *job_rows, *message_rows])
+    failed, highest_failure_id = _sum_by_minute(failure_rows)
+
+    # `create_steps` runs that operation as part of the current transaction.
+    attempt_totals = {
+        (each.queue, each.task): AttemptTotals(each.succeeded, each.failed)
         for each in (yield from task_history.totals().create_steps())
     }
-    if last:
-        attempts = [_new_attempts(key, now, total, last) for key, total in totals.items()]
+    if previous:
+        attempts = _attempts_since(previous, attempt_totals, now)
     else:
-        attempts = yield from task_history.read_attempts_by_minute(start, now)
-    position = TrafficPosition(now, highest_seq, failure_id, completed_in_last_ms, totals)
+        attempts = yield from task_history.read_attempts_by_minute(first_read_from, now)
+
+    position = TrafficPosition(
+        read_at=now,
+        highest_seq=max(after_seq, highest_seq),
+        highest_failure_id=max(after_failure_id, highest_failure_id),
+        completed_in_final_ms=completed_in_final_ms,
+        attempt_totals=attempt_totals,
+    )
     return Traffic(sent, completed, failed, attempts, position)
 
 
-def _new_attempts(
-    key: task_history.TaskKey, now: int, total: tuple[int, int], last: TrafficPosition
-) -> task_history.MinuteAttempts:
-    """Returns the attempts that a task has added to its total since the previous reading."""
-    succeeded, failed = last.attempt_totals.get(key, (0, 0))
-    return task_history.MinuteAttempts(
-        now, key[0], max(total[0] - succeeded, 0), max(total[1] - failed, 0)
-    )
+def _completions_with_queue_id(receipt_rows: list[Row]) -> list[tuple[int, _CompletionRow]]:
+    """Pairs each row with its queue's id. Skips rows whose receipts do not start with an id."""
+    completions = []
+    for row in map(_CompletionRow._make, receipt_rows):
+        digits = bytes(row.queue_id_digits or b"")
+        if digits.isdigit():
+            completions.append((int(digits), row))
+    return completions
+
+
+def _count_completions(
+    completions: list[tuple[int, _CompletionRow]], previous: TrafficPosition | None
+) -> tuple[CountsByMinute, Counter[int]]:
+    """Returns the new completions by minute, and those of the final millisecond by queue id."""
+    by_minute: CountsByMinute = defaultdict(Counter)
+    in_final_ms: Counter[int] = Counter()
+    for queue_id, row in completions:
+        by_minute[row.minute * MINUTE_MS][queue_id] += row.completed
+        in_final_ms[queue_id] += row.completed_in_final_ms
+    if previous:
+        # The two reads overlap by one millisecond, so subtract what the previous one counted.
+        overlap_minute_start = previous.read_at - previous.read_at % MINUTE_MS
+        by_minute[overlap_minute_start] -= previous.completed_in_final_ms
+    return by_minute, in_final_ms
+
+
+def _sum_by_minute(rows: list[Row]) -> tuple[CountsByMinute, int]:
+    """Adds up rows of the shape that `SELECT_JOBS` returns. Also returns the highest sequence
+    number or id that they count, or 0 if there are no rows."""
+    counts: CountsByMinute = defaultdict(Counter)
+    highest_key = 0
+    for queue_id, minute, count, highest_key_of_row in rows:
+        counts[minute * MINUTE_MS][queue_id] += count
+        highest_key = max(highest_key, highest_key_of_row)
+    return counts, highest_key
+
+
+def _attempts_since(
+    previous: TrafficPosition, attempt_totals: dict[task_history.TaskKey, AttemptTotals], now: int
+) -> list[task_history.MinuteAttempts]:
+    """Returns how much each task's totals have grown since the previous read."""
+    attempts = []
+    for (queue, task), current in attempt_totals.items():
+        before = previous.attempt_totals.get((queue, task), AttemptTotals())
+        succeeded = max(current.succeeded - before.succeeded, 0)
+        failed = max(current.failed - before.failed, 0)
+        attempts.append(task_history.MinuteAttempts(now, queue, succeeded, failed))
+    return attempts

@@ -1,7 +1,7 @@
-"""Records job runs that end without counting as an attempt, such as a snooze or an interruption.
+"""Records the runs of a job that do not count as attempts, such as a snooze or an interruption.
 
-Each such run gets a *record*: a row of `mqlite_failures` whose `rejected` column is one of the
-codes in `UNCOUNTED_OUTCOME_BY_CODE`. (A failure has the code 0, and a rejection has 1.) Only `timeline` lists them.
+Such a run gets a row in `mqlite_failures`, although it is no failure. Only the job's timeline
+(`timeline.py`) lists these rows.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
@@ -25,7 +25,6 @@ from mqlite.engine.steps import (
     Operation,
     OperationSteps,
     ResolveName,
-    Row,
     Statement,
 )
 from mqlite.types.activity import UNKNOWN_TASK_REASON_PREFIX, AttemptOutcome, AttemptReport
@@ -39,7 +38,9 @@ UNCOUNTED_OUTCOME_BY_CODE: Final[dict[int, AttemptOutcome]] = {
     4: "snoozed",
     5: "deferred",
 }
-_CODES: Final = {outcome: code for code, outcome in UNCOUNTED_OUTCOME_BY_CODE.items()}
+"""The codes that mark these runs in the column `mqlite_failures.rejected`. That column is 0 for a
+failure and 1 for a rejection, so `rejected > 1` selects the uncounted runs."""
+_CODE_BY_OUTCOME: Final = {outcome: code for code, outcome in UNCOUNTED_OUTCOME_BY_CODE.items()}
 
 SELECT_WITH_LATEST_RECORD: Final = Sql.no_lock("""
     SELECT m.seq, m.lock_token, m.failure_count, m.delivery_count, f.rejected, f.error, f.attempt
@@ -47,8 +48,7 @@ SELECT_WITH_LATEST_RECORD: Final = Sql.no_lock("""
         SELECT l.id FROM mqlite_failures AS l WHERE l.seq = m.seq ORDER BY l.id DESC LIMIT 1)
      WHERE m.seq IN (SELECT value FROM json_each(?)) AND m.queue_id = ? AND m.job_id <> ''
 """)
-"""Selects the given messages of jobs, each with the code, reason and timing of its latest row in
-`mqlite_failures`."""
+"""Selects those of the given messages that have a job, as `_MessageRow`s."""
 DELETE_OLDEST: Final = Sql.write("""
     DELETE FROM mqlite_failures WHERE seq = ? AND rejected > 1 AND id <= (
         SELECT id FROM mqlite_failures WHERE seq = ? AND rejected > 1 ORDER BY id DESC LIMIT 1 OFFSET ?)
@@ -57,62 +57,103 @@ DELETE_OLDEST: Final = Sql.write("""
 how many to keep."""
 
 
+class _MessageRow(NamedTuple):
+    """A message, and its latest row in `mqlite_failures`. The `latest_` fields are None if it has
+    no such row."""
+
+    seq: int
+    lock_token: str
+    failure_count: int
+    delivery_count: int
+    latest_code: int | None
+    latest_reason: str | None
+    latest_report_json: str | None
+
+
 def wrap_to_record_runs(
     operation: Operation[T],
     queue_name: str,
     outcome: AttemptOutcome,
     reports: Mapping[Lease, AttemptReport | None],
 ) -> Operation[T]:
-    """Wraps an operation on the leases in `reports`. For each lease that is still held, the wrapper
-    first records the run that the worker reported."""
-    # A lease is a pair of sequence number and lock token. Skip those without a report or a token.
-    reported = {lease: report for lease, report in reports.items() if report and lease[1]}
-    if not reported:
+    """Returns an operation that records the runs in `reports`, and then runs `operation` in the
+    same transaction. `reports` has the worker's details of the run under each lease."""
+    usable_reports = {
+        (seq, lock_token): report
+        for (seq, lock_token), report in reports.items()
+        if report and lock_token
+    }
+    if not usable_reports:
         return operation
 
-    def start() -> OperationSteps[T]:
+    def record_and_run() -> OperationSteps[T]:
         check_nonempty_text(queue_name)
         queue = yield ResolveName(queue_name)
         if isinstance(queue, Queue):
-            seqs = json.dumps([seq for seq, _ in reported])
-            rows = yield Statement(SELECT_WITH_LATEST_RECORD, (seqs, queue.id))
-            yield from _record(rows, outcome, reported)
+            yield from _record_runs(queue.id, outcome, usable_reports)
         return (yield from operation.create_steps())
 
-    # The wrapper does more work, so it is neither `is_quick` nor batched with others (`merge_spec`).
-    return replace(operation, create_steps=start, is_quick=False, merge_spec=None)
+    # With the extra statements, the operation is too slow for an event loop's thread (`is_quick`).
+    # Batching it with others (`merge_spec`) would skip those statements.
+    return replace(operation, create_steps=record_and_run, is_quick=False, merge_spec=None)
 
 
-def _record(
-    message_rows: list[Row], outcome: AttemptOutcome, reports: Mapping[Lease, AttemptReport]
+def _record_runs(
+    queue_id: int, outcome: AttemptOutcome, reports: Mapping[Lease, AttemptReport]
 ) -> OperationSteps[None]:
-    """Records the reported run for each row of `SELECT_WITH_LATEST_RECORD` whose lock token matches
-    a lease in `reports`."""
+    """Records each run whose worker still holds the lease."""
+    seqs = [seq for seq, _ in reports]
+    message_rows = yield Statement(SELECT_WITH_LATEST_RECORD, (json.dumps(seqs), queue_id))
     now: int = yield GET_TIME
-    rows = []
-    for seq, token, failures, deliveries, last_code, last_reason, last_timing in message_rows:
-        if (report := reports.get((seq, token))) is None:
+    new_rows = []
+    for message in map(_MessageRow._make, message_rows):
+        report = reports.get((message.seq, message.lock_token))
+        if report is None:
             continue
         reason = yield from failure_history.truncate_to_fit_disk(report.reason)
-        timing = json.dumps(failure_history.attempt_summary_values(report))
-        # This prefix means that the worker returned the job because it does not know the task.
-        if reason.startswith(UNKNOWN_TASK_REASON_PREFIX):
-            if (last_reason or "").startswith(UNKNOWN_TASK_REASON_PREFIX) and last_code == _CODES[
-                outcome
-            ]:
-                # The previous run ended the same way. Keep only its record, whose time shows how
-                # long the job has waited for a worker that knows the task.
-                continue
-            yield ExecuteMany(job_state.SET_ERROR, [(reason, json.dumps([seq]))])
-        elif outcome == "interrupted" and timing == last_timing:
-            # A worker reports an interruption when it renews the lease. The lease stays valid, so a
-            # retry of that request gets here again, and must not add a second record.
+        report_json = json.dumps(failure_history.attempt_summary_values(report))
+        if _repeats_latest_row(message, outcome, reason, report_json):
             continue
-        # The empty strings are the error type, location and traceback, which only failures have.
-        rows.append((seq, failures, deliveries, now, reason, _CODES[outcome], timing, "", "", ""))
-    if rows:
-        yield ExecuteMany(failure_history.INSERT_FAILURE, rows)
-        yield ExecuteMany(
-            DELETE_OLDEST,
-            [(row[0], row[0], failure_history.MAX_FAILURES_PER_MESSAGE) for row in rows],
+        if _is_unknown_task(reason):
+            # Show the reason as the job's error too.
+            yield ExecuteMany(job_state.SET_ERROR, [(reason, json.dumps([message.seq]))])
+        error_type = location = traceback = ""  # Only failures have these.
+        new_rows.append(
+            (
+                message.seq,
+                message.failure_count,
+                message.delivery_count,
+                now,
+                reason,
+                _CODE_BY_OUTCOME[outcome],
+                report_json,
+                error_type,
+                location,
+                traceback,
+            )
         )
+    if new_rows:
+        yield ExecuteMany(failure_history.INSERT_FAILURE, new_rows)
+        rows_to_keep = failure_history.MAX_FAILURES_PER_MESSAGE
+        yield ExecuteMany(DELETE_OLDEST, [(seq, seq, rows_to_keep) for seq, *_ in new_rows])
+
+
+def _repeats_latest_row(
+    message: _MessageRow, outcome: AttemptOutcome, reason: str, report_json: str
+) -> bool:
+    """Whether the message's latest row already covers this run."""
+    if _is_unknown_task(reason):
+        # Of consecutive runs that end this way, only the first is recorded. Its time shows how long
+        # the job has waited for a worker that knows the task.
+        return (
+            _is_unknown_task(message.latest_reason or "")
+            and message.latest_code == _CODE_BY_OUTCOME[outcome]
+        )
+    # A worker reports an interruption when it renews the lease. The lease stays valid, so a retry
+    # of that request gets here again, with the same report.
+    return outcome == "interrupted" and report_json == message.latest_report_json
+
+
+def _is_unknown_task(reason: str) -> bool:
+    """Whether the worker gave the job back because it does not know the job's task."""
+    return reason.startswith(UNKNOWN_TASK_REASON_PREFIX)

@@ -1,11 +1,10 @@
 """Records the heartbeats of workers, lists workers, and passes drain requests on to them.
 
 To *drain* is to stop taking jobs and finish the running ones. The `drain` column is an operator's
-request to do so; `draining` is what the worker reports of itself.
+request to do so, and `draining` is what the worker reports of itself.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `FinalStatement` marks the final statement, so that the store can commit with it.
-`MARK_SAFE_TO_RETRY` lets the store rerun an operation whose commit has an unknown outcome.
+`engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -57,11 +56,11 @@ REGISTER: Final = Sql.write(
      WHERE coalesce(mqlite_workers.key_id, excluded.key_id) = excluded.key_id
     RETURNING counted, drain
 """,
-    never_locked_by_app=True,
+    never_locked_by_app=True,  # An application's own transaction never writes a worker's row.
 )
 """Inserts or updates a worker's row. Parameters: the worker id, the access key's id, the current
 time, `draining`, `stopped` and the report. It returns no row if the worker belongs to another
-credential."""
+access key."""
 DETACH_FROM_INVALID_KEY: Final = Sql.write("""
     UPDATE mqlite_workers SET key_id = NULL
      WHERE worker_id = ?1 AND EXISTS (
@@ -73,8 +72,7 @@ DETACH_FROM_INVALID_KEY: Final = Sql.write("""
 SET_LAST_COUNTED_BATCH: Final = Sql.write(
     "UPDATE mqlite_workers SET counted = ? WHERE worker_id = ?"
 )
-"""Stores the number of the last batch of samples that was added for a worker. A sample is the
-worker's statistics for one task."""
+"""`counted` is the number of the worker's last batch of statistics that was added."""
 SELECT_WORKERS: Final = Sql.no_lock("""
     SELECT started_at, seen_at, drain | draining, report FROM mqlite_workers
      WHERE stopped = 0 AND seen_at > ? ORDER BY seen_at DESC LIMIT ?
@@ -90,18 +88,20 @@ DELETE: Final = Sql.write("DELETE FROM mqlite_workers WHERE worker_id = ?")
 def heartbeat(
     worker: WorkerReport | None,
     sent_at: int,
-    batch: int,
+    batch_number: int,
     samples: Sequence[TaskSample],
     *,
     draining: bool,
     stopped: bool,
     key_id: str = "",
 ) -> OperationSteps[HeartbeatReply]:
-    """Stores a worker's report, and adds its samples unless this `batch` was added before. A
-    stopped worker's row is kept for a while, so that a retried heartbeat is still recognized.
+    """Stores a worker's report, and adds its `samples` to the statistics of their tasks.
 
-    A worker belongs to the access key that registered it, until that key is revoked or expires. All
-    other credentials share the empty `key_id`. Raises InvalidArgument, MessageTooLarge,
+    The worker numbers each batch of samples, so that a retried heartbeat does not add them twice.
+    For the same reason, a stopped worker's row is kept for a while.
+
+    A worker belongs to the access key that registered it, until that key is revoked or expires.
+    Callers without an access key share the empty `key_id`. Raises InvalidArgument, MessageTooLarge,
     PermissionDenied.
     """
     if worker is None:
@@ -113,6 +113,29 @@ def heartbeat(
         )
     yield MARK_SAFE_TO_RETRY
     now: int = yield GET_TIME
+    report_json = _encode_report(worker, sent_at, now)
+    register = Statement(
+        REGISTER, (worker.id, key_id, now, int(draining), int(stopped), report_json)
+    )
+    # Without samples nothing else is written, so the store can commit with this statement.
+    rows = yield (register if samples else FinalStatement(register))
+    if not rows:
+        # The worker belongs to another access key. Take it over if that key is no longer valid.
+        yield ExecuteMany(DETACH_FROM_INVALID_KEY, [(worker.id, now)])
+        rows = yield register
+        if not rows:
+            raise PermissionDenied(
+                f"worker {worker.id!r} was registered with another credential; use a new worker id"
+            )
+    [(last_counted_batch, drain_requested)] = rows
+    if samples and batch_number > last_counted_batch:
+        yield ExecuteMany(SET_LAST_COUNTED_BATCH, [(batch_number, worker.id)])
+        yield from task_history.add_samples(samples, now)
+    return HeartbeatReply(now_ms=now, drain=bool(drain_requested))
+
+
+def _encode_report(worker: WorkerReport, sent_at: int, now: int) -> str:
+    """Returns the report as the JSON to store. Raises MessageTooLarge."""
     # `sent_at` and the jobs' start times come from the worker's clock, so convert them to ours.
     clock_skew = sent_at - now if sent_at else 0
     running = [
@@ -120,22 +143,10 @@ def heartbeat(
         for job in worker.running[:MAX_RUNNING_JOBS_PER_HEARTBEAT]
     ]
     # `json.dumps` writes only ASCII, which every database encoding can store.
-    report = json.dumps(msgspec.to_builtins(replace(worker, running=running)))
-    if len(report) > _MAX_REPORT_BYTES:
+    report_json = json.dumps(msgspec.to_builtins(replace(worker, running=running)))
+    if len(report_json) > _MAX_REPORT_BYTES:
         raise MessageTooLarge(f"the report of a worker must be at most {_MAX_REPORT_BYTES} bytes")
-    register = Statement(REGISTER, (worker.id, key_id, now, int(draining), int(stopped), report))
-    if not (registered := (yield register if samples else FinalStatement(register))):
-        # The worker belongs to another credential. Detach it if that is no longer valid, and retry.
-        yield ExecuteMany(DETACH_FROM_INVALID_KEY, [(worker.id, now)])
-        if not (registered := (yield register)):
-            raise PermissionDenied(
-                f"worker {worker.id!r} was registered with another credential; use a new worker id"
-            )
-    [(last_counted_batch, drain)] = registered
-    if samples and batch > last_counted_batch:
-        yield ExecuteMany(SET_LAST_COUNTED_BATCH, [(batch, worker.id)])
-        yield from task_history.add_samples(samples, now)
-    return HeartbeatReply(now, bool(drain))
+    return report_json
 
 
 @operation(read_only=True)
@@ -143,21 +154,26 @@ def list_workers() -> OperationSteps[list[WorkerInfo]]:
     """Returns the workers that have not stopped, sorted by host and process id."""
     now: int = yield GET_TIME
     rows = yield Statement(SELECT_WORKERS, (now - WORKER_REMOVED_AFTER_MS, MAX_LISTED_WORKERS))
-    # While the database is locked, workers cannot write heartbeats, so none is reported as dead.
-    # `GET_EXPIRY_POSTPONED_UNTIL` is the time until which leases do not expire because of such a lock.
-    database_locked = (yield GET_EXPIRY_POSTPONED_UNTIL) > now
+    # The store postpones the expiry of leases after the database has been locked. Workers could not
+    # write heartbeats then either, so their silence means nothing.
+    was_recently_locked = (yield GET_EXPIRY_POSTPONED_UNTIL) > now
     workers = []
     for started_at, seen_at, is_draining, report_json in rows:
-        state: WorkerState = "draining" if is_draining else "running"
         report = msgspec.json.decode(report_json, type=WorkerReport)
-        if now - seen_at >= WORKER_DEAD_AFTER_MS and not database_locked:
-            state, report.problem = "dead", ""
+        state: WorkerState
+        if now - seen_at >= WORKER_DEAD_AFTER_MS and not was_recently_locked:
+            state = "dead"
+            report.problem = ""  # Its last report is out of date.
+        elif report.problem:
+            # The worker is alive but cannot run jobs. This has no state of its own, because clients
+            # of earlier releases could not decode a new one.
+            state = "dead"
+        else:
+            state = "draining" if is_draining else "running"
         workers.append(
             WorkerInfo(
                 **asdict(report),
-                # A worker with a problem is reported as "dead", because clients of earlier releases
-                # could not decode a new state.
-                state="dead" if report.problem else state,
+                state=state,
                 started_at_ms=started_at,
                 last_heartbeat_ms=seen_at,
             )

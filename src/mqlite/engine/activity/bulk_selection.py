@@ -1,0 +1,142 @@
+"""Describes which jobs and messages a bulk action applies to, and how far the action has got.
+
+A bulk action retries, cancels or deletes many of them, one page at a time; `bulk_actions.py` runs
+it. A job is a message with an extra row that tracks its state. That row outlives the message, so a
+finished job must be selected separately. Jobs and messages have different names for their states,
+and a filter accepts both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from mqlite.engine.messages.browse import PeekCriteria
+from mqlite.errors import InvalidArgument
+from mqlite.types.integers import MAX_INT64
+from mqlite.types.jobs import JOB_STATE_BY_MESSAGE_STATE
+from mqlite.types.messages import PeekedMessage
+
+_MESSAGE_STATES_BY_JOB_STATE: Final[dict[str, Sequence[str]]] = {
+    **{job: (message,) for message, job in JOB_STATE_BY_MESSAGE_STATE.items()},
+    "blocked": ("deferred",),  # The job waits for other jobs.
+    "limited": ("deferred", "active"),  # The job waits for a concurrency or rate limit.
+}
+"""The states that a job's message can be in. Job states that have the same name for a message are
+omitted."""
+_FINISHED_JOB_STATES: Final = ("completed", "failed", "canceled")
+_FIRST_STAGE: Final = -len(_FINISHED_JOB_STATES)
+
+
+class BulkFilter(msgspec.Struct, frozen=True, kw_only=True):
+    """Selects jobs and messages. An empty field matches all of them."""
+
+    queue: str
+    states: Sequence[str]
+    """Job states and message states, in any mix."""
+    jobs_only: bool
+    workflow_job_id: str
+    """Selects the jobs that are linked to this job by dependencies."""
+    peek_filter: PeekCriteria
+    """Conditions on the message, such as its subject (a job's task name) and its error."""
+    restore_dependents: bool = False
+    """Whether retrying a failed job also restores the later jobs that its failure has canceled."""
+
+    def message_states_among(self, allowed_states: Sequence[str]) -> list[str]:
+        """Returns those of the allowed message states that a selected message can be in."""
+        selected = {
+            message_state
+            for state in self.states
+            for message_state in _MESSAGE_STATES_BY_JOB_STATE.get(state, [state])
+        }
+        return [state for state in allowed_states if state in selected or not selected]
+
+    def includes(self, message: PeekedMessage) -> bool:
+        """Checks a message that a search by `peek_filter` and message state has found.
+
+        Such a search can find too much. It also finds messages without a job, and "active" and
+        "deferred" each cover several job states.
+        """
+        if self.jobs_only and not message.job_id:
+            return False
+        if not self.states:
+            return True
+        # `hold` says why the message is not being delivered. The reasons "blocked", "limited" and
+        # "deferred" are also the names of job states.
+        hold_reason = message.hold.reason if message.hold else ""
+        if message.state == "active":
+            job_state = "limited" if hold_reason == "limited" else "queued"
+            return "active" in self.states or job_state in self.states
+        if message.state == "deferred":
+            selects_every_deferred_message = "deferred" in self.states and not self.jobs_only
+            return selects_every_deferred_message or hold_reason in self.states
+        return True
+
+    def finished_job_states(self) -> Sequence[str]:
+        """Returns the selected states in which a job has finished and may have no message left."""
+        # A job's own row can be searched only by task and error. Other conditions need a message.
+        other_conditions = replace(self.peek_filter, subject="", error="")
+        if other_conditions.is_search:
+            return ()
+        job_states = [JOB_STATE_BY_MESSAGE_STATE.get(state, state) for state in self.states]
+        if self.jobs_only:
+            return [
+                state for state in _FINISHED_JOB_STATES if state in job_states or not job_states
+            ]
+        # Without `jobs_only`, a failed job is selected only through its dead-lettered message.
+        return [state for state in ("completed", "canceled") if state in job_states]
+
+
+class BulkCursor(NamedTuple):
+    """Says where a bulk action continues. Clients get it as text, and send it back.
+
+    An action goes through stages: first one for each of `_FINISHED_JOB_STATES`, and then one for
+    the messages of each queue.
+    """
+
+    highest_seq: int
+    """The highest sequence number when the action began. The action ignores later messages."""
+    stage: int = _FIRST_STAGE
+    """A negative index into `_FINISHED_JOB_STATES`, or else the lowest id of the queues that
+    remain."""
+    resume_seq: int = 0
+    """The sequence number at which to continue within the stage, or 0 at its start."""
+
+    @property
+    def finished_job_state(self) -> str | None:
+        """The state of the finished jobs to visit, or None once the cursor has reached the
+        queues."""
+        return _FINISHED_JOB_STATES[self.stage] if self.stage < 0 else None
+
+    @property
+    def queue_id(self) -> int:
+        """The lowest id of the queues that remain. Valid only if `finished_job_state` is None."""
+        return self.stage
+
+    def at_next_stage(self) -> BulkCursor:
+        return BulkCursor(self.highest_seq, self.stage + 1)
+
+    def at_queue(self, queue_id: int, resume_seq: int = 0) -> BulkCursor:
+        return BulkCursor(self.highest_seq, queue_id, resume_seq)
+
+    def __str__(self) -> str:
+        return ":".join(map(str, self))
+
+    @classmethod
+    def parse(cls, text: str) -> BulkCursor:
+        """Reverses `str`. Raises InvalidArgument."""
+        try:
+            highest_seq, stage, resume_seq = map(int, text.split(":"))
+        except ValueError:
+            pass
+        else:
+            if (
+                0 <= highest_seq < MAX_INT64
+                and _FIRST_STAGE <= stage < MAX_INT64
+                and 0 <= resume_seq < MAX_INT64
+            ):
+                return cls(highest_seq, stage, resume_seq)
+        raise InvalidArgument("cursor must be one that an earlier step returned")

@@ -1,0 +1,107 @@
+"""A base class for context managers whose cleanup runs even if Ctrl-C arrives at the worst moment.
+
+A signal handler can raise an exception, an *interrupt*, on entry to any Python function. That
+includes `__exit__`, whose cleanup is then skipped. The class here relies on CPython's reference
+counting instead: the cleanup is in a generator, and a generator is closed when it is freed.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Generator
+from functools import cached_property, partial
+from types import TracebackType
+from typing import Any, Generic, TypeVar
+from weakref import ref
+
+T = TypeVar("T")
+
+
+class _ExitDescriptor:
+    """Serves as `__exit__`, so that merely looking up that method creates the generator.
+
+    A `with` statement then goes through these steps:
+
+    1. It looks up `__exit__`. `__get__` creates the generator, and returns an exit function that
+       holds the only strong reference to it.
+    2. It calls `__enter__`, which finds the generator through a weak reference and starts it.
+    3. It calls the exit function, which finishes the generator. If an interrupt prevents that, the
+       statement still drops the function, and CPython closes the generator.
+    """
+
+    def __get__(
+        self, manager: InterruptSafeContextManager[Any] | None, _: type
+    ) -> Callable[..., None]:
+        if manager is None:
+            # An ExitStack looks `__exit__` up on the class, and passes the instance later.
+            return lambda manager, *exc_info: _finish_generator(
+                manager._explicitly_entered.pop, *exc_info
+            )
+        if manager._explicitly_entered:
+            # `__enter__` was called by hand, and has already started a generator.
+            return partial(_finish_generator, manager._explicitly_entered.pop)
+        # A `with` statement is about to call `__enter__`.
+        generator = manager._block()
+        manager._pending_generator = ref(generator)
+        exit_function: Any = partial(_finish_generator, manager._pending_generator)
+        # The generator is an attribute, not an argument. An interrupt's traceback would keep the
+        # arguments alive, and the generator would not be closed.
+        exit_function.generator = generator
+        return exit_function  # type: ignore[no-any-return]
+
+
+class InterruptSafeContextManager(ABC, Generic[T]):
+    """A context manager that a subclass writes as a generator, as with `contextlib.contextmanager`.
+    In a `with` statement, no interrupt can skip the generator's cleanup."""
+
+    _pending_generator: Callable[[], Generator[T] | None] | None = None
+    """A weak reference to the generator of the `with` statement that is being entered."""
+
+    @cached_property
+    def _explicitly_entered(self) -> list[Generator[T]]:
+        """The generators that were started by an explicit `__enter__` or an ExitStack."""
+        return []
+
+    @abstractmethod
+    def _block(self) -> Generator[T]:
+        """Sets up, yields the value for `as` once, and cleans up."""
+
+    def __enter__(self) -> T:
+        weak_generator, self._pending_generator = self._pending_generator, None
+        generator = None if weak_generator is None else weak_generator()
+        if generator is None:
+            # The caller is not a `with` statement, which would have looked up `__exit__` first.
+            generator = self._block()
+            self._explicitly_entered.append(generator)
+        try:
+            return next(generator)
+        except BaseException:
+            generator.close()
+            raise
+
+    __exit__ = _ExitDescriptor()
+
+
+def _finish_generator(
+    get_generator: Callable[[], Generator[Any] | None],
+    exc_type: type[BaseException] | None,
+    error: BaseException | None,
+    traceback: TracebackType | None,
+) -> None:
+    """Does the work of `__exit__`: resumes the generator after its `yield`. If the `with` body has
+    raised an exception, that is thrown into the generator."""
+    generator = get_generator()
+    assert generator is not None
+    try:
+        if error is None:
+            next(generator, None)
+        else:
+            generator.throw(error)
+    except BaseException as raised:
+        if raised is not error:
+            raise
+        # The generator has re-raised the `with` body's exception. The `with` statement raises it
+        # again when this returns, so restore its original traceback.
+        raised.__traceback__ = traceback
+    finally:
+        generator.close()
