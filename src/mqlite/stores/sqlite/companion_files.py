@@ -1,8 +1,8 @@
-"""Files next to a database: their permissions, and locks that end with the process.
+"""Manages the files that mqlite keeps next to a database: their permissions and their locks.
 
-The locks use `flock`, or `LockFileEx` on Windows, and belong to one open file. POSIX locks would
-not do: a process loses those when it closes any descriptor of the file, as happens if the
-application copies the database's folder.
+The locks use `flock`, or `LockFileEx` on Windows. They belong to one open file, and end with the
+process. POSIX locks would not do: a process loses those when it closes any descriptor of the file,
+as happens if the application copies the database's folder.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from typing import Final
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import reraise_if_interrupt
 
-_ACL: Final = "system.posix_acl_access"
-_FLAGS: Final = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)
-_STANDARD_ERROR: Final = 2
+_ACL_ATTRIBUTE: Final = "system.posix_acl_access"
+_EXTRA_OPEN_FLAGS: Final = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)
+_STDERR_DESCRIPTOR: Final = 2
 
 _open_companions: Final[set[CompanionFile]] = set()
 """The files to close in a forked child."""
@@ -43,7 +43,7 @@ def open_descriptor(path: Path, flags: int, mode: int = 0o600) -> int:
     """Like `os.open`, but never returns the descriptor of a closed standard stream. Otherwise
     output to that stream would be written into the file."""
     # Fill any free descriptors among 0, 1 and 2 with the null device, and leave those open.
-    while (descriptor := os.open(os.devnull, os.O_RDONLY)) <= _STANDARD_ERROR:
+    while (descriptor := os.open(os.devnull, os.O_RDONLY)) <= _STDERR_DESCRIPTOR:
         pass
     os.close(descriptor)
     return os.open(path, flags, mode)
@@ -73,7 +73,7 @@ def copy_permissions(database: Path, file: Path | int) -> None:
         if stat.S_IMODE(file_stat.st_mode) != mode:
             os.chmod(file, mode)
         if sys.platform == "linux":
-            os.setxattr(file, _ACL, os.getxattr(database, _ACL))
+            os.setxattr(file, _ACL_ATTRIBUTE, os.getxattr(database, _ACL_ATTRIBUTE))
 
 
 class CompanionFile:
@@ -83,16 +83,15 @@ class CompanionFile:
         """Raises OSError."""
         self.path = companion_path(database, suffix)
         try:
-            self.descriptor = open_descriptor(self.path, os.O_RDWR | _FLAGS)
+            self.descriptor = open_descriptor(self.path, os.O_RDWR | _EXTRA_OPEN_FLAGS)
         except FileNotFoundError:
             if not create:
                 raise
-            self.descriptor = open_descriptor(self.path, os.O_RDWR | os.O_CREAT | _FLAGS)
+            self.descriptor = open_descriptor(self.path, os.O_RDWR | os.O_CREAT | _EXTRA_OPEN_FLAGS)
         _open_companions.add(self)
-        # The offset of the byte to lock on Windows. A locked byte cannot be read there, so we lock
-        # one far beyond the contents. In the `.lock` file it must be the first byte, because
-        # earlier versions of mqlite lock that one.
-        self._byte = 0 if suffix == ".lock" else 2**31
+        # On Windows a locked byte cannot be read, so we lock one far beyond the contents. In the
+        # `.lock` file it must be the first byte, because earlier versions of mqlite lock that one.
+        self._windows_lock_offset = 0 if suffix == ".lock" else 2**31
         if create:
             copy_permissions(database, self.descriptor)
 
@@ -179,7 +178,7 @@ if sys.platform == "win32":
 
     def _windows_call(function: str, file: CompanionFile, *flags: int) -> bool:
         """Calls `LockFileEx` or `UnlockFileEx` on one byte, and returns whether that succeeded."""
-        where = _Overlapped(offset=(wintypes.DWORD * 2)(file._byte, 0))
+        where = _Overlapped(offset=(wintypes.DWORD * 2)(file._windows_lock_offset, 0))
         handle = wintypes.HANDLE(msvcrt.get_osfhandle(file.descriptor))
         call = getattr(ctypes.windll.kernel32, function)
         # 0 is a reserved argument, and 1, 0 are the low and high halves of the length.

@@ -32,8 +32,9 @@ LOG_RESET_WARNING: Final = (
     "connection with mqlite.configure(); ignore this if all are prepared"
 )
 
-_SLICE_MS: Final = int(BUSY_TIMEOUT_S * 1000)
+_BUSY_TIMEOUT_MS: Final = int(BUSY_TIMEOUT_S * 1000)
 _OPEN_S: Final = 5.0
+"""How long opening a database waits for other connections' locks."""
 _CACHED_STATEMENTS: Final = 256
 _REPORTED_PRAGMAS: Final = (
     "journal_mode",
@@ -61,18 +62,18 @@ def open_writer(location: SqliteLocation, synchronous: str) -> sqlite3.Connectio
         connection = _connect(location.uri(mode="rwc"))
         with ExitStack() as undo:
             undo.callback(connection.close)
-            _prepare(connection, location, synchronous)
+            _configure_writer(connection, location, synchronous)
             undo.pop_all()
     except sqlite3.Error as error:
-        raise_if_database_failure(
-            error, str(location)
-        )  # raises Unavailable if the database has failed
+        raise_if_database_failure(error, str(location))
         raise
     return connection
 
 
-def _prepare(connection: sqlite3.Connection, location: SqliteLocation, synchronous: str) -> None:
-    _set_pragmas(connection, busy_timeout=_SLICE_MS)
+def _configure_writer(
+    connection: sqlite3.Connection, location: SqliteLocation, synchronous: str
+) -> None:
+    _set_pragmas(connection, busy_timeout=_BUSY_TIMEOUT_MS)
     # Auto-vacuum can be turned on only while the file has no tables.
     if not retry_while_busy(
         lambda: connection.execute("SELECT 1 FROM sqlite_master LIMIT 1").fetchall()
@@ -101,14 +102,14 @@ def disable_busy_handler(connection: sqlite3.Connection) -> None:
     _set_pragmas(connection, busy_timeout=0)
 
 
-def set_ignore_check_constraints(connection: sqlite3.Connection, skip: bool) -> None:
-    """Turns all CHECK constraints off (if `skip`) or on.
+def set_ignore_check_constraints(connection: sqlite3.Connection, ignore: bool) -> None:
+    """Turns all CHECK constraints off (if `ignore`) or on.
 
     They are slow: for `state IN (...)` SQLite builds a temporary table at every write, which takes
-    an eighth of a send's time. Skipping them is safe for the engine, which validates these columns
-    itself.
+    an eighth of a send's time. Ignoring them is safe for mqlite's own SQL, whose values are
+    validated beforehand.
     """
-    _set_pragmas(connection, ignore_check_constraints=int(skip))
+    _set_pragmas(connection, ignore_check_constraints=int(ignore))
 
 
 def open_reader(location: SqliteLocation) -> sqlite3.Connection:
@@ -122,7 +123,9 @@ def open_reader(location: SqliteLocation) -> sqlite3.Connection:
 def open_extra_writer(location: SqliteLocation) -> sqlite3.Connection:
     """Opens another read-write connection to an existing file, for example for checkpoints."""
     connection = _connect(location.uri(mode="rw"))
-    _set_pragmas(connection, busy_timeout=_SLICE_MS, wal_autocheckpoint=0, checkpoint_fullfsync=1)
+    _set_pragmas(
+        connection, busy_timeout=_BUSY_TIMEOUT_MS, wal_autocheckpoint=0, checkpoint_fullfsync=1
+    )
     return connection
 
 
@@ -149,7 +152,8 @@ def read_reported_pragmas(connection: sqlite3.Connection) -> dict[str, str | int
 
 
 def has_log_reset_bug(version: tuple[int, int, int]) -> bool:
-    """Whether this SQLite can lose pages when two connections write and checkpoint."""
+    """Whether this SQLite version has the WAL-reset bug: it can lose pages when two connections
+    write and checkpoint."""
     # The fix is in 3.51.3, and was backported to these two release series. Other earlier series
     # have no fix, which 1_000_000 expresses as a patch number that is never reached.
     first_fixed_patch = {(3, 44): 6, (3, 50): 7}

@@ -1,9 +1,8 @@
-"""Detects the commits of other connections, and collects the effects that they have stored.
+"""Detects the commits of other connections, and collects the notifications that they have stored.
 
-A transaction on an application's connection writes its effects, such as wake-ups, to the table
-`mqlite_effects`. A process that has the database open then publishes them.
-
-With the *WAL-reset bug*, SQLite can lose pages if two connections write and run checkpoints.
+A send inside the application's own transaction cannot notify anyone, because the application
+commits later. It stores its effects (wake-ups and events) in the table `mqlite_effects` instead. A
+process that has the database open detects the commit, and then publishes those effects.
 """
 
 from __future__ import annotations
@@ -16,111 +15,114 @@ from typing import Final
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Effect, Operation, OperationSteps, Statement
 from mqlite.stores.effects import decode
-from mqlite.stores.sqlite.caller_connections import has_configured_connection
 from mqlite.stores.sqlite.connection import LOG_RESET_WARNING, has_log_reset_bug
+from mqlite.stores.sqlite.connection_state import has_configured_connection
 from mqlite.stores.sqlite.name_cache import SELECT_VERSION, SqliteNameCache
 
-PREPARED_CONNECTION_PREFIX: Final = "prepared "
-"""Prefixes the stored effects if their connection is *prepared*: it runs no checkpoints of its own,
-for example after `mqlite.configure`."""
+DELEGATES_CHECKPOINTS_PREFIX: Final = "prepared "
+"""Starts a row of effects if the connection that wrote it leaves checkpoints to mqlite, as it does
+after `mqlite.configure`."""
 MAX_EFFECT_ROWS: Final = 1000
 """The most rows of effects that one operation collects."""
 
-_PREPARED_BYTES: Final = PREPARED_CONNECTION_PREFIX.encode()
-_DATA_VERSION: Final = "PRAGMA data_version"
-_SELECT: Final = Sql.no_lock(
+_PREFIX_BYTES: Final = DELEGATES_CHECKPOINTS_PREFIX.encode()
+_READ_DATA_VERSION: Final = "PRAGMA data_version"
+_SELECT_EFFECTS: Final = Sql.no_lock(
     f"SELECT id, CAST(effects AS BLOB) FROM mqlite_effects ORDER BY id LIMIT {MAX_EFFECT_ROWS}"
 )
-"""Selects the effects as bytes, because the driver would fail on a row that is not valid UTF-8."""
-_DELETE: Final = Sql.write("DELETE FROM mqlite_effects WHERE id <= ?")
-_RECENT_S: Final = 1.0
+"""Selects the effects as bytes, because `sqlite3` would fail on a row that is not valid UTF-8."""
+_DELETE_EFFECTS: Final = Sql.write("DELETE FROM mqlite_effects WHERE id <= ?")
+_RECENT_COMMIT_S: Final = 1.0
 
 
 class ExternalCommitWatcher:
-    """Watches the writer connection's `data_version`, which changes when another connection has
-    committed. Callers must hold the writer lock."""
+    """Watches SQLite's `data_version`, which changes when another connection has committed.
+
+    It uses the store's writer connection, so callers must hold the lock on that connection.
+    """
 
     def __init__(
-        self, connection: sqlite3.Connection, names: SqliteNameCache, logger: logging.Logger
+        self, connection: sqlite3.Connection, name_cache: SqliteNameCache, logger: logging.Logger
     ) -> None:
         self.detection_count = 0
         """How many checks have found a new commit. The first check always counts."""
         self.detection_count_at_invalidation = 0
-        """The value of `detection_count` when the store last discarded its cached due times of maintenance. If
-        `detection_count` is higher, a commit may have changed those times."""
+        """`detection_count` when the store last discarded its cached due times of maintenance work.
+        If the two differ, a commit may have made those times stale."""
         self.has_wal_reset_risk = False
-        """Whether this SQLite has the WAL-reset bug, and an unprepared connection may have
-        committed."""
+        """Whether a connection that runs its own checkpoints may have committed, although this
+        SQLite version can then lose pages (the WAL-reset bug)."""
         self._execute = connection.cursor().execute
-        self._names = names
+        self._name_cache = name_cache
         self._logger = logger
         self._data_version = -1
         """The `data_version` at the last check, or -1 before the first."""
-        self._seen_at = float("-inf")
-        self._saw_prepared_connection = False
+        self._last_commit_seen_at = float("-inf")
+        self._saw_delegating_connection = False
 
     @property
     def saw_recent_commit(self) -> bool:
         """Whether another connection was seen to commit within the last second."""
-        return monotonic() < self._seen_at + _RECENT_S
+        return monotonic() < self._last_commit_seen_at + _RECENT_COMMIT_S
 
     def validate_name_cache(self) -> bool:
-        """Checks for commits. Returns True if the cache of queues and topics (`names`) is still
-        current. Otherwise clears it and returns False."""
-        [(data_version,)] = self._execute(_DATA_VERSION).fetchall()
-        names = self._names
-        if data_version == self._data_version and not names.needs_verification:
+        """Checks for new commits, which may have changed the cached queues and topics. Returns True
+        if that cache is still current. Otherwise clears it and returns False."""
+        [(data_version,)] = self._execute(_READ_DATA_VERSION).fetchall()
+        cache = self._name_cache
+        if data_version == self._data_version and not cache.needs_verification:
             return True
-        # A process that changes a queue or topic also changes the *hint*, a number in shared
-        # memory. Record the hint before reading the version, so that no change is missed.
-        names.record_hint()
-        names_are_current = names.adopt_version(self._execute(SELECT_VERSION).fetchall()[0][0])
+        # The version of the queues and topics is stored in the database, with a copy in shared
+        # memory. Read the copy first, so that a change between the two reads is not missed.
+        cache.record_shared_version()
+        [(catalog_version,)] = self._execute(SELECT_VERSION).fetchall()
+        cache_is_current = cache.adopt_version(catalog_version)
         if data_version != self._data_version:
-            # The first check only learns the current value, so it is no sign of a recent commit.
-            self._seen_at = monotonic() if self.detection_count else self._seen_at
+            if self.detection_count:  # the first check only learns the current value
+                self._last_commit_seen_at = monotonic()
             self.detection_count += 1
             self._data_version = data_version
-        return names_are_current
+        return cache_is_current
 
     def collect_effects_operation(self, *, is_application_commit: bool) -> Operation[int]:
-        """Returns an operation that deletes a chunk of stored effects, and yields them for
-        publishing. Its result is the number of rows.
+        """Returns an operation that deletes up to `MAX_EFFECT_ROWS` rows of effects, and yields the
+        effects for publishing. Its result is the number of rows.
 
-        It also warns of the WAL-reset bug if the connection that committed may not be prepared.
-        `is_application_commit` means that a commit was seen although no other mqlite process has the file
-        open, so the commit came from an application's connection.
+        `is_application_commit` means that the detected commit must have come from an application's
+        connection, because no other mqlite process has the file open.
         """
 
         def steps() -> OperationSteps[int]:
-            rows = yield Statement(_SELECT)
+            rows = yield Statement(_SELECT_EFFECTS)
             if rows:
-                yield Statement(_DELETE, (rows[-1][0],))
-                prepared = all(text.startswith(_PREPARED_BYTES) for _, text in rows)
-                self._saw_prepared_connection |= prepared
-            else:
-                # Without stored effects, we cannot tell which connection committed. Assume that it
-                # is prepared if we know of any prepared connection.
-                prepared = (
-                    not is_application_commit
-                    or self._saw_prepared_connection
-                    or has_configured_connection()
-                )
-            if not prepared:
-                self._warn_of_reset_bug()
-            for id_, text in rows:
-                yield from self._decoded(id_, text.removeprefix(_PREPARED_BYTES))
+                last_id, _ = rows[-1]
+                yield Statement(_DELETE_EFFECTS, (last_id,))
+                delegates_checkpoints = all(text.startswith(_PREFIX_BYTES) for _, text in rows)
+                if delegates_checkpoints:
+                    self._saw_delegating_connection = True
+                else:
+                    self._warn_once_of_wal_reset_bug()
+            elif is_application_commit and not self._knows_delegating_connection():
+                # Without stored effects, we cannot tell which connection committed. So warn only
+                # if no connection is known to leave checkpoints to mqlite.
+                self._warn_once_of_wal_reset_bug()
+            for row_id, text in rows:
+                yield from self._decode_or_log(row_id, text.removeprefix(_PREFIX_BYTES))
             return len(rows)
 
         return Operation("collect", steps, try_without_write_lock=True)
 
-    def _warn_of_reset_bug(self) -> None:
+    def _knows_delegating_connection(self) -> bool:
+        return self._saw_delegating_connection or has_configured_connection()
+
+    def _warn_once_of_wal_reset_bug(self) -> None:
         if not self.has_wal_reset_risk and has_log_reset_bug(sqlite3.sqlite_version_info):
             self.has_wal_reset_risk = True
             self._logger.warning(LOG_RESET_WARNING)
 
-    def _decoded(self, id_: int, text: bytes) -> list[Effect]:
+    def _decode_or_log(self, row_id: int, text: bytes) -> list[Effect]:
         try:
             return decode(text)
         except ValueError:
-            self._logger.exception("the effects of foreign commit %d are unreadable", id_)
+            self._logger.exception("the effects of foreign commit %d are unreadable", row_id)
             return []

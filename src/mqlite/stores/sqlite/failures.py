@@ -7,7 +7,9 @@ from typing import Final
 
 from mqlite.errors import Unavailable
 
-_BUSY: Final = frozenset({sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_PROTOCOL})
+_BUSY_CODES: Final = frozenset(
+    {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_PROTOCOL}
+)
 _REASONS: Final = {
     sqlite3.SQLITE_BUSY: ("database_locked", "another connection holds {file}"),
     sqlite3.SQLITE_LOCKED: ("database_locked", "another connection holds {file}"),
@@ -33,7 +35,7 @@ _REASONS: Final = {
 }
 """The `reason` and message of Unavailable, by SQLite's result code."""
 DAMAGED_HELP: Final = "; see 'The database fails' in docs/operations.md"
-_HELP: Final = {
+_HELP_BY_CODE: Final = {
     sqlite3.SQLITE_CORRUPT: DAMAGED_HELP,
     sqlite3.SQLITE_NOTADB: DAMAGED_HELP,
     sqlite3.SQLITE_READONLY_DBMOVED: "; see 'The database is gone' in docs/operations.md",
@@ -48,7 +50,7 @@ class FileLost(sqlite3.OperationalError):
     sqlite_errorname = "SQLITE_READONLY_DBMOVED"
 
 
-def _code(error: sqlite3.Error) -> int:
+def _result_code(error: sqlite3.Error) -> int:
     """Returns the extended result code if `_REASONS` lists it, otherwise the primary code."""
     code: int = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
     return code if code in _REASONS else code & 0xFF
@@ -56,12 +58,13 @@ def _code(error: sqlite3.Error) -> int:
 
 def is_busy(error: sqlite3.Error) -> bool:
     """Whether the error is a lock conflict, so that a later retry may succeed."""
-    return _code(error) in _BUSY
+    return _result_code(error) in _BUSY_CODES
 
 
 def is_disk_full(error: sqlite3.Error) -> bool:
     """Whether the error means that the disk is full."""
-    return _REASONS.get(_code(error), ("",))[0] == "disk_full"
+    reason, _message = _REASONS.get(_result_code(error), ("", ""))
+    return reason == "disk_full"
 
 
 def as_unavailable_error(
@@ -69,11 +72,11 @@ def as_unavailable_error(
 ) -> Unavailable | None:
     """Returns an `Unavailable` if `error` is a database failure that wrote nothing, otherwise None.
     `file` names the database in the message."""
-    if not isinstance(error, sqlite3.Error) or (code := _code(error)) not in _REASONS:
+    if not isinstance(error, sqlite3.Error) or (code := _result_code(error)) not in _REASONS:
         return None
     reason, text = _REASONS[code]
     return Unavailable(
-        f"{text.format(file=file)} ({error}){_HELP.get(code, '')}",
+        f"{text.format(file=file)} ({error}){_HELP_BY_CODE.get(code, '')}",
         reason=reason,
         retry_after=1 if reason == "database_locked" else None,
     )

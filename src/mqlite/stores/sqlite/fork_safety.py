@@ -30,22 +30,23 @@ from mqlite.stores.sqlite.inode import duplicate_sqlite_locks
 
 _WAIT_S: Final = 1.0
 """How long a fork waits for the locks of each `ForkGuard`."""
-_EXTRA_WAIT_S: Final = 0.01
-_NO_FORK_WAIT_S: Final = 30.0
+_WRITER_SLEEP_WAIT_S: Final = 0.01
+"""How much longer a fork waits for a moment in which the writer sleeps."""
+_MAX_FORK_DELAY_S: Final = 30.0
 """The longest time that a fork waits for each running `delay_forks` block."""
 _fork_lock = new_rlock()
-_no_fork_blocks: Final[set[threading.Event]] = set()
+_delay_end_events: Final[set[threading.Event]] = set()
 """An event for each running `delay_forks` block, which is set when the block ends."""
 _guards: Final[WeakSet[ForkGuard]] = WeakSet()
 _unusable_files: Final[set[Path]] = set()
-_abandoned: Final[list[ForkGuard]] = []
+_leaked_guards: Final[list[ForkGuard]] = []
 """The guards whose connections were in use at the fork. This list keeps them from being freed:
 closing a connection would run SQLite's cleanup in the child, on files that the parent is still
 using."""
 
 
 class ForkGuard:
-    """This process's connections to one file, and the locks under which they are used."""
+    """Keeps this process's connections to one file idle during a fork, by taking their locks."""
 
     def __init__(
         self,
@@ -54,36 +55,40 @@ class ForkGuard:
         locks: Sequence[threading.Lock],
         writer_is_waiting: Callable[[], bool],
     ) -> None:
-        """The last of `locks` guards the writer connection. `writer_is_waiting` returns whether the thread
-        that holds that lock is only waiting for another process, and so has no transaction open."""
-        self._sleeping = writer_is_waiting
+        """`locks` has the readers' locks, followed by the writer's."""
         self.file = file
         self.connections = connections
-        self._locks = locks
+        self._all_locks = locks
+        self._reader_locks = locks[:-1]
+        self._writer_is_waiting = writer_is_waiting
+        """Returns whether the thread that holds the writer's lock is only waiting for another
+        process. It then has no transaction open, so a fork is safe."""
         self._acquired: list[threading.Lock] = []
         _guards.add(self)
 
     def unregister(self) -> None:
-        """Unregisters the guard, because its connections are being closed."""
+        """Call this before the connections are closed."""
         _guards.discard(self)
 
     @property
     def was_idle_at_fork(self) -> bool:
         """In a forked child: whether the connections were idle at the fork."""
-        locks = self._locks[:-1] if self._sleeping() else self._locks
+        locks = self._reader_locks if self._writer_is_waiting() else self._all_locks
         return all(lock in self._acquired or not lock.locked() for lock in locks)
 
     def pause(self) -> None:
         """Takes the locks before a fork, so that no connection is in use. After `_WAIT_S`
         it lets the fork proceed without the remaining locks."""
-        until = monotonic() + _WAIT_S
-        for lock in self._locks:
-            if not try_acquire(lock, max(until - monotonic(), 0)):
-                # Wait briefly until the lock's holder sleeps or finishes. It will still be in that
-                # state at the fork, because no other thread runs until then, unless a later fork
-                # hook releases the GIL.
+        deadline = monotonic() + _WAIT_S
+        for lock in self._all_locks:
+            if not try_acquire(lock, max(deadline - monotonic(), 0)):
+                # A writer that is waiting for another process keeps its lock, and retries between
+                # short sleeps. Try to fork during such a sleep. The writer then stays asleep until
+                # the fork, unless a later fork hook releases the GIL.
                 while (
-                    not self._sleeping() and lock.locked() and monotonic() < until + _EXTRA_WAIT_S
+                    not self._writer_is_waiting()
+                    and lock.locked()
+                    and monotonic() < deadline + _WRITER_SLEEP_WAIT_S
                 ):
                     time.sleep(0)
                 return
@@ -109,40 +114,41 @@ def delay_forks() -> Iterator[None]:
     covers, such as ones that are being opened or closed."""
     done = threading.Event()
     with _fork_lock:
-        _no_fork_blocks.add(done)
+        _delay_end_events.add(done)
     try:
         yield
     finally:
-        _no_fork_blocks.discard(done)
+        _delay_end_events.discard(done)
         done.set()
 
 
 def _before_fork() -> None:
+    # If C code created this process by a fork that skipped Python's hooks, run them now.
     forks.reset_if_forked_and_get_pid()
     _fork_lock.acquire()
-    for done in _no_fork_blocks.copy():
-        done.wait(_NO_FORK_WAIT_S)
+    for done in _delay_end_events.copy():
+        done.wait(_MAX_FORK_DELAY_S)
     for guard in list(_guards):
         guard.pause()
 
 
-def _in_parent() -> None:
+def _after_fork_in_parent() -> None:
     for guard in list(_guards):
         guard.resume()
     with suppress(RuntimeError):  # `_before_fork` was interrupted before it got the lock
         _fork_lock.release()
 
 
-def _in_child() -> None:
+def _after_fork_in_child() -> None:
     global _fork_lock
     _fork_lock = new_rlock()
-    _no_fork_blocks.clear()
+    _delay_end_events.clear()
     for guard in list(_guards):
         if guard.was_idle_at_fork:
             _close_inherited(guard)
         else:
             _unusable_files.add(guard.file)
-            _abandoned.append(guard)
+            _leaked_guards.append(guard)
     _guards.clear()
 
 
@@ -150,16 +156,16 @@ def _close_inherited(guard: ForkGuard) -> None:
     """Closes the child's copies of the connections.
 
     If the parent has exited, SQLite could take these for the file's last connections, and delete a
-    write-ahead log that has changed since the fork. Marking the file as in use prevents that.
+    write-ahead log that has changed since the fork. Duplicating SQLite's locks prevents that.
     """
-    with ExitStack() as marks:
-        duplicate_sqlite_locks(guard.file, marks)
+    with ExitStack() as duplicate_locks:
+        duplicate_sqlite_locks(guard.file, duplicate_locks)
         for connection in guard.connections:
             if sys.version_info >= (3, 12):
                 connection.setconfig(sqlite3.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE)
             connection.close()
 
 
-forks.on_fork(_in_child)
+forks.on_fork(_after_fork_in_child)
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_before_fork, after_in_parent=_in_parent)
+    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent)

@@ -1,9 +1,9 @@
-"""Locks a file itself, whichever name it was opened by.
+"""Locks a database file itself, and not one of its paths.
 
 A lock file next to the database is not enough if the database has two paths, through a hard link or
-a bind mount. So we use the *open file description locks* of Linux and macOS. Such a lock belongs to
-one `open` of the file, and conflicts with those of any other, across names, mounts and containers.
-Except in `duplicate_sqlite_locks`, we lock only bytes that SQLite does not, so the two do not interfere.
+a bind mount. So we use the open file description (OFD) locks of Linux and macOS. Such a lock
+belongs to one `open` of the file, and conflicts with those of any other, across names, mounts and
+containers. Except in `duplicate_sqlite_locks`, we lock only bytes that SQLite does not use.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ with suppress(ImportError):  # on Windows
 FileIdentity = tuple[int, int]
 """A file's device and inode numbers."""
 
-_OPEN_FILES: Final = "/dev/fd" if sys.platform == "darwin" else "/proc/self/fd"
+_DESCRIPTOR_DIRECTORY: Final = "/dev/fd" if sys.platform == "darwin" else "/proc/self/fd"
 _LINUX_FLOCK: Final = struct.Struct("hhqqi0q")
 """The layout of `struct flock`, which differs between Linux and macOS."""
 _DARWIN_FLOCK: Final = struct.Struct("qqihh")
@@ -42,6 +42,8 @@ _NAME_BYTES_START: Final = _ACCESS_BYTE + 1
 _SQLITE_IN_USE_BYTES: Final = {"": 0x40000000 + 2, "-shm": 128}
 """The byte that SQLite locks in a database and in its `-shm` file while it uses them, by the suffix
 of the file's name."""
+_TO_END: Final = 0
+"""As the length of a range, this covers all bytes from its start on."""
 
 _descriptors_lock = new_lock()
 _locking_descriptors: Final[set[int]] = set()
@@ -76,18 +78,21 @@ class InodeLock:
     _byte: int
     _descriptor: int
 
-    def __init__(self, path: Path, byte: int = _ACCESS_BYTE, kind: str = "F_WRLCK") -> None:
-        """Locks one byte of the file at `path`. `kind` is "F_WRLCK" for an exclusive lock, or
-        "F_RDLCK" for a shared one. Raises BlockingIOError if another lock conflicts,
-        NotImplementedError if the system has no such locks, and OSError."""
+    def __init__(self, path: Path, byte: int = _ACCESS_BYTE, lock_type: str = "F_WRLCK") -> None:
+        """Locks one byte of the file at `path`. `lock_type` names a constant of `fcntl`: "F_WRLCK"
+        is exclusive, and "F_RDLCK" is shared.
+
+        Raises BlockingIOError if another lock conflicts, NotImplementedError if the system has no
+        such locks, and OSError.
+        """
         if sys.platform not in ("linux", "darwin"):
             raise NotImplementedError
         self._byte = byte
         with _descriptors_lock:
-            self._descriptor = _open(path)
+            self._descriptor = _open_or_reuse_descriptor(path)
             _locking_descriptors.add(self._descriptor)
         try:
-            _lock(self._descriptor, kind, byte)
+            _set_lock(self._descriptor, lock_type, byte)
         except BaseException:
             self._retire_descriptor()
             raise
@@ -104,10 +109,10 @@ class InodeLock:
 
     def has_other_holders(self) -> bool:
         """Whether the same byte is locked through another open file."""
-        return _is_locked(self._descriptor, self._byte, 1)
+        return _is_locked(self._descriptor, start=self._byte, length=1)
 
     def release(self) -> None:
-        _lock(self._descriptor, "F_UNLCK", 0, 0)  # a length of 0 covers the whole file
+        _set_lock(self._descriptor, "F_UNLCK", start=0, length=_TO_END)
         self._retire_descriptor()
 
     def _retire_descriptor(self) -> None:
@@ -125,18 +130,14 @@ def lock_database_under_one_name(database: Path, *, shared: bool) -> InodeLock:
         raise NotImplementedError
     # Each process locks one byte that is derived from its name for the file. If any other byte of
     # that range is locked, the file is open under another name.
-    name_byte = (
-        _NAME_BYTES_START
-        + 1
-        + crc32(repr((file_identity(database.parent), database.name)).encode())
-    )
+    name_hash = crc32(repr((file_identity(database.parent), database.name)).encode())
+    # Adding 1 keeps the range before our byte from having the length 0, which means "to the end".
+    our_byte = _NAME_BYTES_START + 1 + name_hash
     lock = InodeLock(database, _ACCESS_BYTE, "F_RDLCK" if shared else "F_WRLCK")
     try:
         descriptor = lock._descriptor
-        _lock(descriptor, "F_RDLCK", name_byte)
-        if _is_locked(descriptor, _NAME_BYTES_START, name_byte - _NAME_BYTES_START) or _is_locked(
-            descriptor, name_byte + 1, 0
-        ):
+        _set_lock(descriptor, "F_RDLCK", our_byte)
+        if _is_any_other_name_byte_locked(descriptor, our_byte):
             raise BlockingIOError(errno.EAGAIN, "open by another name")
     except BaseException:
         lock.release()
@@ -144,56 +145,62 @@ def lock_database_under_one_name(database: Path, *, shared: bool) -> InodeLock:
     return lock
 
 
-def duplicate_sqlite_locks(database: Path, undo: ExitStack) -> InodeLock | None:
+def _is_any_other_name_byte_locked(descriptor: int, our_byte: int) -> bool:
+    if _is_locked(descriptor, start=_NAME_BYTES_START, length=our_byte - _NAME_BYTES_START):
+        return True
+    return _is_locked(descriptor, start=our_byte + 1, length=_TO_END)
+
+
+def duplicate_sqlite_locks(database: Path, cleanup: ExitStack) -> InodeLock | None:
     """Duplicates the locks by which SQLite in other processes knows that the database is in use.
 
     This process loses SQLite's own locks if it opens and closes the file, for example to copy it.
     Without the duplicates, another process could then take itself for the last one, and delete the
     write-ahead log when it closes the database.
 
-    `undo` releases the duplicates, which must happen before the last connection closes. Returns the
-    lock on the `-shm` file, or None if locking failed or a helper process (`LockKeeper`) does it.
+    Closing `cleanup` releases the duplicates, which must happen before the last connection closes.
+    Returns the lock on the `-shm` file, or None if locking failed or a helper process does it.
     """
     if sys.platform == "win32":  # Windows locks belong to a handle, and are not lost
         return None
-    locks = {
+    byte_by_path = {
         database.with_name(database.name + suffix): byte
         for suffix, byte in _SQLITE_IN_USE_BYTES.items()
     }
     with suppress(OSError):
         try:
-            for path, byte in locks.items():
+            for path, byte in byte_by_path.items():
                 lock = InodeLock(path, byte, "F_RDLCK")
-                undo.callback(lock.release)
+                cleanup.callback(lock.release)
             return lock  # the last one, which is on the `-shm` file
         except NotImplementedError:
-            undo.callback(LockKeeper(locks).release)
+            cleanup.callback(LockKeeper(byte_by_path).release)
     return None
 
 
-def _lock(descriptor: int, kind: str, start: int, length: int = 1) -> None:
-    _fcntl_lock(descriptor, "F_OFD_SETLK", kind, start, length)
+def _set_lock(descriptor: int, lock_type: str, start: int, length: int = 1) -> None:
+    _fcntl_lock(descriptor, "F_OFD_SETLK", lock_type, start, length)
 
 
 def _is_locked(descriptor: int, start: int, length: int) -> bool:
-    """Whether another open file has locked any of these bytes. A `length` of 0 means "to the
-    end"."""
+    """Whether another open file has locked any of these bytes."""
     return _fcntl_lock(descriptor, "F_OFD_GETLK", "F_WRLCK", start, length)
 
 
-def _fcntl_lock(descriptor: int, command: str, kind: str, start: int, length: int) -> bool:
+def _fcntl_lock(descriptor: int, command: str, lock_type: str, start: int, length: int) -> bool:
     """Runs a locking command. For F_OFD_GETLK, returns whether a conflicting lock exists."""
     if sys.platform == "win32":
         raise NotImplementedError
-    mode = getattr(fcntl, kind)
+    mode = getattr(fcntl, lock_type)
     try:
         if sys.platform == "darwin":
             request = _DARWIN_FLOCK.pack(start, length, 0, mode, os.SEEK_SET)
             response = fcntl.fcntl(descriptor, _DARWIN_COMMANDS[command], request)
-            mode = _DARWIN_FLOCK.unpack(response)[3]
+            _start, _length, _pid, mode, _whence = _DARWIN_FLOCK.unpack(response)
         else:
             request = _LINUX_FLOCK.pack(mode, os.SEEK_SET, start, length, 0)
-            mode = _LINUX_FLOCK.unpack(fcntl.fcntl(descriptor, getattr(fcntl, command), request))[0]
+            response = fcntl.fcntl(descriptor, getattr(fcntl, command), request)
+            mode, _whence, _start, _length, _pid = _LINUX_FLOCK.unpack(response)
     except AttributeError as error:  # a Python that was built without the command
         raise NotImplementedError from error
     except OSError as error:
@@ -203,7 +210,7 @@ def _fcntl_lock(descriptor: int, command: str, kind: str, start: int, length: in
     return bool(mode != fcntl.F_UNLCK)
 
 
-def _open(path: Path) -> int:
+def _open_or_reuse_descriptor(path: Path) -> int:
     """Returns a descriptor for the file, reusing an idle one if possible."""
     with suppress(FileNotFoundError):
         wanted = file_identity(path)
@@ -218,20 +225,19 @@ def _close_idle_descriptors() -> None:
     """Closes each idle descriptor, unless the process still uses another one for the same file."""
     files_in_use = set()
     try:
-        for name in os.listdir(_OPEN_FILES):
+        for name in os.listdir(_DESCRIPTOR_DIRECTORY):
             if int(name) not in _idle_descriptors:
                 with suppress(OSError):  # closed meanwhile
                     files_in_use.add(file_identity(int(name)))
     except OSError:  # without /proc, it is not known whether closing is safe
         return
-    for descriptor in [
-        each for each in _idle_descriptors if file_identity(each) not in files_in_use
-    ]:
+    closable = [each for each in _idle_descriptors if file_identity(each) not in files_in_use]
+    for descriptor in closable:
         _idle_descriptors.remove(descriptor)
         os.close(descriptor)
 
 
-def _leave_to_parent() -> None:
+def _close_descriptors_in_forked_child() -> None:
     """Closes the inherited descriptors in a forked child. Otherwise they would keep the parent's
     locks alive after the parent exits. Closing is safe, because the child has no SQLite locks
     yet."""
@@ -243,4 +249,4 @@ def _leave_to_parent() -> None:
     _idle_descriptors.clear()
 
 
-forks.on_fork(_leave_to_parent)
+forks.on_fork(_close_descriptors_in_forked_child)

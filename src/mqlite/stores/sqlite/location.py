@@ -18,14 +18,16 @@ from mqlite.runtime.text_input import QUOTES, is_unexpanded_variable, strip_quot
 from mqlite.stores.relative_paths import base_directory, using_base_directory
 
 # At least two characters, because a single one is a drive letter.
-_SCHEME: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):")
-_DRIVE: Final = re.compile(r"/[A-Za-z]:")
-_MEMORY: Final = (":memory:", "file::memory:", "sqlite://", "sqlite:///:memory:")
-_SQLALCHEMY: Final = re.compile(r"^sqlite(?:\+(?:pysqlite|aiosqlite))?:", re.IGNORECASE)
+_SCHEME_PATTERN: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):")
+_WINDOWS_DRIVE_PATTERN: Final = re.compile(r"/[A-Za-z]:")
+_IN_MEMORY_NAMES: Final = (":memory:", "file::memory:", "sqlite://", "sqlite:///:memory:")
+_SQLALCHEMY_SCHEME_PATTERN: Final = re.compile(
+    r"^sqlite(?:\+(?:pysqlite|aiosqlite))?:", re.IGNORECASE
+)
 _ACCEPTED_FORMS: Final = (
     "use a path, 'file:./mq.db', ':memory:', 'postgresql://HOST/DATABASE' or 'libsql://HOST'"
 )
-_SERVER: Final = re.compile(r"://|\b(dbname|password)=")
+_SERVER_ADDRESS_PATTERN: Final = re.compile(r"://|\b(dbname|password)=")
 """Matches a server address in an unsupported form. Errors must not quote it: it may hold a
 password."""
 _REFUSED_URI_OPTIONS: Final[tuple[str, ...]] = ("immutable", "vfs", "nolock")
@@ -33,11 +35,12 @@ _REFUSED_URI_OPTIONS: Final[tuple[str, ...]] = ("immutable", "vfs", "nolock")
 
 @dataclass(frozen=True)
 class SqliteLocation:
-    """A SQLite database. `path` is absolute with symlinks resolved, or None for a private database
-    in memory. `display_name` is the path as the user gave it."""
+    """Where a SQLite database is stored."""
 
     path: Path | None
+    """Absolute, with symlinks resolved. None for a private database in memory."""
     display_name: str = ":memory:"
+    """The path as the user gave it."""
 
     def __str__(self) -> str:
         return self.display_name
@@ -81,25 +84,32 @@ def parse_location(database: str | os.PathLike[str]) -> SqliteLocation:
         raise InvalidArgument(
             f"the database must be text or a path, got {type(database).__name__}: {_ACCEPTED_FORMS}"
         )
-    name, may_be_url = os.fspath(database), isinstance(database, str)
-    # Parse the name twice. `existing` is the name exactly as it is written, and is set only if that
-    # file exists. `intended` is the name after it has been cleaned up.
-    existing = None
-    with suppress(InvalidArgument):
-        literal = _parse(name, may_be_url, _literal_file)
-        existing = literal if literal.path is not None and literal.path.exists() else None
+    name = os.fspath(database)
+    may_be_url = isinstance(database, str)
+    exact_file = _find_file_named_exactly(name, may_be_url=may_be_url)
     try:
-        intended = _parse(strip_quotes_and_whitespace(name), may_be_url, _cleaned_file)
+        cleaned = _parse(strip_quotes_and_whitespace(name), may_be_url, _clean_and_resolve_path)
     except InvalidArgument:
-        if existing is None:
+        if exact_file is None:
             raise
-        return existing
-    if existing and intended.path and intended.path != existing.path and intended.path.exists():
+        return exact_file
+    if exact_file is None:
+        return cleaned
+    if cleaned.path and cleaned.path != exact_file.path and cleaned.path.exists():
         raise InvalidArgument(
-            f"both {existing.display_name!r} and {intended.display_name!r} exist; correct the database name, or"
-            " rename the other file"
+            f"both {exact_file.display_name!r} and {cleaned.display_name!r} exist; correct the "
+            "database name, or rename the other file"
         )
-    return existing or intended
+    return exact_file
+
+
+def _find_file_named_exactly(name: str, *, may_be_url: bool) -> SqliteLocation | None:
+    """Returns the file that has this name without any cleanup, or None if it does not exist."""
+    with suppress(InvalidArgument):
+        location = _parse(name, may_be_url, _resolve_path)
+        if location.path is not None and location.path.exists():
+            return location
+    return None
 
 
 def resolve_in_directory(
@@ -116,23 +126,25 @@ def resolve_in_directory(
     if intended is None:
         return database
     with suppress(InvalidArgument):
-        if not intended.exists() and (found := parse_location(database).path) and found.exists():
-            warning = "using the existing %s, because %s does not exist; give an absolute path"
-            logging.getLogger("mqlite").warning(warning, found, intended)
-            return found
+        if not intended.exists():
+            in_current_directory = parse_location(database).path
+            if in_current_directory and in_current_directory.exists():
+                warning = "using the existing %s, because %s does not exist; give an absolute path"
+                logging.getLogger("mqlite").warning(warning, in_current_directory, intended)
+                return in_current_directory
     return intended
 
 
 def _parse(
-    text: str, may_be_url: bool, to_location: Callable[[str], SqliteLocation]
+    text: str, may_be_url: bool, resolve_path: Callable[[str], SqliteLocation]
 ) -> SqliteLocation:
     """Parses one spelling of the name. `may_be_url` is false if the name was given as a path
-    object. `to_location` resolves the file path that the name contains."""
+    object. `resolve_path` is applied to the file path that the name contains."""
     if not text or "\0" in text:
         raise InvalidArgument(f"{text!r} names no database: {_ACCEPTED_FORMS}")
     if may_be_url:
-        text = _SQLALCHEMY.sub("sqlite:", text)
-    if text.partition("?")[0] in _MEMORY:
+        text = _SQLALCHEMY_SCHEME_PATTERN.sub("sqlite:", text)
+    if text.partition("?")[0] in _IN_MEMORY_NAMES:
         return SqliteLocation(None)
     if may_be_url and text.startswith("sqlite:"):
         if not text.startswith("sqlite:///"):
@@ -140,19 +152,19 @@ def _parse(
                 "a SQLAlchemy URL is sqlite:///relative/mq.db or sqlite:////absolute/mq.db"
             )
         text = "file:" + text.removeprefix("sqlite:///").removeprefix("file:")
-    scheme = _SCHEME.match(text) if may_be_url else None
+    scheme = _SCHEME_PATTERN.match(text) if may_be_url else None
     if scheme is None:
-        if may_be_url and _SERVER.search(text):
+        if may_be_url and _SERVER_ADDRESS_PATTERN.search(text):
             raise InvalidArgument(f"this is the address of a server, not a file: {_ACCEPTED_FORMS}")
-        return to_location(text)
+        return resolve_path(text)
     if scheme[1].lower() != "file":
         raise InvalidArgument(f"a database cannot be given as {scheme[1]}: {_ACCEPTED_FORMS}")
     path, _, query = text[len("file:") :].partition("?")
-    return _parse_file_uri(path.partition("#")[0], query.partition("#")[0], to_location)
+    return _parse_file_uri(path.partition("#")[0], query.partition("#")[0], resolve_path)
 
 
 def _parse_file_uri(
-    path: str, query: str, to_location: Callable[[str], SqliteLocation]
+    path: str, query: str, resolve_path: Callable[[str], SqliteLocation]
 ) -> SqliteLocation:
     options = parse_qs(query, keep_blank_values=True)
     mode = options.get("mode", ["rwc"])[-1]
@@ -160,31 +172,30 @@ def _parse_file_uri(
         return SqliteLocation(None)
     refused = [name for name in _REFUSED_URI_OPTIONS if name in options]
     if refused or mode not in ("rw", "rwc"):
-        raise InvalidArgument(
-            f"the option {(refused or ['mode=' + mode])[0]!r} cannot be used here"
-        )
+        option = refused[0] if refused else "mode=" + mode
+        raise InvalidArgument(f"the option {option!r} cannot be used here")
     if path.startswith("//"):
         host, slash, rest = path[2:].partition("/")
         if host not in ("", "localhost"):
             raise InvalidArgument(f"file://{host}/ names another machine: {_ACCEPTED_FORMS}")
         path = slash + rest
     path = unquote(path)
-    if sys.platform == "win32" and _DRIVE.match(path):
+    if sys.platform == "win32" and _WINDOWS_DRIVE_PATTERN.match(path):
         path = path[1:]
-    return to_location(path)
+    return resolve_path(path)
 
 
-def _cleaned_file(text: str) -> SqliteLocation:
-    """Like `_literal_file`, after removing quotes and whitespace and expanding `~`."""
+def _clean_and_resolve_path(text: str) -> SqliteLocation:
+    """Resolves a path after removing quotes and whitespace and expanding `~`."""
     name = strip_quotes_and_whitespace(text)
     if name != name.strip(QUOTES):
         raise InvalidArgument(f"the database name {name!r} has an unmatched quote")
     if is_unexpanded_variable(os.path.basename(name).partition(".")[0]):
         raise InvalidArgument(f"the database name {name!r} has a variable that was not expanded")
-    return _literal_file(os.path.expanduser(name))
+    return _resolve_path(os.path.expanduser(name))
 
 
-def _literal_file(text: str) -> SqliteLocation:
+def _resolve_path(text: str) -> SqliteLocation:
     """Resolves a path exactly as it is written. Raises InvalidArgument if it cannot name a database
     file."""
     try:

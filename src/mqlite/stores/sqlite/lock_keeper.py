@@ -18,7 +18,7 @@ from mqlite.runtime import forks
 # The helper forks so that it is not a child of the application, which may wait for all its
 # children. It ignores the signals that a service manager sends to every process, because the
 # application still needs the locks while it shuts down.
-_PROGRAM: Final = """
+_HELPER_PROGRAM: Final = """
 import _signal, fcntl, os, sys
 if os.fork():
     os._exit(0)
@@ -33,22 +33,22 @@ for file in files:
     os.close(file)
 """
 
-_running: Final[set[LockKeeper]] = set()
+_running_keepers: Final[set[LockKeeper]] = set()
 
 
 class LockKeeper:
     """Holds a read lock on one byte of each file."""
 
-    def __init__(self, locks: Mapping[Path, int]) -> None:
+    def __init__(self, byte_offset_by_path: Mapping[Path, int]) -> None:
         """Raises OSError if the helper cannot start or lock."""
         import subprocess
 
         # In an embedded or frozen interpreter, the executable is the application itself.
         if not os.path.basename(sys.executable or "").lower().startswith(("python", "pypy")):
             raise OSError(f"{sys.executable!r} is not a Python interpreter")
-        arguments = [str(part) for lock in locks.items() for part in lock]
+        arguments = [str(part) for pair in byte_offset_by_path.items() for part in pair]
         helper = subprocess.Popen(
-            [sys.executable, "-I", "-S", "-c", _PROGRAM, *arguments],
+            [sys.executable, "-I", "-S", "-c", _HELPER_PROGRAM, *arguments],
             bufsize=0,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -57,30 +57,30 @@ class LockKeeper:
         )
         assert helper.stdin is not None and helper.stdout is not None
         self._input, self._output = helper.stdin, helper.stdout
-        _running.add(self)
+        _running_keepers.add(self)
         helper.wait()
         if not self._output.read(1):
-            self._close()
+            self._close_pipes()
             raise OSError("the helper process could not lock the database")
 
     def release(self) -> None:
         """Stops the helper, and waits until its locks are released."""
-        if self in _running:
+        if self in _running_keepers:
             with suppress(OSError):
                 # closing is not enough: a forked child may hold the pipe open
                 self._input.write(b"!")
                 self._output.read(1)
-            self._close()
+            self._close_pipes()
 
-    def _close(self) -> None:
-        _running.discard(self)
+    def _close_pipes(self) -> None:
+        _running_keepers.discard(self)
         self._input.close()
         self._output.close()
 
 
-def _leave_to_parent() -> None:
-    for keeper in list(_running):
-        keeper._close()
+def _close_pipes_in_forked_child() -> None:
+    for keeper in list(_running_keepers):
+        keeper._close_pipes()
 
 
-forks.on_fork(_leave_to_parent)
+forks.on_fork(_close_pipes_in_forked_child)

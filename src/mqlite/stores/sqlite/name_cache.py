@@ -1,4 +1,9 @@
-"""The cache of queues and topics, invalidated when another process changes them."""
+"""Caches a database's queues and topics (its catalog), and notices when another process changes
+them.
+
+Every change stores a new random catalog version in the database, and writes compare that with the
+cache's version. Lookups avoid this query: they check a copy of the version in shared memory.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +15,7 @@ from mqlite.stores.name_cache import CatalogCache
 from mqlite.stores.sqlite.processes.board import CATALOG_CHANGE_MARK, SharedMemoryState
 
 CATALOG_VERSION_SQL: Final = "coalesce((SELECT value FROM mqlite_meta WHERE key = 'catalog'), '')"
-"""SQL for the catalog's version: a random text that changes whenever a queue or topic changes."""
+"""An SQL expression for the catalog version, or '' if none is stored yet."""
 SELECT_VERSION: Final = f"SELECT {CATALOG_VERSION_SQL}"
 SET_VERSION: Final = Sql.write("""
     INSERT INTO mqlite_meta (key, value) VALUES ('catalog', ?)
@@ -19,57 +24,52 @@ SET_VERSION: Final = Sql.write("""
 
 
 class SqliteNameCache(CatalogCache):
-    """The cache of a SQLite file's queues and topics, which together are its *catalog*.
+    """Caches the catalog of one database file."""
 
-    Writes compare the cached catalog version with the database's. To avoid that query, lookups
-    check only the *hint*: a copy of the version in shared memory (the `SharedMemoryState`).
-    """
-
-    def __init__(self, board: SharedMemoryState) -> None:
+    def __init__(self, shared_state: SharedMemoryState) -> None:
         super().__init__()
         self.catalog_version: str | None = None
         """The catalog version that the cached entries belong to, or None if that is unknown."""
         self.ready_queue_ids: set[int] = set()
-        """The ids of the queues that probably have new messages. A receiver on such a queue takes
-        the write lock without first checking for messages."""
-        self._board = board
-        self._hint = 0
-        """The hint as it was when the cache was last verified. While it differs, every lookup
-        misses."""
-        self.get_by_name = self._known
+        """The queues that probably have new messages. A receiver on such a queue takes the write
+        lock without first checking for messages. The set is cleared together with the cache."""
+        self._shared_state = shared_state
+        self._verified_shared_version = 0
+        """The version in shared memory when the cache was last checked against the database."""
+        # The base class sets `get_by_name` as an attribute, so a method could not override it.
+        self.get_by_name = self._get_by_name_if_current
 
-    def _known(self, name: str) -> Queue | Topic | None:
-        return (
-            self._by_name.get(name)
-            if self._board.numbers[CATALOG_CHANGE_MARK] == self._hint
-            else None
-        )
+    def _get_by_name_if_current(self, name: str) -> Queue | Topic | None:
+        if self._shared_state.numbers[CATALOG_CHANGE_MARK] == self._verified_shared_version:
+            return self._by_name.get(name)
+        return None
 
     @property
     def needs_verification(self) -> bool:
-        """Whether the cache must be checked against the database's version."""
+        """Whether the cache must be checked against the version in the database."""
         return (
-            self.catalog_version is None or self._board.numbers[CATALOG_CHANGE_MARK] != self._hint
+            self.catalog_version is None
+            or self._shared_state.numbers[CATALOG_CHANGE_MARK] != self._verified_shared_version
         )
 
-    def record_hint(self) -> None:
-        """Records the current hint. Call it before reading the version for `adopt_version`."""
-        self._hint = self._board.numbers[CATALOG_CHANGE_MARK]
+    def record_shared_version(self) -> None:
+        """Call this before reading the database's version for `adopt_version`."""
+        self._verified_shared_version = self._shared_state.numbers[CATALOG_CHANGE_MARK]
 
-    def adopt_version(self, catalog: str) -> bool:
-        """Adopts the database's version, `catalog`. If it is new, clears the cache and returns
-        False."""
-        if catalog == self.catalog_version:
+    def adopt_version(self, database_version: str) -> bool:
+        """Returns True if the cache already has this version. Otherwise clears the cache, adopts
+        the version, and returns False."""
+        if database_version == self.catalog_version:
             return True
         self.clear()
-        self.catalog_version = catalog
+        self.catalog_version = database_version
         return False
 
     def publish_version_hint(self) -> None:
-        """Updates the hint for other processes, after a change was committed."""
-        # The version is hexadecimal. The hint only has to change, so 1 serves for an unknown
+        """Copies the version to shared memory, after this process has committed a change."""
+        # The version is hexadecimal. The copy only has to change, so 1 serves for an unknown
         # version.
-        self._board.numbers[CATALOG_CHANGE_MARK] = int(self.catalog_version or "1", 16)
+        self._shared_state.numbers[CATALOG_CHANGE_MARK] = int(self.catalog_version or "1", 16)
 
     def clear(self) -> None:
         self.catalog_version = None

@@ -1,4 +1,8 @@
-"""Runs read-only operations on their own connection, concurrently with the writer."""
+"""Runs read-only operations on their own connection, concurrently with the writer.
+
+An operation reads from a snapshot: a read transaction, which sees no later commits. SQLite cannot
+reuse the write-ahead log while a snapshot is open, so a long operation renews its snapshot.
+"""
 
 from __future__ import annotations
 
@@ -26,13 +30,12 @@ T = TypeVar("T")
 
 MAX_PENDING: Final = 1_024
 """The most async reads that may be queued or running on one reader."""
-_INLINE_WAIT_S: Final = 0.001
+_INLINE_LOCK_TIMEOUT_S: Final = 0.001
 MAX_SNAPSHOT_AGE_S: Final = 1.0
-"""How long a reader keeps one snapshot. A snapshot prevents a reset of the write-ahead log."""
 
 
 class _SnapshotRunner(SqliteRunner):
-    """Starts a new snapshot between statements when the current one is older than `MAX_SNAPSHOT_AGE_S`."""
+    """Starts a new snapshot before a statement if the current one is too old."""
 
     def __init__(self, cursor: sqlite3.Cursor, clock: Clock) -> None:
         super().__init__(cursor, clock, NullNameCache())
@@ -56,48 +59,48 @@ class Reader:
     def __init__(
         self,
         connection: sqlite3.Connection,
-        presence: FilePresenceMonitor,
+        file_monitor: FilePresenceMonitor,
         clock: Clock,
-        postponed: Callable[[], int],
+        get_lease_expiry_floor: Callable[[], int],
     ) -> None:
-        """`presence` detects a moved or deleted file. `postponed` returns the time until which
-        workers' leases do not expire."""
+        """`get_lease_expiry_floor` returns the time before which no worker's lease counts as
+        expired."""
         self.connection = connection
-        self._presence = presence
+        self._file_monitor = file_monitor
         self._runner = _SnapshotRunner(connection.cursor(), clock)
-        self._runner.get_lease_expiry_floor = postponed
+        self._runner.get_lease_expiry_floor = get_lease_expiry_floor
         self.lock = new_lock()
         """Held while the connection is in use."""
-        self._finished = False
-        self._stalls = StallDetector()
+        self._is_closed = False
+        self._stall_detector = StallDetector()
         self._executor = ExitSafeExecutor(1, thread_name_prefix="mqlite-reader")
-        self._capacity = threading.BoundedSemaphore(MAX_PENDING)
+        self._pending_read_slots = threading.BoundedSemaphore(MAX_PENDING)
 
     def run(self, operation: Operation[T], deadline: float) -> T:
         """Returns the operation's result. Raises its errors, or Unavailable if the connection is
         not free before `deadline` (monotonic)."""
-        return self.with_connection(lambda _: self._read(operation), deadline)
+        return self.with_connection(lambda _: self._run_in_snapshot(operation), deadline)
 
     async def run_async(self, operation: Operation[T], deadline: float) -> T:
         """Like `run`, for a task. The operation runs on the reader's own thread."""
-        if not self._capacity.acquire(blocking=False):
-            raise _overloaded()
+        if not self._pending_read_slots.acquire(blocking=False):
+            raise _overloaded_error()
         try:
-            reading = self._executor.submit(self.run, operation, deadline)
+            future = self._executor.submit(self.run, operation, deadline)
         except RuntimeError:  # the executor is shut down
-            self._capacity.release()
+            self._pending_read_slots.release()
             raise Closed from None
-        reading.add_done_callback(lambda _: self._capacity.release())
-        return await asyncio.wrap_future(reading)
+        future.add_done_callback(lambda _: self._pending_read_slots.release())
+        return await asyncio.wrap_future(future)
 
     async def run_inline_if_idle(self, operation: Operation[T], deadline: float) -> T:
         """Like `run_async`, for a read that is cheaper than a thread switch. It runs directly on
         the event loop if the connection is free, unless recent reads have stalled the loop."""
-        if not (self.busy or self._stalls.is_stall_likely):
+        if not (self.busy or self._stall_detector.is_stall_likely):
             began = monotonic()
-            with suppress(Unavailable):
-                result = self.run(operation, began + _INLINE_WAIT_S)
-                self._stalls.record_duration(monotonic() - began)
+            with suppress(Unavailable):  # such as a busy connection; the thread tries again
+                result = self.run(operation, began + _INLINE_LOCK_TIMEOUT_S)
+                self._stall_detector.record_duration(monotonic() - began)
                 return result
         return await self.run_async(operation, deadline)
 
@@ -105,11 +108,11 @@ class Reader:
         """Calls `query` with the connection, and returns its result. Raises Unavailable."""
         remaining_s = deadline - monotonic()
         if remaining_s <= 0 or not try_acquire(self.lock, remaining_s):
-            raise _overloaded()
+            raise _overloaded_error()
         try:
-            if self._finished:
+            if self._is_closed:
                 raise Closed
-            self._presence.raise_if_lost()
+            self._file_monitor.raise_if_lost()
             return query(self.connection)
         except sqlite3.Error as error:
             raise_if_database_failure(error)
@@ -119,11 +122,11 @@ class Reader:
 
     def call_between_reads(self, work: Callable[[], T], timeout_s: float) -> T:
         """Calls `work` between two reads. If a read outlasts `timeout_s`, calls it anyway."""
-        held = try_acquire(self.lock, timeout_s)
+        has_lock = try_acquire(self.lock, timeout_s)
         try:
             return work()
         finally:
-            if held:
+            if has_lock:
                 self.lock.release()
 
     @property
@@ -132,20 +135,20 @@ class Reader:
         return self.lock.locked()
 
     def finish(self) -> None:
-        """Waits for the accepted reads, and refuses further ones."""
+        """Waits for the queued reads, and refuses further ones. The connection stays open."""
         self._executor.shutdown()
         with self.lock:
-            self._finished = True
+            self._is_closed = True
 
-    def _read(self, operation: Operation[T]) -> T:
+    def _run_in_snapshot(self, operation: Operation[T]) -> T:
         try:
             self._runner.begin()
             return self._runner.run(operation)
         finally:
-            # This is a single C call, so a signal handler's exception cannot skip it. A snapshot
-            # that stayed open would prevent a reset of the write-ahead log.
+            # This is a single C call, so a signal handler's exception cannot skip it and leave
+            # the snapshot open.
             self.connection.rollback()
 
 
-def _overloaded() -> Unavailable:
+def _overloaded_error() -> Unavailable:
     return Unavailable("too many reads wait for the database", reason="overloaded", retry_after=1)

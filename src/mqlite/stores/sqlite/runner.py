@@ -1,4 +1,9 @@
-"""Drives an operation's steps over one connection to SQLite."""
+"""Executes the engine's operations on one SQLite connection.
+
+An operation is a generator that yields steps, such as SQL statements. The base class, `Driver`,
+passes each step to the method for its type, and sends the result back. This module overrides the
+methods that run SQL.
+"""
 
 from __future__ import annotations
 
@@ -27,15 +32,11 @@ from mqlite.stores.name_cache import Names
 from mqlite.stores.sqlite.name_cache import SET_VERSION, SqliteNameCache
 
 MAX_INSERT_ROWS: Final = MAX_ROWS_PER_INSERT
-"""The most rows in one INSERT.
-
-Each statement releases the GIL, and must wait for it again if another thread is busy. One INSERT of
-32 rows is also a third cheaper than 32 single ones. A batch of HTTP sends has at most 64 rows, so
-it needs one statement and no savepoint, which would cost 3% of the broker's throughput.
-"""
-_NUMBERS_ARE_NAMES: Final = (3, 12) <= sys.version_info < (3, 12, 4)
-"""Whether this Python takes `?1` for a named parameter, and warns when its value comes in a
-sequence (CPython gh-117995). Ubuntu 24.04's Python does. Values are then passed in a dict."""
+"""The most rows in one INSERT. One large statement is cheaper than many small ones, each of which
+releases the GIL. It also needs no savepoint, because it is atomic."""
+_NUMBERED_PARAMS_NEED_DICT: Final = (3, 12) <= sys.version_info < (3, 12, 4)
+"""Whether this Python mistakes `?1` for a named parameter, and warns when its value comes in a
+sequence (CPython gh-117995). Ubuntu 24.04's Python does."""
 
 
 class SqliteRunner(Driver):
@@ -46,7 +47,7 @@ class SqliteRunner(Driver):
         cursor: sqlite3.Cursor,
         clock: Clock,
         names: Names,
-        earliest: Callable[[str], int] = unknown_deadline,
+        get_due_time: Callable[[str], int] = unknown_deadline,
         effects: list[Effect] | None = None,
     ) -> None:
         self.before_write: Callable[[], None] | None = None
@@ -58,58 +59,63 @@ class SqliteRunner(Driver):
         self.execute = cursor.execute
         """Executes SQL on the runner's only cursor. Reusing that cursor also resets any statement
         that an interrupt left unfinished on it."""
-        self._execute: Callable[[str, Sequence[Any]], sqlite3.Cursor] = (
-            partial(_execute_by_name, cursor) if _NUMBERS_ARE_NAMES else cursor.execute
+        self._execute_with_params: Callable[[str, Sequence[Any]], sqlite3.Cursor] = (
+            partial(_execute_with_params_in_dict, cursor)
+            if _NUMBERED_PARAMS_NEED_DICT
+            else cursor.execute
         )
         self._executemany = cursor.executemany
         self._fetchall = cursor.fetchall
         self._cursor = cursor
         self._connection = cursor.connection
-        super().__init__(clock, names, earliest, effects)
+        super().__init__(clock, names, get_due_time, effects)
 
     def _statement(self, step: Statement) -> list[Row]:
+        """Runs one statement, and returns its rows."""
         if self.before_write is not None and not _only_reads(step.sql.text):
-            self._announce_write()
-        self._execute(step.sql.text, step.params)
+            self._call_before_write_once()
+        self._execute_with_params(step.sql.text, step.params)
         return self._fetchall()
 
     def _counted(self, step: ExecuteAndCount) -> int:
+        """Runs a write, and returns the number of rows that it changed."""
         if self.before_write is not None:
-            self._announce_write()
-        return self._execute(step.sql.text, step.params).rowcount
+            self._call_before_write_once()
+        return self._execute_with_params(step.sql.text, step.params).rowcount
 
     def _last(self, step: FinalStatement) -> Any:
-        """Runs the operation's final step. If that is its only write, `before_write` is skipped."""
-        last = step.step
-        handler = self._handlers[last.__class__]
-        if self.before_write is None or not _is_one_write(last):
-            return handler(last)
+        """Runs a statement that the operation has marked as its last. If it is also the first
+        write, `before_write` is skipped, because one statement needs no savepoint."""
+        inner_step = step.step
+        handler = self._handlers[inner_step.__class__]
+        if self.before_write is None or not _is_single_statement(inner_step):
+            return handler(inner_step)
         hook, self.before_write = self.before_write, None
-        self.wrote_without_savepoint = True
-        changes = self._connection.total_changes
-        rows = handler(last)
-        # If the statement changed no row, other steps may follow, and need the hook again.
-        self.wrote_without_savepoint = self._connection.total_changes != changes
+        self.wrote_without_savepoint = True  # assume so, in case the handler raises
+        changes_before = self._connection.total_changes
+        rows = handler(inner_step)
+        self.wrote_without_savepoint = self._connection.total_changes != changes_before
         if not self.wrote_without_savepoint:
+            # A "last" statement that changed no row may be followed by others, which need the hook.
             self.before_write = hook
         return rows
 
     def _many(self, step: ExecuteMany) -> None:
+        """Runs one statement for each row of parameters."""
         if self.before_write is not None:
-            self._announce_write()
+            self._call_before_write_once()
         self._executemany(step.sql.text, step.rows)
 
     def _changed(self, step: CatalogChanged) -> None:
-        """Handles a change to queues or topics. It also stores a new random *catalog version* in
-        the database, which makes other processes drop their cached queues and topics."""
+        """Handles a change to a queue or topic. It stores a new random version of them in the
+        database, which makes other processes drop their cached copies."""
         super()._changed(step)
         version = os.urandom(7).hex()
         self._statement(Statement(SET_VERSION, (version,)))
         if isinstance(self._names, SqliteNameCache) and self._names.catalog_version is not None:
             self._names.catalog_version = version
 
-    def _announce_write(self) -> None:
-        """Calls `before_write`, and clears it so that it runs only once."""
+    def _call_before_write_once(self) -> None:
         hook, self.before_write = self.before_write, None
         if hook is not None:
             hook()
@@ -117,32 +123,35 @@ class SqliteRunner(Driver):
     def _insert(self, step: Insert) -> list[int]:
         """Inserts the rows, and returns their row ids."""
         if self.before_write is not None and step.rows:
-            self._announce_write()
+            self._call_before_write_once()
         if len(step.rows) == 1:
-            self._execute(_insert_sql(step.into.text, step.values, 1), step.rows[0])
+            self._execute_with_params(_insert_sql(step.into.text, step.values, 1), step.rows[0])
             return [self._cursor.lastrowid or 0]
         row_ids: list[int] = []
-        for at in range(0, len(step.rows), MAX_INSERT_ROWS):
-            rows = step.rows[at : at + MAX_INSERT_ROWS]
+        for start in range(0, len(step.rows), MAX_INSERT_ROWS):
+            rows = step.rows[start : start + MAX_INSERT_ROWS]
             sql = _insert_sql(step.into.text, step.values, len(rows))
-            self._execute(sql, [*chain.from_iterable(rows)])
+            self._execute_with_params(sql, [*chain.from_iterable(rows)])
             # The ids are consecutive, because no other connection can write during the statement.
-            last = self._cursor.lastrowid or 0
-            row_ids.extend(range(last - len(rows) + 1, last + 1))
+            last_id = self._cursor.lastrowid or 0
+            row_ids.extend(range(last_id - len(rows) + 1, last_id + 1))
         return row_ids
 
 
-def _execute_by_name(cursor: sqlite3.Cursor, sql: str, params: Sequence[Any]) -> sqlite3.Cursor:
+def _execute_with_params_in_dict(
+    cursor: sqlite3.Cursor, sql: str, params: Sequence[Any]
+) -> sqlite3.Cursor:
     if "?1" in sql:
         return cursor.execute(sql, {str(number): value for number, value in enumerate(params, 1)})
     return cursor.execute(sql, params)
 
 
-def _is_one_write(step: Statement | ExecuteMany | Insert) -> bool:
+def _is_single_statement(step: Statement | ExecuteMany | Insert) -> bool:
     """Whether the step is a single SQL statement, so that a failure leaves nothing behind."""
-    return isinstance(step, Statement) or len(step.rows) <= (
-        MAX_INSERT_ROWS if isinstance(step, Insert) else 1
-    )
+    if isinstance(step, Statement):
+        return True
+    rows_per_statement = MAX_INSERT_ROWS if isinstance(step, Insert) else 1
+    return len(step.rows) <= rows_per_statement
 
 
 @cache
@@ -151,5 +160,5 @@ def _only_reads(sql: str) -> bool:
 
 
 @cache
-def _insert_sql(into: str, values: str, rows: int) -> str:
-    return into + ", ".join([values] * rows)
+def _insert_sql(insert_clause: str, row_placeholders: str, row_count: int) -> str:
+    return insert_clause + ", ".join([row_placeholders] * row_count)

@@ -1,4 +1,7 @@
-"""Online backups of a database file. A backup, or *snapshot*, is verified and has a checksum."""
+"""Writes and verifies snapshots: backup copies of a database file, taken while it is in use.
+
+Each snapshot passes SQLite's integrity check, and gets a checksum file next to it.
+"""
 
 from __future__ import annotations
 
@@ -22,17 +25,17 @@ from mqlite.stores.sqlite.file.preflight import check_file
 from mqlite.stores.sqlite.location import SqliteLocation
 from mqlite.stores.sqlite.processes.access import check_no_wal_under_other_name
 
-_SIDE_FILES: Final = ("-wal", "-journal")
+_LOG_SUFFIXES: Final = ("-wal", "-journal")
 
 
 class Snapshot(NamedTuple):
-    """A verified snapshot. `orphaned` lists the application's tables that violate foreign keys. A
-    violation in mqlite's own tables makes the verification fail instead."""
+    """A verified snapshot."""
 
     path: Path
     size: int
     sha256: str
     orphaned: list[str]
+    """The application's tables that have rows which violate a foreign key."""
 
 
 def take_snapshot(source: SqliteLocation, target: SqliteLocation) -> Snapshot:
@@ -43,33 +46,36 @@ def take_snapshot(source: SqliteLocation, target: SqliteLocation) -> Snapshot:
     log grows while the copy is made. `target` appears complete and verified, or not at all.
     Raises InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable, and OSError.
     """
-    source_path, target_path = require_existing_path(source), _target(target)
+    source_path = require_existing_path(source)
+    target_path = _checked_target_path(target)
     check_no_wal_under_other_name(source_path)
     check_file(source)
     with _temporary_file(target_path) as temporary:
         with open_interruptible(source.uri(mode="ro"), str(source_path)) as connection:
             require_mqlite_database(connection, source_path)
             connection.execute("VACUUM INTO ?", (str(temporary),))
-        orphaned = _examine(temporary, f"the snapshot of {source_path}")
-        _flush(temporary)
-        digest = _digest(temporary)
-        _publish(temporary, target_path, digest)
-    return Snapshot(target_path, target_path.stat().st_size, digest, orphaned)
+        orphan_tables = _check_and_find_orphan_tables(temporary, f"the snapshot of {source_path}")
+        _fsync_file(temporary)
+        digest = _compute_sha256(temporary)
+        _rename_into_place(temporary, target_path, digest)
+    return Snapshot(target_path, target_path.stat().st_size, digest, orphan_tables)
 
 
 def verify_snapshot(location: SqliteLocation) -> Snapshot:
     """Verifies a snapshot that `take_snapshot` wrote, without changing it. Raises InvalidArgument,
     SchemaMismatch, Unavailable, and OSError."""
     path = require_existing_path(location)
-    _refuse_side_files(path)
-    digest = _digest(path)
-    if _recorded_digest(path) != digest:
-        raise Unavailable(f"{path} does not match {_checksum_file(path)}", reason="storage")
+    _refuse_if_log_exists(path)
+    digest = _compute_sha256(path)
+    if _read_recorded_sha256(path) != digest:
+        raise Unavailable(f"{path} does not match {_checksum_path_of(path)}", reason="storage")
     check_file(location)
-    return Snapshot(path, path.stat().st_size, digest, _examine(path, str(path)))
+    size_bytes = path.stat().st_size
+    orphan_tables = _check_and_find_orphan_tables(path, display_name=str(path))
+    return Snapshot(path, size_bytes, digest, orphan_tables)
 
 
-def _target(location: SqliteLocation) -> Path:
+def _checked_target_path(location: SqliteLocation) -> Path:
     """Returns the path for the snapshot. Refuses a path that exists, or that SQLite would treat as
     part of another database."""
     path = location.path
@@ -79,19 +85,22 @@ def _target(location: SqliteLocation) -> Path:
         raise InvalidArgument(f"{path.name!r} has characters that a checksum file cannot name")
     if path.name.endswith(("-wal", "-shm", "-journal", "-reserve")):
         raise InvalidArgument(f"{path} is named like a part of another database")
-    for new_file in (path, _checksum_file(path)):
+    for new_file in (path, _checksum_path_of(path)):
         if os.path.lexists(new_file):  # this also finds a dangling symlink
             raise InvalidArgument(f"{new_file} exists: give a new name")
-    _refuse_side_files(path)
+    _refuse_if_log_exists(path)
     return path
 
 
-def _refuse_side_files(path: Path) -> None:
-    """Refuses a path with a log or journal next to it, which SQLite would apply to the snapshot."""
-    for suffix in _SIDE_FILES:
-        side = path.with_name(path.name + suffix)
-        if side.exists():
-            raise InvalidArgument(f"{side} exists, and would change the contents of {path.name}")
+def _refuse_if_log_exists(path: Path) -> None:
+    """Refuses a path with a write-ahead log or rollback journal next to it, which SQLite would
+    apply to the snapshot."""
+    for suffix in _LOG_SUFFIXES:
+        log_path = path.with_name(path.name + suffix)
+        if log_path.exists():
+            raise InvalidArgument(
+                f"{log_path} exists, and would change the contents of {path.name}"
+            )
 
 
 @contextmanager
@@ -108,50 +117,52 @@ def _temporary_file(target: Path) -> Iterator[Path]:
             leftover.unlink(missing_ok=True)
 
 
-def _examine(path: Path, display_name: str) -> list[str]:
-    """Checks a snapshot without creating files next to it, and returns the application's tables
-    that have rows which violate a foreign key. Raises if the file or mqlite's tables are
-    damaged."""
-    with open_interruptible(
-        SqliteLocation(path).uri(mode="ro", immutable=1), display_name
-    ) as connection:
+def _check_and_find_orphan_tables(path: Path, display_name: str) -> list[str]:
+    """Checks a snapshot's integrity, and returns the application's tables that violate a foreign
+    key. Raises Unavailable if the file is damaged, or one of mqlite's tables has such a
+    violation."""
+    # With `immutable`, SQLite creates no files next to the snapshot.
+    uri = SqliteLocation(path).uri(mode="ro", immutable=1)
+    with open_interruptible(uri, display_name) as connection:
         require_mqlite_database(connection, path)
         require_integrity(connection, display_name)
-        orphaned = {row[0] for row in connection.execute("PRAGMA foreign_key_check")}
-    own_tables = sorted(table for table in orphaned if table.startswith("mqlite_"))
-    if own_tables:
+        orphan_tables = {table for table, *_ in connection.execute("PRAGMA foreign_key_check")}
+    mqlite_tables = sorted(table for table in orphan_tables if table.startswith("mqlite_"))
+    if mqlite_tables:
         raise Unavailable(
-            f"{display_name} has rows in {', '.join(own_tables)} that refer to missing rows",
+            f"{display_name} has rows in {', '.join(mqlite_tables)} that refer to missing rows",
             reason="storage",
         )
-    return sorted(orphaned)
+    return sorted(orphan_tables)
 
 
-def _flush(path: Path) -> None:
+def _fsync_file(path: Path) -> None:
     with path.open("rb+") as file:
         os.fsync(file.fileno())
 
 
-def _digest(path: Path) -> str:
+def _compute_sha256(path: Path) -> str:
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def _checksum_file(path: Path) -> Path:
+def _checksum_path_of(path: Path) -> Path:
     return path.with_name(path.name + ".sha256")
 
 
-def _recorded_digest(path: Path) -> str:
-    """Returns the digest in the snapshot's checksum file."""
-    words = to_utf8_without_bom(_checksum_file(path).read_bytes()).decode(errors="replace").split()
+def _read_recorded_sha256(path: Path) -> str:
+    """Returns the digest in the snapshot's checksum file, or "" if that file is empty."""
+    words = (
+        to_utf8_without_bom(_checksum_path_of(path).read_bytes()).decode(errors="replace").split()
+    )
     return words[0].lower() if words else ""
 
 
-def _publish(temporary: Path, target: Path, digest: str) -> None:
+def _rename_into_place(temporary: Path, target: Path, digest: str) -> None:
     """Renames a finished snapshot to `target`. The checksum file is created first, so a snapshot
     never lacks its checksum. Creating it fails if it exists, so two backups cannot take the same
     name."""
-    checksum = _checksum_file(target)
+    checksum = _checksum_path_of(target)
     descriptor = os.open(checksum, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         with os.fdopen(descriptor, "w", encoding="utf-8") as file:
@@ -165,10 +176,10 @@ def _publish(temporary: Path, target: Path, digest: str) -> None:
         checksum.unlink()
         raise
     if os.name == "posix":
-        _flush_directory(target.parent)
+        _fsync_directory(target.parent)
 
 
-def _flush_directory(directory: Path) -> None:
+def _fsync_directory(directory: Path) -> None:
     descriptor = os.open(directory, os.O_RDONLY)
     try:
         os.fsync(descriptor)

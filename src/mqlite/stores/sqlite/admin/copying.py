@@ -1,4 +1,7 @@
-"""A SQLite file as the source or target of `mqlite copy`."""
+"""Opens a SQLite file as the source or target of `mqlite copy`.
+
+The source may also be a file of the original mqlite, a Go program that is called "upstream" here.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ if TYPE_CHECKING:
     from mqlite.stores.copied_tables import CopiedTable
     from mqlite.stores.copying import Rows
 
-_CHECKPOINT_PAGES: Final = 1_000
+_AUTOCHECKPOINT_PAGES: Final = 1_000
 _SELECT_TABLES: Final = """
     SELECT name FROM {} WHERE type = 'table' AND substr(name, 1, 7) NOT IN ('sqlite_', 'libsql_')
        AND substr(name, 1, 16) <> '__turso_internal'
@@ -41,7 +44,7 @@ _INSERT_LAST_ID: Final = "INSERT INTO sqlite_sequence (seq, name) VALUES (?, ?)"
 
 
 class SqliteCopyDatabase:
-    """One side of a copy (a `copying.CopyDatabase`), on a connection that only the copy uses."""
+    """Implements `CopyDatabase` of `stores/copying.py`, on a connection that only the copy uses."""
 
     def __init__(self, path: Path, connection: sqlite3.Connection) -> None:
         self.name = str(path)
@@ -59,18 +62,16 @@ class SqliteCopyDatabase:
     def stream_rows(self, table: CopiedTable, after: Row = ()) -> Rows:
         """Yields the table's rows in the order of their keys, starting after the key `after`, if
         given."""
-        row: Row = ()
+        last_row: Row = ()
         try:
-            for row in self._connection.execute(table.select_after_sql(after), after):
-                yield row
+            for last_row in self._connection.execute(table.select_after_sql(after), after):
+                yield last_row
         except sqlite3.Error as error:
             if "decode to UTF-8" not in str(error):
-                raise_if_database_failure(
-                    error, self.name
-                )  # raises Unavailable if the database has failed
+                raise_if_database_failure(error, self.name)
                 raise
             # Do not chain the driver's error, because it quotes the stored value.
-            where = f"behind {table.describe_row(row)}" if row else f"in {table.name}"
+            where = f"behind {table.describe_row(last_row)}" if last_row else f"in {table.name}"
             raise InvalidArgument(f"{self.name} has text that is not UTF-8 {where}") from None
 
     def insert(self, table: CopiedTable, rows: Sequence[Row]) -> None:
@@ -87,8 +88,8 @@ class SqliteCopyDatabase:
 
     def last_assigned_id(self, table: CopiedTable) -> int:
         """Returns the highest id that the table has ever assigned."""
-        found = self.execute(_SELECT_LAST_ID, (table.name,))
-        return int(found[0][0] or 0) if found else 0
+        rows = self.execute(_SELECT_LAST_ID, (table.name,))
+        return int(rows[0][0] or 0) if rows else 0
 
     def continue_ids_after(self, table: CopiedTable, last: int) -> None:
         """Makes the table assign only ids above `last`."""
@@ -98,36 +99,37 @@ class SqliteCopyDatabase:
         self.execute(_UPDATE_LAST_ID if existing_rows else _INSERT_LAST_ID, (last, table.name))
 
 
-class _UpstreamSide(SqliteCopyDatabase):
-    """A file of the Go program mqlite."""
+class _UpstreamSourceDatabase(SqliteCopyDatabase):
+    """An upstream file, read through views that present it in our schema."""
 
     def table_names(self) -> list[str]:
-        """Returns the file's tables other than the Go program's own."""
-        found = self.execute(_SELECT_TABLES.format("upstream.sqlite_master"))
-        return [name for (name,) in found if name not in upstream_import.UPSTREAM_TABLES]
+        """Returns the file's tables other than upstream's own."""
+        rows = self.execute(_SELECT_TABLES.format("upstream.sqlite_master"))
+        return [name for (name,) in rows if name not in upstream_import.UPSTREAM_TABLES]
 
 
 @contextmanager
 def open_source(database: str) -> Iterator[SqliteCopyDatabase]:
-    """Opens a database file as the source. It may also be a file of the Go program mqlite."""
+    """Opens one of our database files, or an upstream file, as the source."""
     check_sqlite_library()
     location = parse_location(database)
     path = require_existing_path(location)
     with _exclusive_access(path) as resources:
-        is_go_file = _is_go_file(location)
+        is_upstream_file = _is_upstream_file(location)
         opened = (
             upstream_import.connect_and_attach(location)
-            if is_go_file
+            if is_upstream_file
             else connections.open_extra_writer(location)
         )
         connection = resources.enter_context(closing(opened))
-        # Take SQLite's write lock too. Exclusive access keeps out only other stores, and not an
-        # application that sends through its own connection.
+        # Take SQLite's write lock too. `_exclusive_access` keeps out only other mqlite processes,
+        # and not an application that sends through its own connection.
         connections.retry_while_busy(lambda: connection.execute("BEGIN IMMEDIATE"))
-        if is_go_file:
+        if is_upstream_file:
             upstream_import.create_views(connection)
         require_mqlite_database(connection, path)
-        yield (_UpstreamSide if is_go_file else SqliteCopyDatabase)(path, connection)
+        database_class = _UpstreamSourceDatabase if is_upstream_file else SqliteCopyDatabase
+        yield database_class(path, connection)
 
 
 @contextmanager
@@ -139,18 +141,20 @@ def open_target(database: str) -> Iterator[SqliteCopyDatabase]:
         raise InvalidArgument("a queue in memory does not outlive the copy: give a path")
     with _exclusive_access(location.path) as resources:
         check_file(location, allow_unfinished_copy=True)
-        connection = resources.enter_context(closing(connections.open_writer(location, "NORMAL")))
-        connection.execute(f"PRAGMA wal_autocheckpoint = {_CHECKPOINT_PAGES}")
+        connection = connections.open_writer(location, synchronous="NORMAL")
+        resources.enter_context(closing(connection))
+        # No store is running that would checkpoint the write-ahead log, so let SQLite do it.
+        connection.execute(f"PRAGMA wal_autocheckpoint = {_AUTOCHECKPOINT_PAGES}")
         migration_ledger.apply_missing_migrations(connection, SystemClock().now())
         yield SqliteCopyDatabase(location.path, connection)
 
 
-def _is_go_file(location: SqliteLocation) -> bool:
-    """Whether the file belongs to the Go program. Raises SchemaMismatch if it cannot be read."""
+def _is_upstream_file(location: SqliteLocation) -> bool:
+    """Whether the file was written by upstream. Raises SchemaMismatch if it cannot be copied."""
     try:
         check_file(location)
-    except GoDatabaseError as found:
-        if found.version != upstream_import.UPSTREAM_SCHEMA_VERSION:
+    except GoDatabaseError as error:
+        if error.version != upstream_import.UPSTREAM_SCHEMA_VERSION:
             raise
         return True
     return False

@@ -1,4 +1,8 @@
-"""Health probes: whether the store responds, how large it is, and how many callers wait."""
+"""Collects the health data of a SQLite store, for its status and metrics.
+
+That is whether the database responds, how large it is, how busy its connections are, and what an
+operator should be warned about.
+"""
 
 from __future__ import annotations
 
@@ -31,16 +35,13 @@ seconds, and has already spent part of that time on counting messages."""
 def probe_health(
     with_connection: Callable[[Callable[[sqlite3.Connection], Any]], Any],
     path: Path | None,
-    presence: FilePresenceMonitor,
-    reserve: DiskReserve,
+    file_monitor: FilePresenceMonitor,
+    disk_reserve: DiskReserve,
     checkpointer: Checkpointer | None,
     meter: StorageMeter,
 ) -> HealthProbe:
-    """Times a trivial read, and collects the file sizes.
-
-    `with_connection` calls a function with a connection. `presence` knows whether the file was
-    moved, and `reserve` whether the disk is so full that sends are refused.
-    """
+    """Times a trivial read, and collects the file sizes. `with_connection` calls a function with a
+    connection."""
     free_pages: int | None = None
     ping_s: float | None = None
     started = perf_counter()
@@ -51,15 +52,19 @@ def probe_health(
     else:
         meter.record_success("read", started)
         ping_s = perf_counter() - started
-    size = _size(path)
-    log_bytes = None if checkpointer is None or size is None else checkpointer.log_bytes()
-    # The last two fields are `in_place` and `sends_refused`.
+    file_bytes = _database_bytes(path)
+    log_bytes = None if checkpointer is None or file_bytes is None else checkpointer.log_bytes()
     return HealthProbe(
-        ping_s, free_pages, size, log_bytes, not presence.problem, reserve.refuses_sends
+        ping_s=ping_s,
+        free_pages=free_pages,
+        file_bytes=file_bytes,
+        log_bytes=log_bytes,
+        is_at_original_location=not file_monitor.problem,
+        sends_refused=disk_reserve.refuses_sends,
     )
 
 
-def _size(path: Path | None) -> int | None:
+def _database_bytes(path: Path | None) -> int | None:
     """Returns the bytes on disk, or None if the database is in memory or its file is gone."""
     try:
         return bytes_on_disk(path) if path is not None and path.exists() else None
@@ -71,9 +76,10 @@ def pool_stats(
     backlog: Backlog, writer: Writer, readers: Sequence[Reader], checkpointer: Checkpointer | None
 ) -> Pool:
     """Returns the connection counts, and statistics on waits for the writer connection."""
-    # The writer and the checkpointer have one connection each.
-    connections = 1 + len(readers) + (checkpointer is not None)
-    in_use = writer.is_busy + sum(reader.busy for reader in readers)
+    connections = 1 + len(readers)  # 1 is the writer's
+    if checkpointer is not None:
+        connections += 1
+    in_use = int(writer.is_busy) + sum(reader.busy for reader in readers)
     return Pool(
         max_open=connections,
         open=connections,
@@ -88,16 +94,17 @@ def collect_warnings(
     probe: HealthProbe,
     pragmas: Mapping[str, Any],
     location: SqliteLocation,
-    presence: FilePresenceMonitor,
-    reserve: DiskReserve,
-    transaction: SqliteTransaction | None,
+    file_monitor: FilePresenceMonitor,
+    disk_reserve: DiskReserve,
+    latest_transaction: SqliteTransaction | None,
     *,
     reset_bug_risk: bool,
 ) -> list[str]:
-    """Returns problems that an operator should know about, for the store's status.
+    """Returns the problems that an operator should know about.
 
-    `transaction` is the one that the application holds open, if any. `reset_bug_risk` means that
-    another connection's writes could trigger SQLite's WAL-reset bug.
+    `latest_transaction` is the application's most recent `mq.transaction()`, if any.
+    `reset_bug_risk` means that another connection's writes could trigger the WAL-reset bug, with
+    which some SQLite versions lose pages.
     """
     problems = []
     free_bytes = (probe.free_pages or 0) * int(pragmas["page_size"])
@@ -107,18 +114,18 @@ def collect_warnings(
             "had tables before this queue. 'mqlite vacuum --full' releases the space and "
             "enables automatic shrinking"
         )
-    if presence.problem:
-        problems.append(f"{location} is not where it was opened: {presence.problem}")
-    if reserve.refuses_sends:
+    if file_monitor.problem:
+        problems.append(f"{location} is not where it was opened: {file_monitor.problem}")
+    if disk_reserve.refuses_sends:
         problems.append(
             "the disk is full: sends are refused, and the remaining space is reserved for consumers"
         )
-    if reserve.creation_error:
-        problems.append(f"no disk space is reserved for consumers: {reserve.creation_error}")
-    if transaction is not None and transaction.is_long:
+    if disk_reserve.creation_error:
+        problems.append(f"no disk space is reserved for consumers: {disk_reserve.creation_error}")
+    if latest_transaction is not None and latest_transaction.is_open_too_long:
         problems.append(
-            f"a transaction has been open for {transaction.held_s:.1f} s; nothing else can be "
-            "written"
+            f"a transaction has been open for {latest_transaction.open_for_s:.1f} s; nothing else "
+            "can be written"
         )
     if reset_bug_risk:
         problems.append(LOG_RESET_WARNING)

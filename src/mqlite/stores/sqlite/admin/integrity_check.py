@@ -18,14 +18,14 @@ from mqlite.stores.sqlite.file.preflight import check_file
 from mqlite.stores.sqlite.location import SqliteLocation
 from mqlite.stores.sqlite.runner import SqliteRunner
 
-_BUSY_S: Final = 10.0
+_BUSY_TIMEOUT_S: Final = 10.0
 _INSTRUCTIONS_PER_CHECK: Final = 100_000
 """How many SQLite instructions run between two checks for Ctrl-C: a few milliseconds' worth."""
 _SELECT_LEDGER_TABLE: Final = (
     "SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = 'mqlite_ledger'"
 )
 _MAX_PROBLEMS: Final = 5
-_INTEGRITY: Final = f"PRAGMA integrity_check({_MAX_PROBLEMS})"
+_INTEGRITY_CHECK_SQL: Final = f"PRAGMA integrity_check({_MAX_PROBLEMS})"
 _SELECT_VIOLATIONS: Final = """
     SELECT "table", parent, count(*) FROM pragma_foreign_key_check GROUP BY 1, 2
 """
@@ -48,7 +48,7 @@ def open_interruptible(uri: str, display_name: str) -> Iterator[sqlite3.Connecti
     """Opens a separate connection, whose statements Ctrl-C can interrupt. Raises Unavailable."""
     try:
         with closing(
-            sqlite3.connect(uri, uri=True, timeout=_BUSY_S, isolation_level=None)
+            sqlite3.connect(uri, uri=True, timeout=_BUSY_TIMEOUT_S, isolation_level=None)
         ) as connection:
             # The handler does nothing, but calling it lets Python run its signal handlers. If one
             # raises, SQLite ends the statement with SQLITE_INTERRUPT.
@@ -57,9 +57,7 @@ def open_interruptible(uri: str, display_name: str) -> Iterator[sqlite3.Connecti
     except sqlite3.Error as error:
         if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_INTERRUPT:
             raise KeyboardInterrupt from None
-        raise_if_database_failure(
-            error, display_name
-        )  # raises Unavailable if the database has failed
+        raise_if_database_failure(error, display_name)
         raise
 
 
@@ -71,19 +69,18 @@ def find_problems(location: SqliteLocation) -> list[str]:
     """
     path = require_existing_path(location)
     check_file(location)
-    with _query_only(location) as connection:
+    with _open_query_only(location) as connection:
         connection.execute("BEGIN")  # so that all checks see the same state
         require_mqlite_database(connection, path)
         require_integrity(connection, str(location))
-        broken_invariants = SqliteRunner(connection.cursor(), SystemClock(), NullNameCache()).run(
-            doctor.examine()
-        )
-        return [*_foreign_key_violations(connection), *broken_invariants]
+        runner = SqliteRunner(connection.cursor(), SystemClock(), NullNameCache())
+        broken_invariants = runner.run(doctor.examine())
+        return [*_describe_foreign_key_violations(connection), *broken_invariants]
 
 
 def check_integrity(location: SqliteLocation) -> None:
-    """Raises Unavailable for a damaged file."""
-    with _query_only(location) as connection:
+    """Opens the file, and raises Unavailable if it is damaged."""
+    with _open_query_only(location) as connection:
         require_integrity(connection, str(location))
 
 
@@ -95,13 +92,15 @@ def require_mqlite_database(connection: sqlite3.Connection, path: Path) -> None:
 
 def require_integrity(connection: sqlite3.Connection, display_name: str) -> None:
     """Raises Unavailable if SQLite's integrity check finds damaged pages or indexes."""
-    report = "; ".join(" ".join(text.split()) for (text,) in connection.execute(_INTEGRITY))
+    report = "; ".join(
+        " ".join(text.split()) for (text,) in connection.execute(_INTEGRITY_CHECK_SQL)
+    )
     if report != "ok":
         raise Unavailable(f"{display_name} is damaged ({report}){DAMAGED_HELP}", reason="storage")
 
 
 @contextmanager
-def _query_only(location: SqliteLocation) -> Iterator[sqlite3.Connection]:
+def _open_query_only(location: SqliteLocation) -> Iterator[sqlite3.Connection]:
     # We forbid writes with a pragma instead of `mode=ro`. If a read-only connection is the last to
     # close, it leaves the -wal and -shm files behind.
     with open_interruptible(location.uri(mode="rw"), str(location)) as connection:
@@ -110,7 +109,7 @@ def _query_only(location: SqliteLocation) -> Iterator[sqlite3.Connection]:
         yield connection
 
 
-def _foreign_key_violations(connection: sqlite3.Connection) -> list[str]:
+def _describe_foreign_key_violations(connection: sqlite3.Connection) -> list[str]:
     """Describes the foreign key violations, including those in the application's tables."""
     try:
         rows = connection.execute(_SELECT_VIOLATIONS).fetchall()

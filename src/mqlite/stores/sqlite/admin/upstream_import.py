@@ -1,17 +1,10 @@
-"""Reads the files of mqlite v0.3, the Go program ("upstream"), through views in our schema.
+"""Lets `mqlite copy` read a file of "upstream": the Go program mqlite, version 0.3.
 
 The file is attached to an empty mqlite database in memory, and gets temporary views with the names
 of our tables. SQLite looks up temporary names first, so a query of our tables reads the file.
 
-Upstream's schema lacks three things:
-
-- The number of failed deliveries. We start it at 0.
-- The time at which a message became a dead letter.
-- The time to live. We compute it as the time until the message expires, counted from when it became
-  visible or, if it has been delivered, from when it was sent.
-
-The views turn an unreadable value into NULL. The database that the rows are copied to (the
-*target*) rejects that NULL, so the copy fails.
+The views turn an unreadable value into NULL. The target of the copy rejects that NULL, so the copy
+fails instead of losing data.
 """
 
 from __future__ import annotations
@@ -54,11 +47,13 @@ _PROPERTIES: Final = """
     CASE WHEN properties IS NULL THEN '' WHEN json_valid(properties) THEN properties END
 """
 """SQL: a message's properties, '' if it has none, or NULL if they are not valid JSON."""
-_MESSAGES: Final = "upstream.messages AS m LEFT JOIN upstream.queues AS q ON q.name = m.queue"
-# Lists the *head* of each FIFO group: its first message, the only one that can be received.
+_MESSAGES_WITH_QUEUES: Final = (
+    "upstream.messages AS m LEFT JOIN upstream.queues AS q ON q.name = m.queue"
+)
+# Lists the head of each FIFO group: its first message, the only one that can be received.
 _CREATE_HEADS: Final = f"""
     CREATE TEMP TABLE heads (seq INTEGER PRIMARY KEY);
-    INSERT INTO heads SELECT min(m.id) FROM {_MESSAGES}
+    INSERT INTO heads SELECT min(m.id) FROM {_MESSAGES_WITH_QUEUES}
      WHERE {_FIFO_GROUP} IS NOT NULL GROUP BY q.rowid, {_FIFO_GROUP};
 """
 
@@ -70,24 +65,22 @@ UPSTREAM_TABLES: Final = (
 
 
 class _View(NamedTuple):
-    """Defines one of our tables over upstream's.
+    """Defines one of our tables in terms of upstream's. Columns that are not listed get their
+    defaults."""
 
-    `source` is the FROM clause. `same` lists, separated by spaces, the columns that are copied from
-    upstream's columns of the same name. `other` maps our columns to SQL expressions. The remaining
-    columns get their defaults.
-    """
-
-    source: str
-    same: str
-    other: Mapping[str, str]
+    from_clause: str
+    computed_columns: Mapping[str, str]
+    """An SQL expression for each of these columns of ours."""
+    copied_columns: str = ""
+    """The columns that have the same name and meaning upstream, separated by spaces."""
 
 
 _VIEWS: Final = {
     "mqlite_queues": _View(
-        "upstream.queues AS q",
-        "name kind lock_duration_ms max_delivery_count dead_letter_on_expire ordering_mode created_at"
-        " updated_at",
-        {
+        from_clause="upstream.queues AS q",
+        copied_columns="name kind lock_duration_ms max_delivery_count dead_letter_on_expire"
+        " ordering_mode created_at updated_at",
+        computed_columns={
             "id": "q.rowid",
             # Upstream treats all negative values alike, so each is mapped to a single one.
             "default_ttl_ms": "max(default_ttl_ms, 0)",
@@ -98,9 +91,10 @@ _VIEWS: Final = {
         },
     ),
     "mqlite_subscriptions": _View(
-        "upstream.subscriptions AS s LEFT JOIN upstream.queues AS q ON q.name = s.subscription",
-        "topic",
-        {
+        from_clause="upstream.subscriptions AS s"
+        " LEFT JOIN upstream.queues AS q ON q.name = s.subscription",
+        copied_columns="topic",
+        computed_columns={
             "queue_id": "q.rowid",
             "name": "subscription",
             "expr": """CASE WHEN filter_json IS NULL THEN '' WHEN json_valid(filter_json)
@@ -110,9 +104,8 @@ _VIEWS: Final = {
         },
     ),
     "mqlite_topics": _View(
-        "upstream.subscriptions GROUP BY topic",
-        "",
-        {
+        from_clause="upstream.subscriptions GROUP BY topic",
+        computed_columns={
             "id": "min(rowid)",
             "uuid": "uuid_of_topic(topic, min(created_at))",
             "name": "topic",
@@ -121,15 +114,16 @@ _VIEWS: Final = {
         },
     ),
     "mqlite_payloads": _View(
-        f"upstream.messages AS m WHERE {_IS_LARGE}",
-        "id body",
-        {"properties": _PROPERTIES},
+        from_clause=f"upstream.messages AS m WHERE {_IS_LARGE}",
+        copied_columns="id body",
+        computed_columns={"properties": _PROPERTIES},
     ),
+    # Upstream has no `failure_count` or `dead_lettered_at`, so both get the default, 0.
     "mqlite_messages": _View(
-        _MESSAGES,
-        "state visible_at locked_until lock_token delivery_count enqueued_at expires_at"
-        " dead_letter_reason dead_letter_description",
-        {
+        from_clause=_MESSAGES_WITH_QUEUES,
+        copied_columns="state visible_at locked_until lock_token delivery_count enqueued_at"
+        " expires_at dead_letter_reason dead_letter_description",
+        computed_columns={
             "seq": "m.id",
             "queue_id": "q.rowid",
             # 1 unless an earlier message of the same FIFO group blocks this one.
@@ -137,6 +131,8 @@ _VIEWS: Final = {
             "line": _FIFO_GROUP,
             "priority": "0",
             "sort_at": "0",
+            # Upstream stores only the time of expiry. Count the time to live from when the message
+            # became visible or, if it has been delivered, from when it was sent.
             "ttl_ms": """CASE WHEN expires_at <= 0 THEN 0 WHEN delivery_count = 0
                 THEN max(expires_at - visible_at, 1) ELSE max(expires_at - enqueued_at, 1) END""",
             "group_id": "nullif(group_id, '')",
@@ -152,10 +148,10 @@ _VIEWS: Final = {
         },
     ),
     "mqlite_dedup": _View(
-        "upstream.dedup AS d JOIN upstream.queues AS q ON q.name = d.queue"
+        from_clause="upstream.dedup AS d JOIN upstream.queues AS q ON q.name = d.queue"
         " WHERE request_hash IS NOT NULL",
-        "seen_at",
-        {
+        copied_columns="seen_at",
+        computed_columns={
             "queue_id": "q.rowid",
             "key": "message_id",
             "body_digest": "bytes_of(request_hash)",
@@ -163,19 +159,21 @@ _VIEWS: Final = {
         },
     ),
     "mqlite_receipts": _View(
-        "upstream.settlement_receipts AS r JOIN upstream.queues AS q ON q.name = r.queue"
+        from_clause="upstream.settlement_receipts AS r"
+        " JOIN upstream.queues AS q ON q.name = r.queue"
         " WHERE receipt_of(q.rowid, seq_number, lock_token, operation, args) IS NOT NULL",
-        "expires_at",
-        {
+        copied_columns="expires_at",
+        computed_columns={
             "seq": "seq_number",
             "digest": "receipt_of(q.rowid, seq_number, lock_token, operation, args)",
         },
     ),
     "mqlite_keys": _View(
-        "upstream.access_keys",
-        "id name created_at expires_at revoked_at",
-        {
+        from_clause="upstream.access_keys",
+        copied_columns="id name created_at expires_at revoked_at",
+        computed_columns={
             "digest": "token_hash",
+            # Upstream stores a bit mask: 1 is send, 2 is listen, and all three bits are manage.
             "permissions": """CASE permissions WHEN 1 THEN 'send' WHEN 2 THEN 'listen'
                 WHEN 3 THEN 'send,listen' WHEN 7 THEN 'manage' END""",
         },
@@ -187,39 +185,40 @@ def connect_and_attach(location: SqliteLocation) -> sqlite3.Connection:
     """Returns a connection to an empty mqlite database in memory, with the file attached as
     `upstream`. Call `create_views` on the connection next."""
     connection = sqlite3.connect(":memory:", uri=True, isolation_level=None)
-    migration_ledger.apply_missing_migrations(connection, 0)
+    migration_ledger.apply_missing_migrations(connection, now=0)
     connection.execute("ATTACH ? AS upstream", (location.uri(mode="rw"),))
     return connection
 
 
 def create_views(connection: sqlite3.Connection) -> None:
     """Creates the views that present the attached file as our tables, in the open transaction."""
-    # The views call these Python functions by name.
+    # The views call these Python functions under their Python names.
     for function in (uuid_of_topic, bytes_of, receipt_of):
-        count = function.__code__.co_argcount
-        connection.create_function(function.__name__, count, function, deterministic=True)
+        argument_count = function.__code__.co_argcount
+        connection.create_function(function.__name__, argument_count, function, deterministic=True)
     for statement in _CREATE_HEADS.split(";"):
         connection.execute(statement)
     connection.execute(_COPY_ID_COUNTERS)
     has_access_keys = connection.execute(_HAS_ACCESS_KEYS).fetchone()
     for table, view in _VIEWS.items():
         if table != "mqlite_keys" or has_access_keys:  # access keys were added in v0.3.1
-            connection.execute(_definition(connection, table, view))
+            connection.execute(_create_view_sql(connection, table, view))
 
 
-def _definition(connection: sqlite3.Connection, table: str, view: _View) -> str:
+def _create_view_sql(connection: sqlite3.Connection, table: str, view: _View) -> str:
     """Returns the CREATE VIEW statement for a table. A column that the view does not define gets
     the table's default, or else the default of `QueueConfig`, or else NULL."""
-    defaults = {
+    config_defaults = {
         name: repr(int(value) if isinstance(value, bool) else value)
         for name, value in msgspec.structs.asdict(QueueConfig()).items()
     }
-    expressions = {**{name: name for name in view.same.split()}, **view.other}
-    columns = [
-        f"{expressions.get(name) or default or defaults.get(name, 'NULL')} AS {name}"
-        for _, name, _, _, default, _ in connection.execute(f"PRAGMA main.table_info({table})")
-    ]
-    return f"CREATE TEMP VIEW {table} AS SELECT {', '.join(columns)} FROM {view.source}"
+    expressions = {name: name for name in view.copied_columns.split()}
+    expressions.update(view.computed_columns)
+    columns = []
+    for _, name, _, _, table_default, _ in connection.execute(f"PRAGMA main.table_info({table})"):
+        expression = expressions.get(name) or table_default or config_defaults.get(name, "NULL")
+        columns.append(f"{expression} AS {name}")
+    return f"CREATE TEMP VIEW {table} AS SELECT {', '.join(columns)} FROM {view.from_clause}"
 
 
 def uuid_of_topic(name: str, created_at: int) -> str:
@@ -227,15 +226,15 @@ def uuid_of_topic(name: str, created_at: int) -> str:
     return str(uuid5(NAMESPACE_URL, f"mqlite:{name}:{created_at}"))
 
 
-def bytes_of(digits: str) -> bytes | None:
+def bytes_of(hex_digits: str) -> bytes | None:
     """Decodes hexadecimal digits. Returns None if they are invalid."""
     try:
-        return bytes.fromhex(digits)
+        return bytes.fromhex(hex_digits)
     except ValueError:
         return None
 
 
-def _arguments(*parts: str) -> str:
+def _digest_arguments(*parts: str) -> str:
     """Returns the digest under which upstream stores a settlement's arguments."""
     return sha256("".join(f"{len(part)}:{part}" for part in parts).encode()).hexdigest()
 
@@ -243,8 +242,8 @@ def _arguments(*parts: str) -> str:
 _CONVERTIBLE_SETTLEMENTS: Final = {
     ("completed", ""): ("completed",),
     ("deferred", ""): ("deferred",),
-    ("abandoned", _arguments("0")): ("abandoned", "0"),
-    ("dead_lettered", _arguments(REASON_APP_REQUESTED, "")): (
+    ("abandoned", _digest_arguments("0")): ("abandoned", "0"),
+    ("dead_lettered", _digest_arguments(REASON_APP_REQUESTED, "")): (
         "dead_lettered",
         REASON_APP_REQUESTED,
         "",
@@ -255,8 +254,10 @@ operation and the arguments themselves). A digest cannot be reversed, so only se
 default arguments are listed."""
 
 
-def receipt_of(queue_id: int, seq: int, token: str, operation: str, arguments: str) -> bytes | None:
-    """Converts a *receipt*, the record that lets a client repeat a settlement such as "complete".
-    Returns our digest for it, or None if it cannot be converted."""
-    request = _CONVERTIBLE_SETTLEMENTS.get((operation, arguments))
-    return receipts.digest(queue_id, seq, token, *request) if request else None
+def receipt_of(
+    queue_id: int, seq: int, token: str, operation: str, arguments_digest: str
+) -> bytes | None:
+    """Converts a receipt: the record that lets a client safely retry a settlement, such as
+    "complete". Returns our digest for it, or None if it cannot be converted."""
+    settlement = _CONVERTIBLE_SETTLEMENTS.get((operation, arguments_digest))
+    return receipts.digest(queue_id, seq, token, *settlement) if settlement else None

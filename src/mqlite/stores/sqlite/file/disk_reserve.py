@@ -1,293 +1,213 @@
-"""Reserves disk space, so that consumers can drain the queues on a full disk.
+"""Sets disk space aside, so that consumers can drain the queues on a full disk.
 
-Receives and completions need to write, too. So a file next to the database, the *reserve*, occupies
-some space, and is *released* (deleted) when such a write finds the disk full. Sends are then
-refused until `DiskReserve.restore` has restored the reserve. Large results and errors of jobs may use only
-half of the released space, and its last part is only for deletions. `write/space_guard.py` applies
-these limits.
+Receiving and completing a message are writes, too. So a reserve file next to the database occupies
+some space, and is deleted ("released") when such a write finds the disk full. Sends are then
+refused until the file is restored.
 
-Commits go to the write-ahead log ("the log"). *Growth* is the number of bytes by which the database
-file must grow when the next checkpoint copies the log into it.
+A commit only appends to SQLite's write-ahead log (WAL). The database file grows later, when a
+checkpoint copies the WAL into it, so this module also keeps space for that pending growth.
 """
 
 from __future__ import annotations
 
 import errno
-import os
-import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from mqlite.errors import Unavailable
-from mqlite.runtime.interrupts import reraise_if_interrupt
-from mqlite.runtime.lazy_imports import shutil
 from mqlite.runtime.locks import new_lock
-from mqlite.stores.sqlite.companion_files import CompanionFile, companion_path
-from mqlite.stores.sqlite.location import wal_path_of
-
-if sys.platform != "win32":
-    import resource
+from mqlite.stores.sqlite.file.disk_usage import DiskMeter
+from mqlite.stores.sqlite.file.reserve_file import ReserveFile
 
 RESERVE_BYTES: Final = 16 * 1024 * 1024
+"""The size of the reserve, except on a very small disk."""
 
-_SUFFIX: Final = "-reserve"
-_DISK_DIVISOR: Final = 8
-"""The reserve is at most one eighth of the disk."""
-_SPARE_BYTES: Final = 256 * 1024
-"""The space that the reserve leaves free, because allocating a disk's last block fails."""
-_WRITE_CHUNK_BYTES: Final = 1024 * 1024
-_DELETION_BYTES: Final = 512 * 1024
-"""The space that the database must leave free, so that a small deletion fits into the log."""
-_LOW_BYTES: Final = 4 * RESERVE_BYTES
-"""With less than this available to sends, the disk counts as `is_disk_low`."""
+_LOW_DISK_BYTES: Final = 4 * RESERVE_BYTES
+"""The disk counts as low when less than this is left for sends."""
+_NEVER_ALLOCATED_BYTES: Final = 256 * 1024
+"""The reserve file leaves this much of the disk free, because allocating the last block fails."""
+_KEPT_FOR_DELETIONS_BYTES: Final = 512 * 1024
+"""Other commits must leave this much space, so that a small deletion still fits into the WAL."""
+_COPIES_ON_DISK: Final = 2
+"""New data takes space twice: first in the WAL, and then in the database file."""
 
 
 class DiskReserve:
-    """The disk reserve of a database. A database in memory has none.
+    """Manages a database's reserve file, and decides which writes still fit on the disk."""
 
-    - `refuses_sends`: consumers need the remaining space, so sends are refused.
-    - `is_disk_low`: the disk is nearly full, so the growth is measured at every commit.
-    - `creation_error`: why the reserve file cannot be created, if the cause is not a full disk.
-    """
+    refuses_sends: bool
+    """Whether consumers need all of the remaining space."""
+    is_disk_low: bool
+    """Whether the disk is nearly full, so that every commit must measure it."""
+    _pending_growth_bytes: int
+    """How much the database file will grow at the next checkpoint."""
+    _send_budget_bytes: int
+    """The space that is left for sends. Each send lowers this until the next `measure_disk`."""
 
     def __init__(self, database: Path | None, *, alone: bool = True) -> None:
-        """`alone` means that no other process has the database open. Only then may an existing
-        reserve file be deleted, because all processes share it."""
+        """`database` is None for a database in memory, which never runs out of space. `alone` means
+        that no other process has the database open."""
         self.creation_error = ""
-        self._database = database
-        self._file = database and companion_path(database, _SUFFIX)
+        """Why the reserve file cannot be created, if the cause is not a full disk."""
         self.largest_refused_send_bytes = 0
-        """The space needed by the largest send that was refused since `restore` last tried to restore
-        the reserve."""
-        self._released = False
-        """Whether the reserve was released, and has not been restored yet."""
+        """The space needed by the largest send that was refused since the last `restore`."""
+        self._file = ReserveFile(database)
         self._file_lock = new_lock()
-        # Delete a leftover reserve file, because opening the database may need its space. The store
-        # must call `restore` to restore the reserve as soon as the database is open.
-        self.had_leftover_file = alone and self._delete_file()
-        """Whether an earlier process left a reserve file behind, which is now deleted."""
-        self._file_size_limit = _process_file_size_limit()
-        self._full_size = min(
-            RESERVE_BYTES, min(self._disk()[0], self._file_size_limit) // _DISK_DIVISOR
+        self._is_released = False
+        # Opening the database may need the space of a leftover reserve file. All processes share
+        # that file, so only a process that is alone may delete it.
+        self.had_leftover_file = alone and self._file.delete()
+        """If True, the store must call `restore` as soon as the database is open."""
+        self._disk = DiskMeter(database)
+        self._target_bytes = min(RESERVE_BYTES, self._disk.capacity_bytes() // 8)
+        """The size that the reserve file should have: at most an eighth of the disk."""
+        self.measure_disk(pending_growth_bytes=0)
+
+    def measure_disk(self, pending_growth_bytes: int) -> None:
+        """Records the pending growth, and recomputes how much space is left for sends."""
+        self._pending_growth_bytes = pending_growth_bytes
+        self._send_budget_bytes = self._measure_send_budget_bytes()
+        self.refuses_sends = self._is_released or self._send_budget_bytes < 0
+        self.is_disk_low = self.refuses_sends or self._send_budget_bytes < _LOW_DISK_BYTES
+
+    def _measure_send_budget_bytes(self) -> int:
+        """Returns the space that is left for sends. It is negative if space is missing."""
+        # The disk must hold the whole reserve, and the growth that the reserve cannot absorb.
+        excess_growth = max(0, self._pending_growth_bytes - self.max_absorbable_growth_bytes)
+        needed_on_disk = self._target_bytes + excess_growth + _NEVER_ALLOCATED_BYTES
+        # Releasing the reserve does not raise the process's file size limit (`ulimit -f`). So that
+        # limit must leave room for all of the growth, and for the consumers' writes.
+        needed_below_size_limit = self._target_bytes + self._pending_growth_bytes
+        return min(
+            self._free_and_reserved_bytes() - needed_on_disk,
+            self._disk.bytes_below_size_limit() - needed_below_size_limit,
         )
-        """The size of the reserve file when it is complete."""
-        self.measure_disk(
-            0
-        )  # sets `refuses_sends`, `is_disk_low`, `_growth` and `_available_to_sends`
 
-    def needs_measurement_for(self, size: int) -> bool:
-        """Whether the disk must be measured again before a send of `size` bytes, because the
-        estimated free space is too small. A send needs its size twice: in the log and in the file.
-        Returns False while sends are refused anyway."""
-        return not self.refuses_sends and 2 * size > self._available_to_sends
+    def _free_and_reserved_bytes(self) -> int:
+        return self._file.size_bytes() + self._disk.free_bytes()
 
-    def charge_send(self, size: int) -> None:
-        """Accounts for a send of `size` bytes. Raises Unavailable if it would need the reserve."""
-        if (
-            self.refuses_sends
-        ):  # measure again, because SQLite might have truncated the log meanwhile
-            self.measure_disk(self._growth)
-        if not self.refuses_sends and 2 * size <= self._available_to_sends:
-            self._available_to_sends -= 2 * size
-            self._growth += size
+    # Admitting sends
+
+    def needs_measurement_for(self, send_bytes: int) -> bool:
+        """Whether to call `measure_disk` before this send, because the send exceeds the estimated
+        budget. False while sends are refused anyway."""
+        return not self.refuses_sends and _COPIES_ON_DISK * send_bytes > self._send_budget_bytes
+
+    def charge_send(self, send_bytes: int) -> None:
+        """Subtracts a send from the budget. Raises Unavailable if the send does not fit."""
+        if self.refuses_sends:
+            # Measure again, because SQLite might have truncated the WAL meanwhile.
+            self.measure_disk(self._pending_growth_bytes)
+        needed_bytes = _COPIES_ON_DISK * send_bytes
+        if not self.refuses_sends and needed_bytes <= self._send_budget_bytes:
+            self._send_budget_bytes -= needed_bytes
+            self._pending_growth_bytes += send_bytes
         else:
-            self.largest_refused_send_bytes = max(self.largest_refused_send_bytes, 2 * size)
+            self.largest_refused_send_bytes = max(self.largest_refused_send_bytes, needed_bytes)
             raise Unavailable(
                 "the disk is full; the remaining space is reserved for consumers, to drain the "
                 "queue",
                 reason="disk_full",
             )
 
-    def would_keep_half_of_reserve(self, growth: int) -> bool:
-        """Whether half of the reserve would remain after this growth. The log's space counts as
-        available, since the log can be truncated."""
-        log_bytes = 0 if self._database is None else _file_size(wal_path_of(self._database))
-        remaining = (
-            min(
-                self._reserved_bytes + self._free_disk_bytes() + log_bytes,
-                self._bytes_below_size_limit(),
-            )
-            - growth
-        )
-        return remaining >= self._full_size // 2
-
-    def measure_disk(self, growth: int) -> None:
-        """Records the pending growth, measures the disk, and updates `refuses_sends` and `is_disk_low`."""
-        self._growth = growth
-        self._available_to_sends = -self.shortfall_bytes
-        """The bytes that sends may still use. `charge_send` lowers this estimate between measurements."""
-        self.refuses_sends = self._released or self._available_to_sends < 0
-        self.is_disk_low = self.refuses_sends or self._available_to_sends < _LOW_BYTES
-
-    def growth_bytes_to_reach(self, size: int) -> int:
-        """Returns how many bytes the file must grow by to reach `size`."""
-        return 0 if self._database is None else size - _file_size(self._database)
-
-    def has_room_for_growth(self, growth: int, *, deleting: bool) -> bool:
-        """Whether the disk has room for this much growth. A commit that is `deleting` can also use
-        the space that is kept for deletions."""
-        reserved, free = self._reserved_bytes, self._free_disk_bytes()
-        kept_for_deletions = 0 if deleting else min(_DELETION_BYTES, self._full_size // 2)
-        # The growth must stay within three limits:
-        # - The reserve plus half of the free space. Only half counts, because new pages take free
-        #   space twice: in the log, and then in the file.
-        # - All remaining space, less the part for deletions.
-        # - The process's file size limit, less the part for deletions.
-        return growth <= min(
-            reserved + free // 2,
-            reserved + free - kept_for_deletions,
-            self._bytes_below_size_limit() - kept_for_deletions,
-        )
-
-    def reserve_pending_growth(self) -> None:
-        """Extends the reserve file to the size of the growth, at most to its complete size. This
-        holds the space for the next checkpoint, which the log could otherwise take first."""
-        with self._file_lock:
-            wanted = min(self._growth, self._full_size)
-            if (
-                self._database is not None
-                and not self.creation_error
-                and self._reserved_bytes < wanted
-            ):
-                with suppress(OSError):
-                    _allocate(self._database, wanted)
-
     @property
-    def is_depleted(self) -> bool:
-        """Whether the disk has too little space to restore the reserve."""
-        return self._reserved_bytes + self._free_disk_bytes() < self._full_size
+    def shortfall_bytes(self) -> int:
+        """How much space must be freed before sends are accepted. Negative for a surplus."""
+        return -self._measure_send_budget_bytes()
 
-    @property
-    def needs_checkpoint(self) -> bool:
-        """Whether the disk is `is_disk_low`, and the growth is more than the reserve can absorb."""
-        return self.is_disk_low and self._growth > self.max_absorbable_growth_bytes
+    # Limiting the growth of the database file
+
+    def growth_bytes_to_reach(self, size_bytes: int) -> int:
+        """Returns how much the database file must grow to reach this size."""
+        return self._disk.growth_bytes_to_reach(size_bytes)
 
     @property
     def growable_bytes(self) -> int:
-        """How much the file can grow without using the reserve."""
-        return min(self._free_disk_bytes(), self._bytes_below_size_limit())
-
-    @property
-    def shortfall_bytes(self) -> int:
-        """How much more space is needed before sends are accepted. Negative if there is a
-        surplus."""
-        # This is the larger of two shortfalls. The disk must hold a complete reserve, plus the
-        # growth beyond `max_absorbable_growth_bytes`. And the file size limit must leave room for the reserve's
-        # size plus all growth.
-        wanted = (
-            self._full_size + max(0, self._growth - self.max_absorbable_growth_bytes) + _SPARE_BYTES
-        )
-        return max(
-            wanted - self._reserved_bytes - self._free_disk_bytes(),
-            self._full_size + self._growth - self._bytes_below_size_limit(),
-        )
+        """How much the database file can grow without a release of the reserve."""
+        return min(self._disk.free_bytes(), self._disk.bytes_below_size_limit())
 
     @property
     def max_absorbable_growth_bytes(self) -> int:
-        """The growth that the reserve can absorb. The last quarter is left for consumers."""
-        return self._full_size * 3 // 4
-
-    def restore(self) -> None:
-        """Restores the reserve, or as much of it as fits on the disk."""
-        self.largest_refused_send_bytes = 0
-        with self._file_lock:
-            reserved = self._reserved_bytes
-            target_size = min(self._full_size, reserved + self._free_disk_bytes() - _SPARE_BYTES)
-            self._released &= reserved < self._full_size  # another process might have restored it
-            if self._database is not None and target_size > reserved:
-                try:
-                    _allocate(self._database, target_size)
-                    self._released, self.creation_error = False, ""
-                except OSError as error:
-                    self._delete_file()
-                    disk_is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
-                    self.creation_error = "" if disk_is_full else str(error)
-        self.measure_disk(self._growth)
-
-    def release(self) -> bool:
-        """Deletes the reserve file, so that consumers get its space until the next `restore`. Returns
-        whether that freed any space."""
-        with self._file_lock:
-            freed = self._reserved_bytes > 0 and self._delete_file()
-            self._released |= freed
-            return freed
-
-    def on_last_close(self) -> None:
-        """Called when the last process closes the database. Deletes the reserve file, unless the
-        disk is nearly full: the next process then needs that file's space to open the database."""
-        if self._free_disk_bytes() >= self._full_size:
-            self._delete_file()
-        else:
-            self.restore()
+        """The pending growth that may rely on the reserve's space. The remaining quarter of the
+        reserve is for the consumers' own writes."""
+        return self._target_bytes * 3 // 4
 
     @property
-    def _reserved_bytes(self) -> int:
-        return 0 if self._file is None else _file_size(self._file)
+    def needs_checkpoint(self) -> bool:
+        """Whether the disk is low, and the pending growth is more than the reserve can absorb."""
+        return self.is_disk_low and self._pending_growth_bytes > self.max_absorbable_growth_bytes
 
-    def _delete_file(self) -> bool:
-        """Deletes the reserve file, and returns whether there was one."""
-        if self._file is None:
-            return False
-        try:
-            self._file.unlink()
-        except OSError:
-            return False
-        return True
+    def has_room_for_growth(self, growth_bytes: int, *, deleting: bool) -> bool:
+        """Whether a commit may make the database file grow by this much. A commit that is
+        `deleting` data may also use the space that is kept for deletions."""
+        reserved_bytes = self._file.size_bytes()
+        free_bytes = self._disk.free_bytes()
+        kept_bytes = 0 if deleting else min(_KEPT_FOR_DELETIONS_BYTES, self._target_bytes // 2)
+        return growth_bytes <= min(
+            reserved_bytes + free_bytes // _COPIES_ON_DISK,
+            reserved_bytes + free_bytes - kept_bytes,
+            self._disk.bytes_below_size_limit() - kept_bytes,
+        )
 
-    def _free_disk_bytes(self) -> int:
-        return self._disk()[1]
+    def would_keep_half_of_reserve(self, growth_bytes: int) -> bool:
+        """Whether half of the reserve's space would remain after this growth. A job's large result
+        or error is stored only then."""
+        wal_bytes = self._disk.wal_bytes()  # counts as available, because the WAL can be truncated
+        available_bytes = min(
+            self._free_and_reserved_bytes() + wal_bytes, self._disk.bytes_below_size_limit()
+        )
+        return available_bytes - growth_bytes >= self._target_bytes // 2
 
-    def _bytes_below_size_limit(self) -> int:
-        """Returns how much the database can grow before it reaches the process's file size
-        limit."""
-        if self._database is None or self._file_size_limit == sys.maxsize:
-            return sys.maxsize
-        return self._file_size_limit - _file_size(self._database)
+    # Releasing and restoring the reserve file
 
-    def _disk(self) -> tuple[int, int]:
-        """Returns the disk's total and free bytes, or `sys.maxsize` for both if they are
-        unknown."""
-        try:
-            total, free = _usage(self._file.parent) if self._file else (0, 0)
-        except OSError as error:
-            reraise_if_interrupt(error)
-            total = free = 0
-        return (total, free) if total else (sys.maxsize, sys.maxsize)
+    def release(self) -> bool:
+        """Deletes the reserve file, so that consumers get its space. Returns whether that freed any
+        space."""
+        with self._file_lock:
+            freed_space = self._file.size_bytes() > 0 and self._file.delete()
+            if freed_space:
+                self._is_released = True
+            return freed_space
 
+    def restore(self) -> None:
+        """Restores the reserve file, or as much of it as fits on the disk."""
+        self.largest_refused_send_bytes = 0
+        with self._file_lock:
+            current_bytes = self._file.size_bytes()
+            possible_bytes = current_bytes + self._disk.free_bytes() - _NEVER_ALLOCATED_BYTES
+            new_bytes = min(self._target_bytes, possible_bytes)
+            if current_bytes >= self._target_bytes:  # another process might have restored it
+                self._is_released = False
+            if new_bytes > current_bytes:
+                try:
+                    self._file.extend_to(new_bytes)
+                    self._is_released = False
+                    self.creation_error = ""
+                except OSError as error:
+                    self._file.delete()
+                    disk_is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+                    self.creation_error = "" if disk_is_full else str(error)
+        self.measure_disk(self._pending_growth_bytes)
 
-def _file_size(file: Path) -> int:
-    try:
-        return os.stat(file).st_size
-    except OSError as error:
-        reraise_if_interrupt(error)
-        return 0
+    @property
+    def is_depleted(self) -> bool:
+        """Whether the disk has too little space to restore the whole reserve file."""
+        return self._free_and_reserved_bytes() < self._target_bytes
 
+    def reserve_pending_growth(self) -> None:
+        """Extends the reserve file to the size of the pending growth. This holds the space for the
+        next checkpoint, which the WAL could otherwise take first."""
+        with self._file_lock:
+            wanted_bytes = min(self._pending_growth_bytes, self._target_bytes)
+            if not self.creation_error and self._file.size_bytes() < wanted_bytes:
+                with suppress(OSError):
+                    self._file.extend_to(wanted_bytes)
 
-def _usage(folder: Path) -> tuple[int, int]:
-    """Returns the total and free bytes. Linux avoids `shutil`, which is slow to import, but macOS
-    needs it to measure large disks."""
-    if sys.platform == "linux":
-        disk = os.statvfs(folder)
-        return disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize
-    total, _, free = shutil.disk_usage(folder)
-    return total, free
-
-
-def _process_file_size_limit() -> int:
-    """Returns this process's file size limit, or `sys.maxsize` if there is none."""
-    if sys.platform == "win32":
-        limit = -1
-    else:
-        limit = resource.getrlimit(resource.RLIMIT_FSIZE)[0]
-    return sys.maxsize if limit < 0 else limit
-
-
-def _allocate(database: Path, size: int) -> None:
-    """Extends the reserve file with real blocks, not a sparse range. Raises OSError."""
-    with CompanionFile(database, _SUFFIX) as file:
-        if hasattr(os, "posix_fallocate"):
-            os.posix_fallocate(file.descriptor, 0, size)
+    def on_last_close(self) -> None:
+        """Deletes the reserve file when the last process closes the database. On a nearly full disk
+        the file stays, because the next process will need its space to open the database."""
+        if self._disk.free_bytes() >= self._target_bytes:
+            self._file.delete()
         else:
-            for at in range(file.size, size, _WRITE_CHUNK_BYTES):
-                file.write(bytes(min(size - at, _WRITE_CHUNK_BYTES)), at)
+            self.restore()

@@ -1,4 +1,8 @@
-"""Applies migrations to a file, and records them in its *ledger*, the table `mqlite_ledger`."""
+"""Applies migrations to a database file, and records them in its ledger, the table `mqlite_ledger`.
+
+A migration's `version` is its number, counted from 1. `SCHEMA_VERSION` is a separate value, which
+is stored in the table `mqlite_meta`.
+"""
 
 from __future__ import annotations
 
@@ -46,55 +50,57 @@ def upgrade_on_open(
     is_only_process: bool,
     logger: logging.Logger,
 ) -> tuple[Migration, ...]:
-    """Migrates a file that is being opened, and logs a warning if that upgrades an existing
-    database. `is_only_process` means that no other process has the file open.
+    """Applies and returns the migrations that a file lacks. Logs a warning if that upgrades an
+    existing database. `location` names the file in messages.
 
-    Raises Unavailable, or DatabaseLocked if migrations are missing and this process is not alone.
+    Raises Unavailable, or DatabaseLocked if migrations are missing while another process has the
+    file open.
     """
     try:
-        if not is_only_process and retry_while_busy(lambda: _missing(connection)):
+        if not is_only_process and retry_while_busy(lambda: _find_missing_migrations(connection)):
             raise DatabaseLocked(
-                f"an older version of mqlite has {location} open, and it must be upgraded: stop all of "
-                "that version's processes first"
+                f"an older version of mqlite has {location} open, and it must be upgraded: stop "
+                "all of that version's processes first"
             )
         applied = retry_while_busy(lambda: apply_missing_migrations(connection, clock.now()))
     except sqlite3.Error as error:
-        raise_if_database_failure(
-            error, str(location)
-        )  # raises Unavailable if the database has failed
+        raise_if_database_failure(error, str(location))
         raise
-    if applied and (previous_version := applied[0].version - 1):  # 0 for a new database
+    is_upgrade = bool(applied) and applied[0].version > 1  # otherwise the database is new
+    if is_upgrade:
         logger.warning(
             "%s was upgraded from migration %d to %d: earlier versions no longer open it",
             location,
-            previous_version,
+            applied[0].version - 1,
             applied[-1].version,
         )
     return applied
 
 
-def _missing(connection: sqlite3.Connection) -> tuple[Migration, ...]:
+def _find_missing_migrations(connection: sqlite3.Connection) -> tuple[Migration, ...]:
     if "mqlite_ledger" not in read_schema(connection):
         return load_migrations()
-    return load_migrations()[len(connection.execute(SELECT_APPLIED).fetchall()) :]
+    applied_count = len(connection.execute(SELECT_APPLIED).fetchall())
+    return load_migrations()[applied_count:]
 
 
 def apply_missing_migrations(connection: sqlite3.Connection, now: int) -> tuple[Migration, ...]:
     """Applies the missing migrations and returns them. They share one transaction, so that after a
     failure the earlier version can still open the file. Raises sqlite3.Error."""
-    missing = _missing(connection)
+    missing = _find_missing_migrations(connection)
     if not missing:
         return ()
     try:
         # `executescript` commits any open transaction first, so the BEGIN must be in the script.
-        connection.executescript(f"BEGIN IMMEDIATE; {CREATE_LEDGER_TABLES} {_script(missing)}")
+        connection.executescript(
+            f"BEGIN IMMEDIATE; {CREATE_LEDGER_TABLES} {_build_migration_script(missing)}"
+        )
         connection.executemany(
             INSERT_APPLIED, [(each.version, each.name, each.checksum, now) for each in missing]
         )
         connection.execute(INSERT_VERSION, (SCHEMA_VERSION,))
-        connection.execute(
-            _INSERT_DIGEST, (schema_digest(read_schema(connection), len(load_migrations())),)
-        )
+        digest = schema_digest(read_schema(connection), len(load_migrations()))
+        connection.execute(_INSERT_DIGEST, (digest,))
         connection.execute("COMMIT")
     except BaseException:
         if connection.in_transaction:
@@ -103,7 +109,7 @@ def apply_missing_migrations(connection: sqlite3.Connection, now: int) -> tuple[
     return missing
 
 
-def _script(missing: tuple[Migration, ...]) -> str:
+def _build_migration_script(missing: tuple[Migration, ...]) -> str:
     """Returns the SQL that applies these migrations.
 
     A new database gets the final tables directly. A process derives them once, by running the
@@ -111,8 +117,8 @@ def _script(missing: tuple[Migration, ...]) -> str:
     suites that create a database for each test.
     """
     if missing[0].version == 1:
-        # Leave out the tables of `CREATE_LEDGER_TABLES`, which `apply_missing_migrations` creates itself.
-        ledger_tables = _schema_after(())
+        # Leave out the ledger's own tables, which the caller creates.
+        ledger_tables = _schema_after(migrations=())
         return "".join(
             f"{sql};" for name, sql in _schema_after(missing).items() if name not in ledger_tables
         )
@@ -124,25 +130,28 @@ def read_schema(connection: sqlite3.Connection) -> dict[str, str]:
     return dict(connection.execute(_SELECT_SCHEMA))
 
 
-def schema_digest(found: Mapping[str, str], applied: int) -> str:
-    """Returns a digest of `found`, the result of `read_schema`, and of `applied`, the number of applied
-    migrations. Each upgrade stores this digest. While it still matches, opening the file can skip
-    the slow comparison with `expected_schema`."""
-    return sha256_hex(repr((applied, sorted(found.items()))))
+def schema_digest(schema: Mapping[str, str], migration_count: int) -> str:
+    """Returns a digest of a result of `read_schema` and the number of applied migrations.
+
+    Each upgrade stores this digest. While it still matches, opening the file can skip the slow
+    comparison with `expected_schema`.
+    """
+    return sha256_hex(repr((migration_count, sorted(schema.items()))))
 
 
-def expected_schema(version: int) -> dict[str, str]:
-    """Returns what `read_schema` should find after the first `version` migrations."""
-    return _schema_after(load_migrations()[:version])
+def expected_schema(migration_count: int) -> dict[str, str]:
+    """Returns what `read_schema` should find after this many migrations."""
+    return _schema_after(load_migrations()[:migration_count])
 
 
 @cache
-def _schema_after(applied: tuple[Migration, ...]) -> dict[str, str]:
-    """Returns the definitions that these migrations produce, by running them in memory."""
+def _schema_after(migrations: tuple[Migration, ...]) -> dict[str, str]:
+    """Returns the definitions of the ledger's own tables and of what these migrations create, by
+    running them in memory."""
     connection = sqlite3.Connection(":memory:", isolation_level=None)
     try:
         connection.executescript(CREATE_LEDGER_TABLES)
-        for migration in applied:
+        for migration in migrations:
             connection.executescript(migration.script)
         return read_schema(connection)
     finally:

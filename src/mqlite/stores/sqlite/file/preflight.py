@@ -1,4 +1,8 @@
-"""Inspects a file before the first write, and refuses one that this version must not open."""
+"""Inspects a database file before the first write, and refuses one that this version must not open.
+
+A file is refused if it belongs to another program or to a newer mqlite. It is also refused if its
+schema does not match its ledger, the table that records the applied migrations.
+"""
 
 from __future__ import annotations
 
@@ -21,15 +25,16 @@ from mqlite.stores.sqlite.location import SqliteLocation
 
 MIN_SQLITE_VERSION: Final = (3, 37, 0)
 
-_TABLES: Final = "SELECT name FROM sqlite_master WHERE type = 'table'"
 GO_TABLES: Final = frozenset({"meta", "queues", "messages", "subscriptions"})
 """The tables that identify a file of the Go program mqlite."""
-_GO_VERSION: Final = "SELECT value FROM meta WHERE key = 'schema_version'"
 _BLOCKQUEUE_TABLES: Final = frozenset(
     {"topics", "topic_subscribers", "messages", "message_deliveries", "schema_migrations"}
 )
 """The tables that identify a file of BlockQueue, another message queue written in Go."""
-_OUR_VERSION: Final = "SELECT value FROM mqlite_meta WHERE key = 'schema_version'"
+
+_SELECT_TABLES: Final = "SELECT name FROM sqlite_master WHERE type = 'table'"
+_SELECT_GO_SCHEMA_VERSION: Final = "SELECT value FROM meta WHERE key = 'schema_version'"
+_SELECT_SCHEMA_VERSION: Final = "SELECT value FROM mqlite_meta WHERE key = 'schema_version'"
 
 
 class GoDatabaseError(SchemaMismatch):
@@ -68,7 +73,7 @@ def check_file(
 ) -> None:
     """Raises SchemaMismatch if the file must not be opened, or Unavailable if it cannot be read.
 
-    With `allow_unfinished_copy`, the target of an interrupted `mqlite copy` is accepted, so that the copy can
+    `allow_unfinished_copy` accepts the target of an interrupted `mqlite copy`, so that the copy can
     be resumed. `in_use` means that other processes may be writing to the file.
     """
     path = location.path
@@ -78,7 +83,7 @@ def check_file(
         uri = location.uri(mode="ro") if in_use else _inspection_uri(location, path)
         connection = sqlite3.Connection(uri, uri=True, isolation_level=None)
         try:
-            _check(connection, path, allow_unfinished_copy)
+            _check_tables(connection, path, allow_unfinished_copy)
         finally:
             connection.close()
     except sqlite3.Error as error:
@@ -87,7 +92,7 @@ def check_file(
                 f"{path} is not an SQLite database, or is encrypted or damaged: give another path,"
                 " or restore it from a backup"
             ) from None
-        raise_if_database_failure(error, str(path))  # raises Unavailable if the database has failed
+        raise_if_database_failure(error, str(path))
         raise
 
 
@@ -100,15 +105,15 @@ def _inspection_uri(location: SqliteLocation, path: Path) -> str:
       log and its index, as it would even for a reader.
     """
     for suffix, mode in (("-wal", "ro"), ("-journal", "rw")):
-        side = path.with_name(path.name + suffix)
-        if side.exists() and side.stat().st_size:
+        log_file = path.with_name(path.name + suffix)
+        if log_file.exists() and log_file.stat().st_size:
             return location.uri(mode=mode)
     return location.uri(mode="ro", immutable=1)
 
 
-def _check(connection: sqlite3.Connection, path: Path, unfinished: bool) -> None:
-    tables = {name for (name,) in connection.execute(_TABLES)}
-    if UNFINISHED_COPY_TABLE in tables and not unfinished:
+def _check_tables(connection: sqlite3.Connection, path: Path, allow_unfinished_copy: bool) -> None:
+    tables = {name for (name,) in connection.execute(_SELECT_TABLES)}
+    if UNFINISHED_COPY_TABLE in tables and not allow_unfinished_copy:
         raise unfinished_copy_error(path)
     if "mqlite_ledger" in tables:
         _check_ledger(connection, path)
@@ -118,7 +123,7 @@ def _check(connection: sqlite3.Connection, path: Path, unfinished: bool) -> None
             "backup, or give another path"
         )
     elif tables >= GO_TABLES:
-        _check_not_go(connection, path)
+        _refuse_go_database(connection, path)
     elif tables >= _BLOCKQUEUE_TABLES:
         raise SchemaMismatch(
             f"{path} belongs to BlockQueue, whose database cannot be read: drain it there, and "
@@ -126,58 +131,63 @@ def _check(connection: sqlite3.Connection, path: Path, unfinished: bool) -> None
         )
 
 
-def _check_not_go(connection: sqlite3.Connection, path: Path) -> None:
-    """Raises GoFile if the file records a schema version as the Go program does. Without one, the
-    tables are an application's that happen to have the same names."""
-    rows = _rows(connection, _GO_VERSION)
+def _refuse_go_database(connection: sqlite3.Connection, path: Path) -> None:
+    """Raises GoDatabaseError if the file records a schema version as the Go program does. Without
+    one, the tables are an application's that happen to have the same names."""
+    rows = _rows_or_empty(connection, _SELECT_GO_SCHEMA_VERSION)
     if rows:
         raise GoDatabaseError(path, rows[0][0])
 
 
 def _check_ledger(connection: sqlite3.Connection, path: Path) -> None:
-    """Checks the *ledger*, the table of applied migrations, and that the schema matches it."""
+    """Checks that the ledger lists this package's migrations, and that the schema matches it."""
     known = load_migrations()
-    applied = _rows(connection, migration_ledger.SELECT_APPLIED)
+    applied = _rows_or_empty(connection, migration_ledger.SELECT_APPLIED)
     expected = [(each.version, each.name, each.checksum) for each in known]
-    if len(applied) > len(known) or (applied and applied[-1][0] > known[-1].version):
-        raise SchemaMismatch(
-            f"{path} was written by a newer version of this package (migration {applied[-1][0]}, this "
-            f"one knows {known[-1].version}): upgrade the package"
-        )
+    if applied:
+        last_number, _name, _checksum = applied[-1]
+        if len(applied) > len(known) or last_number > known[-1].version:
+            raise SchemaMismatch(
+                f"{path} was written by a newer version of this package (migration {last_number}, "
+                f"this one knows {known[-1].version}): upgrade the package"
+            )
     if applied != expected[: len(applied)] or not applied:
+        found = [(number, name) for number, name, _checksum in applied]
         raise SchemaMismatch(
             f"the migrations recorded in {path} do not match this package (found "
-            f"{[row[:2] for row in applied]}): the ledger is altered or incomplete. Restore the file "
+            f"{found}): the ledger is altered or incomplete. Restore the file "
             "from a backup"
         )
-    _check_version(connection, path)
+    _check_schema_version(connection, path)
     actual_schema = migration_ledger.read_schema(connection)
-    recorded_digest = _rows(connection, migration_ledger.SELECT_DIGEST)
+    recorded_digest = _rows_or_empty(connection, migration_ledger.SELECT_DIGEST)
     # If the stored digest matches, the slow comparison is not needed.
     if recorded_digest != [(migration_ledger.schema_digest(actual_schema, len(applied)),)]:
-        _check_schema(actual_schema, len(applied), path)
+        _check_definitions(actual_schema, len(applied), path)
 
 
-def _check_schema(present: Mapping[str, str], applied: int, path: Path) -> None:
-    """Compares the definitions that are `present` with those that the recorded migrations create.
-    `applied` is the number of those migrations."""
-    expected = migration_ledger.expected_schema(applied)
+def _check_definitions(actual: Mapping[str, str], migration_count: int, path: Path) -> None:
+    """Compares the `actual` definitions of tables and indexes with those that the first
+    `migration_count` migrations create."""
+    expected = migration_ledger.expected_schema(migration_count)
     latest = migration_ledger.expected_schema(len(load_migrations()))
-    if from_later_migrations := sorted((latest.keys() - expected.keys()) & present.keys()):
+    from_later_migrations = sorted((latest.keys() - expected.keys()) & actual.keys())
+    if from_later_migrations:
         raise SchemaMismatch(
-            f"{path} has the table or index {from_later_migrations[0]}, but the last migration recorded in it is"
-            f" {applied}: the ledger is incomplete. Restore the file from a backup"
+            f"{path} has the table or index {from_later_migrations[0]}, but the last migration "
+            f"recorded in it is {migration_count}: the ledger is incomplete. Restore the file from "
+            "a backup"
         )
     for name, sql in expected.items():
-        if present.get(name) != sql:
-            state = "altered" if name in present else "missing"
+        if actual.get(name) != sql:
+            state = "altered" if name in actual else "missing"
             raise SchemaMismatch(
                 f"in {path} the table or index {name} is {state}: restore the file from a backup"
             )
 
 
-def _check_version(connection: sqlite3.Connection, path: Path) -> None:
-    rows = _rows(connection, _OUR_VERSION)
+def _check_schema_version(connection: sqlite3.Connection, path: Path) -> None:
+    rows = _rows_or_empty(connection, _SELECT_SCHEMA_VERSION)
     if rows != [(SCHEMA_VERSION,)]:
         found = repr(rows[0][0]) if rows else "none"
         raise SchemaMismatch(
@@ -186,7 +196,7 @@ def _check_version(connection: sqlite3.Connection, path: Path) -> None:
         )
 
 
-def _rows(connection: sqlite3.Connection, sql: str) -> list[Row]:
+def _rows_or_empty(connection: sqlite3.Connection, sql: str) -> list[Row]:
     """Runs the query. Returns no rows if its tables or columns do not exist."""
     try:
         return connection.execute(sql).fetchall()

@@ -1,4 +1,4 @@
-"""Transactions that callers hold open, on the queue's connection or their own."""
+"""Transactions that the application holds open, on mqlite's connection or its own."""
 
 from typing import TYPE_CHECKING
 

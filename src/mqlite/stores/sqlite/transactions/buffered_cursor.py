@@ -12,23 +12,27 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Any, Final, Self
 
-from mqlite.stores.sqlite.caller_connections import get_connection_state
+from mqlite.stores.sqlite.connection_state import get_connection_state
 
 _CHUNK_ROWS: Final = 100
-_MEMORY_BYTES: Final = 4 * 1024 * 1024
+_MAX_BYTES_IN_MEMORY: Final = 4 * 1024 * 1024
+_PICKLED: Final = object()
+"""Stands in for a chunk of rows that was written to the temporary file."""
 
 
 class BufferedCursor:
     """Wraps a cursor of `connection`. After `buffer_open_reads`, it returns its remaining rows from
     a buffer."""
 
-    __slots__ = ("__weakref__", "_connection", "_cursor", "_open_cursors", "_rows")
+    __slots__ = ("__weakref__", "_buffered_rows", "_connection", "_cursor", "_open_cursors")
 
     def __init__(self, cursor: Any, connection: sqlite3.Connection) -> None:
-        self._connection, self._cursor = connection, cursor
-        self._rows: Iterator[Any] | None = None
+        self._connection = connection
+        self._cursor = cursor
+        self._buffered_rows: Iterator[Any] | None = None
         """The buffered rows, or None while rows still come from the wrapped cursor."""
         self._open_cursors = get_connection_state(connection).cursors
+        """The connection's cursors that might have unread rows, shared by all of them."""
         if cursor.description:  # only a statement that returns rows has a description
             self._open_cursors.add(self)
 
@@ -72,24 +76,31 @@ class BufferedCursor:
         return row
 
     def fetchone(self) -> Any:
-        return self._cursor.fetchone() if self._rows is None else next(self._rows, None)
+        return (
+            self._cursor.fetchone()
+            if self._buffered_rows is None
+            else next(self._buffered_rows, None)
+        )
 
     def fetchmany(self, size: int | None = None) -> Any:
         size = self._cursor.arraysize if size is None else size
-        return self._cursor.fetchmany(size) if self._rows is None else [*islice(self._rows, size)]
+        return (
+            self._cursor.fetchmany(size)
+            if self._buffered_rows is None
+            else [*islice(self._buffered_rows, size)]
+        )
 
     def fetchall(self) -> Any:
-        return self._cursor.fetchall() if self._rows is None else [*self._rows]
+        return self._cursor.fetchall() if self._buffered_rows is None else [*self._buffered_rows]
 
     def _forget_rows(self) -> None:
-        self._rows = None
+        self._buffered_rows = None
         self._open_cursors.discard(self)
 
-    def _buffer(self) -> None:
+    def _buffer_remaining_rows(self) -> None:
         self._open_cursors.discard(self)
-        self._rows = _spool(self._cursor)
-        # The first `next` makes `_spool` fetch all rows. What it yields is not a row.
-        interrupt = next(self._rows)
+        self._buffered_rows = _fetch_all_then_replay(self._cursor)
+        interrupt = next(self._buffered_rows)
         if interrupt is not None:
             raise interrupt
 
@@ -99,44 +110,45 @@ def buffer_open_reads(connection: sqlite3.Connection, *, except_for: object = No
     keeps the connection on a snapshot."""
     for cursor in [*get_connection_state(connection).cursors]:
         if cursor is not except_for:
-            cursor._buffer()
+            cursor._buffer_remaining_rows()
 
 
-def _spool(cursor: Any) -> Iterator[Any]:
-    """Fetches all rows, into a temporary file if they are large.
+def _fetch_all_then_replay(cursor: Any) -> Iterator[Any]:
+    """Fetches all rows into a buffer, which spills to a temporary file, and then yields them.
 
-    The first item yielded is not a row. It is the interrupt, such as KeyboardInterrupt, that
-    stopped the fetching, or None. The rows follow. If fetching failed, the error is raised after
-    the rows that preceded it.
+    The first `next` does the fetching. Instead of a row, it returns the interrupt (such as
+    KeyboardInterrupt) that stopped the fetching, or None. An error during the fetching is raised
+    after the rows that preceded it, as the cursor itself would have done.
     """
     import pickle
     from tempfile import SpooledTemporaryFile
 
-    # Each entry is a list of rows that could not be pickled, or None for the next list in the file.
-    chunks: list[list[Any] | None] = []
+    chunks: list[Any] = []
     failure: BaseException | None = None
-    remaining = iter(cursor.fetchone, None)
-    with SpooledTemporaryFile(_MEMORY_BYTES) as file:
-        rows: list[Any] = []
+    unread_rows = iter(cursor.fetchone, None)  # `fetchmany` would drop rows at an error
+    with SpooledTemporaryFile(_MAX_BYTES_IN_MEMORY) as file:
+        current_chunk: list[Any] = []
         try:
             while True:
-                rows.extend(islice(remaining, _CHUNK_ROWS))  # `fetchmany` drops rows at an error
-                if not rows:
+                current_chunk.extend(islice(unread_rows, _CHUNK_ROWS))
+                if not current_chunk:
                     break
                 try:
-                    pickled = pickle.dumps(rows)
-                except Exception:  # a row factory or converter may return any object
-                    chunks.append(rows)
+                    pickled = pickle.dumps(current_chunk)
+                except Exception:  # a row factory may return objects that cannot be pickled
+                    chunks.append(current_chunk)
                 else:
                     file.write(pickled)
-                    chunks.append(None)
-                rows = []
+                    chunks.append(_PICKLED)
+                current_chunk = []
         except BaseException as error:
             failure = error
-        yield None if isinstance(failure, Exception) else failure
+        interrupt = None if isinstance(failure, Exception) else failure
+        yield interrupt
+
         file.seek(0)
         for chunk in chunks:
-            yield from chunk or pickle.load(file)
-        yield from rows
+            yield from pickle.load(file) if chunk is _PICKLED else chunk
+        yield from current_chunk  # has rows only after a failure
     if failure is not None:
         raise failure

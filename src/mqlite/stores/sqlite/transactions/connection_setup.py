@@ -1,4 +1,4 @@
-"""`mqlite.configure`: sets up an application's connections to share a database file with mqlite.
+"""Implements `mqlite.configure`, which lets an application's connections share a file with mqlite.
 
 A transaction that has read cannot write once another connection has committed. But a transaction
 that takes the write lock at its start blocks all writers, even while it only reads. So a configured
@@ -14,70 +14,78 @@ from typing import Any, Final
 from mqlite.errors import InvalidArgument
 from mqlite.stores.sqlite.caller_connections import (
     adapt_connection,
-    get_connection_state,
     main_database_path,
-    mark_engine_configured,
     submit_to_aiosqlite_thread,
 )
+from mqlite.stores.sqlite.connection_state import get_connection_state, mark_engine_configured
 from mqlite.stores.sqlite.transactions import django_setup, outbox
 from mqlite.stores.sqlite.transactions.buffered_cursor import BufferedCursor, buffer_open_reads
+from mqlite.stores.sqlite.transactions.django_write_lock import AliasContext, AtomicLock
 from mqlite.stores.sqlite.transactions.statement_kinds import WRITE_STATEMENT_PATTERN, only_reads
 from mqlite.stores.transactions.orm import class_packages_of, driver_connection_of
 
-BUSY_TIMEOUT_MS: Final = 5000
-
-_INCREMENTAL: Final = 2
-"""The number that `PRAGMA auto_vacuum` returns for the mode INCREMENTAL."""
+_MIN_BUSY_TIMEOUT_MS: Final = 5000
+_AUTO_VACUUM_INCREMENTAL: Final = 2
+_LEGACY_TRANSACTION_CONTROL: Final = -1
+"""`sqlite3.LEGACY_TRANSACTION_CONTROL`, which Python 3.11 lacks."""
 
 
 def configure(connection: Any) -> None:
-    """See `mqlite.configure`."""
+    """Configures a SQLAlchemy engine or connection, or a connection of aiosqlite, Django or
+    `sqlite3`."""
     packages = class_packages_of(connection)
     if "sqlalchemy" in packages and hasattr(connection, "dialect"):
         _configure_engine(getattr(connection, "sync_engine", connection).engine)
     elif "aiosqlite" in packages:
-        # `submit_to_aiosqlite_thread` calls `_prepare` on aiosqlite's thread, with the underlying `sqlite3` connection.
         submit_to_aiosqlite_thread(connection, _prepare)
-    elif "django" in packages:
-        _prepare(adapt_connection(connection).connection)
-        django_setup.install_lock_wrapper(connection, "first_write")
     else:
-        _prepare(adapt_connection(connection).connection)
+        _configure_underlying_connection(connection)
+        if "django" in packages:
+            django_setup.install_lock_wrapper(connection, mode="first_write")
 
 
 def configure_app_locking(
-    connection: Any, lock: django_setup.AtomicLock, aliases: django_setup.AliasContext
+    django_connection: Any, lock_mode: AtomicLock, alias_context: AliasContext
 ) -> None:
-    """Sets up a Django connection for mqlite's Django app. If the project has called `configure` on
-    the connection, the locking mode of that call takes precedence over `lock`."""
+    """Configures a connection on behalf of mqlite's Django app. If the project has called
+    `configure` on the connection, the mode of that call takes precedence over `lock_mode`."""
+    _configure_underlying_connection(django_connection)
+    django_setup.install_lock_wrapper(django_connection, lock_mode, alias_context)
+
+
+def _configure_underlying_connection(connection: Any) -> None:
     _prepare(adapt_connection(connection).connection)
-    django_setup.install_lock_wrapper(connection, lock, aliases)
 
 
 def _prepare(connection: Any) -> None:
-    """Sets up a `sqlite3` connection: BEGIN IMMEDIATE before the first write, write-ahead logging
-    without checkpoints of its own, and a busy timeout."""
+    """Configures a `sqlite3` connection."""
     get_connection_state(connection).is_configured = True
+    _begin_transactions_at_first_write(connection)
+    cursor = sqlite3.Cursor(connection)
+    with suppress(sqlite3.OperationalError):  # fails during a transaction on any connection
+        # mqlite needs auto-vacuum, which must be set before any connection creates a table. Setting
+        # it writes to the file even if the value is the same, so check first.
+        if cursor.execute("PRAGMA auto_vacuum").fetchall() != [(_AUTO_VACUUM_INCREMENTAL,)]:
+            cursor.execute("PRAGMA auto_vacuum = INCREMENTAL")
+        cursor.execute("PRAGMA journal_mode = WAL")
+    # Leave checkpoints of the write-ahead log (WAL) to mqlite. Some SQLite versions can lose pages
+    # if two connections write and checkpoint.
+    cursor.execute("PRAGMA wal_autocheckpoint = 0")
+    with suppress(InvalidArgument):  # a database in memory has no path
+        outbox.watch_wal_size(main_database_path(connection))
+    cursor.execute("PRAGMA busy_timeout")
+    if cursor.fetchone()[0] < _MIN_BUSY_TIMEOUT_MS:
+        cursor.execute(f"PRAGMA busy_timeout = {_MIN_BUSY_TIMEOUT_MS}")
+
+
+def _begin_transactions_at_first_write(connection: Any) -> None:
     # With `autocommit=False` a transaction is always open, and `isolation_level` has no effect. So
     # switch to the legacy mode, but only if nothing was written, because the switch commits.
     if getattr(connection, "autocommit", None) is False and not connection.total_changes:
         connection.autocommit = True  # ends the transaction that `autocommit=False` keeps open
-        connection.autocommit = -1  # sqlite3.LEGACY_TRANSACTION_CONTROL
-    if connection.isolation_level is not None:
+        connection.autocommit = _LEGACY_TRANSACTION_CONTROL
+    if connection.isolation_level is not None:  # with None, `sqlite3` begins no transactions
         connection.isolation_level = "IMMEDIATE"
-    cursor = sqlite3.Cursor(connection)
-    with suppress(sqlite3.OperationalError):  # fails during a transaction on any connection
-        # mqlite needs auto-vacuum, which must be set before any connection creates a table.
-        if cursor.execute("PRAGMA auto_vacuum").fetchall() != [(_INCREMENTAL,)]:
-            # Setting it writes to the file even if the value is the same, hence the check.
-            cursor.execute("PRAGMA auto_vacuum = INCREMENTAL")
-        cursor.execute("PRAGMA journal_mode = WAL")
-    cursor.execute("PRAGMA wal_autocheckpoint = 0")
-    with suppress(InvalidArgument):  # a database in memory
-        outbox.watch_wal_size(main_database_path(connection))
-    cursor.execute("PRAGMA busy_timeout")
-    if cursor.fetchone()[0] < BUSY_TIMEOUT_MS:
-        cursor.execute(f"PRAGMA busy_timeout = {BUSY_TIMEOUT_MS}")
 
 
 def _configure_engine(engine: Any) -> None:
@@ -87,67 +95,69 @@ def _configure_engine(engine: Any) -> None:
         raise InvalidArgument(f"the engine is for {engine.dialect.name}, not for SQLite")
     mark_engine_configured(engine)
     for name, listener in (
-        ("engine_connect", _connected),
-        ("before_cursor_execute", _before_statement),
-        ("after_cursor_execute", _after_statement),
+        ("engine_connect", _configure_on_checkout),
+        ("before_cursor_execute", _prepare_for_write),
+        ("after_cursor_execute", _buffer_query_rows),
     ):
         if not event.contains(engine, name, listener):
             event.listen(engine, name, listener)
 
 
-def _connected(connection: Any) -> None:
-    """Prepares a connection when it is checked out. The pool's "connect" event would miss
-    connections that were created before the engine was configured."""
-    if "mqlite" in connection.info:  # `info` lives as long as the driver's connection
+def _configure_on_checkout(connection: Any) -> None:
+    """Configures a SQLAlchemy connection when it is first checked out. The pool's "connect" event
+    would miss connections that were created before the engine was configured."""
+    if "mqlite" in connection.info:  # already configured; `info` outlives a checkout
         return
-    driver = driver_connection_of(connection)
+    raw_connection = driver_connection_of(connection)
     try:
-        if "aiosqlite" in class_packages_of(driver):
+        if "aiosqlite" in class_packages_of(raw_connection):
             connection.connection.dbapi_connection.run_async(
-                lambda _: submit_to_aiosqlite_thread(driver, _prepare)
+                lambda _: submit_to_aiosqlite_thread(raw_connection, _prepare)
             )
         else:
-            _prepare(adapt_connection(driver).connection)
+            _prepare(adapt_connection(raw_connection).connection)
     except BaseException:  # such as a canceled task; the caller cannot return it to the pool
         connection.close()
         raise
     connection.info["mqlite"] = "prepared"
 
 
-def _before_statement(
+def _prepare_for_write(
     connection: Any, cursor: Any, statement: str, parameters: Any, context: Any, many: bool
 ) -> None:
-    """Before a SQLAlchemy statement that starts writing: fetches unread rows, checkpoints a large
-    write-ahead log, and takes the write lock."""
-    driver = driver_connection_of(connection)
-    if driver.in_transaction:
+    """Runs before each SQLAlchemy statement. Before a transaction's first write, it fetches unread
+    rows, checkpoints a large WAL, and takes the write lock."""
+    raw_connection = driver_connection_of(connection)
+    if raw_connection.in_transaction:
         return
     # SQLAlchemy omits FOR UPDATE from SQLite's SQL, so look for it in the statement object.
-    for_update = getattr(context.invoked_statement, "_for_update_arg", None) is not None
-    if for_update or not only_reads(statement):
-        if isinstance(driver, sqlite3.Connection):
-            buffer_open_reads(driver)
-            outbox.checkpoint_large_logs()
-        else:  # an event loop must not wait for the disk
-            outbox.checkpoint_large_logs(in_background=True)
-    if driver.isolation_level is not None and (
-        for_update or WRITE_STATEMENT_PATTERN.match(statement)
-    ):
+    is_for_update = getattr(context.invoked_statement, "_for_update_arg", None) is not None
+    may_write = is_for_update or not only_reads(statement)
+    if may_write:
+        if isinstance(raw_connection, sqlite3.Connection):
+            buffer_open_reads(raw_connection)
+            outbox.checkpoint_large_wals()
+        else:  # aiosqlite, whose event loop must not wait for the disk
+            outbox.checkpoint_large_wals(in_background=True)
+    # This test is narrower than `may_write`. It leaves out statements such as PRAGMA and VACUUM,
+    # which may not work inside a transaction.
+    needs_transaction = is_for_update or WRITE_STATEMENT_PATTERN.match(statement)
+    if needs_transaction and raw_connection.isolation_level is not None:
         connection.exec_driver_sql("BEGIN IMMEDIATE")
 
 
-def _after_statement(
+def _buffer_query_rows(
     connection: Any, cursor: Any, statement: str, parameters: Any, context: Any, many: bool
 ) -> None:
-    """Buffers a query's rows, because unread rows keep the connection on an old snapshot, from
-    which it cannot write. Streamed results are buffered before the next write, and others
-    immediately."""
+    """Runs after each SQLAlchemy statement. It buffers a query's rows, because unread rows keep the
+    connection on an old snapshot, from which it cannot write. Streamed results are buffered before
+    the next write, and others immediately."""
     from sqlalchemy.engine.cursor import FullyBufferedCursorFetchStrategy
 
-    driver = driver_connection_of(connection)
-    if not (isinstance(driver, sqlite3.Connection) and cursor.description):
+    raw_connection = driver_connection_of(connection)
+    if not (isinstance(raw_connection, sqlite3.Connection) and cursor.description):
         return  # SQLAlchemy buffers the rows of aiosqlite itself
     if {"yield_per", "stream_results"} & context.execution_options.keys():
-        context.cursor = BufferedCursor(cursor, driver)
-    elif not driver.in_transaction:
+        context.cursor = BufferedCursor(cursor, raw_connection)
+    elif not raw_connection.in_transaction:
         context.cursor_fetch_strategy = FullyBufferedCursorFetchStrategy(cursor)

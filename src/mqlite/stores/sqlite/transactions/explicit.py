@@ -1,5 +1,9 @@
-"""`mq.transaction()` on a file: transactions that callers hold open on the writer connection, one
-at a time."""
+"""Implements `mq.transaction()` for SQLite: a transaction that the application holds open.
+
+It runs on the store's only writer connection, and holds that connection's lock until it ends. So
+there is one such transaction at a time, and all other writes wait for it. The base class,
+`BackendTransaction`, has the public methods, and calls the private ones that are defined here.
+"""
 
 from __future__ import annotations
 
@@ -31,22 +35,22 @@ LONG_TRANSACTION_S: Final = 1.0
 
 
 class SqliteTransaction(BackendTransaction):
-    """A transaction that the application has opened. Until it ends, it holds the *writer lock*,
-    which guards this process's writer connection. `give_back` releases that lock, even if a signal
-    handler raises."""
+    """A transaction on the writer connection, whose lock `lock_handle` already holds."""
 
     def __init__(
-        self, source: SqliteTransactionFactory, lock_handle: TransactionLockHandle, deadline: float
+        self, factory: SqliteTransactionFactory, lock_handle: TransactionLockHandle, deadline: float
     ) -> None:
-        super().__init__(source.store, source.meter)
-        self.connection = source.connection
+        super().__init__(factory.store, factory.meter)
+        self.connection = factory.connection
+        # The base class calls this to release the lock, which works even if a signal handler
+        # raises.
         self.release_resources = lock_handle.undo_and_release
-        self._enforce_checks = source.enforce_checks
-        self._committer = source.committer
-        self._logger = source.logger
+        self._enable_check_constraints = factory.enable_check_constraints
+        self._committer = factory.committer
+        self._logger = factory.logger
         self._lock_handle = lock_handle
-        self._cursors: list[sqlite3.Cursor] = []
-        self._reported = False
+        self._app_cursors: list[sqlite3.Cursor] = []
+        self._has_warned = False
         try:
             self._committer.begin(deadline)
         except BaseException as error:
@@ -58,52 +62,52 @@ class SqliteTransaction(BackendTransaction):
         return self._lock_handle.held
 
     @property
-    def held_s(self) -> float:
-        """How long the transaction has been open, in seconds."""
+    def open_for_s(self) -> float:
         return perf_counter() - self._began
 
     @property
-    def is_long(self) -> bool:
-        """Whether the transaction has been open for at least `LONG_TRANSACTION_S`."""
-        return self.is_open and self.held_s >= LONG_TRANSACTION_S
+    def is_open_too_long(self) -> bool:
+        return self.is_open and self.open_for_s >= LONG_TRANSACTION_S
 
     def warn_if_open_too_long(self) -> None:
         """Logs a warning, once, if the transaction has been open too long."""
-        if self.is_long and not self._reported:
-            self._reported = True
+        if self.is_open_too_long and not self._has_warned:
+            self._has_warned = True
             self._logger.warning(
-                "a transaction has been open for %.1f s; nothing else can be written", self.held_s
+                "a transaction has been open for %.1f s; nothing else can be written",
+                self.open_for_s,
             )
 
     def _run(self, operation: Operation[T]) -> T:
         try:
             return self._committer.run_in_open_transaction(operation)
         except TransactionLost as lost:
+            # After this error, undoing only the operation is not enough.
             cause = lost.__cause__
             assert cause is not None
             self._abort(cause)
-            raise as_unavailable_error(cause) or cause from None
+            raise (as_unavailable_error(cause) or cause) from None
         except sqlite3.Error as error:
             raise_if_database_failure(error)
             raise
 
     def _execute(self, sql: str, parameters: Parameters) -> sqlite3.Cursor:
-        self._enforce_checks()
+        self._enable_check_constraints()
         cursor = self.connection.execute(sql, parameters)
-        if cursor.description is not None:
-            self._cursors.append(cursor)
+        if cursor.description is not None:  # the statement returns rows
+            self._app_cursors.append(cursor)
         return cursor
 
     def executemany(self, sql: str, rows: Iterable[Parameters]) -> sqlite3.Cursor:
         self._check_open()
-        self._enforce_checks()
+        self._enable_check_constraints()
         return self.connection.executemany(sql, rows)
 
-    def _commit(self, last: Operation[None] | None) -> Sequence[Effect]:
+    def _commit(self, last_operation: Operation[None] | None) -> Sequence[Effect]:
         self._close_cursors()
-        if last is not None:
-            self._run(last)
-        self._committer.commit()  # this publishes the effects, so none are left to return
+        if last_operation is not None:
+            self._run(last_operation)
+        self._committer.commit()  # also publishes the effects (wake-ups), so we return none
         self.warn_if_open_too_long()
         return ()
 
@@ -115,19 +119,20 @@ class SqliteTransaction(BackendTransaction):
         self.warn_if_open_too_long()
 
     def _close_cursors(self) -> None:
-        """Closes the caller's cursors. An unfinished SELECT would keep its snapshot after the
+        """Closes the application's cursors. An unfinished SELECT would keep its snapshot after the
         transaction, and hide later commits."""
-        while self._cursors:
-            self._cursors.pop().close()
+        while self._app_cursors:
+            self._app_cursors.pop().close()
 
     def _external_end_cause(self) -> str | None:
-        # `has_partial_operation` means that an interrupt may have left half of an operation in the transaction.
+        """Describes what has ended the transaction unexpectedly, or returns None."""
+        # If an interrupt has left half of an operation in it, the transaction cannot continue.
         ended = not self.connection.in_transaction or self._committer.has_partial_operation
         return "an SQL statement or an error" if ended else None
 
 
 class SqliteTransactionFactory:
-    """Opens the transactions of one store. `current` is the latest, which may have ended."""
+    """Opens the transactions of one store."""
 
     def __init__(
         self,
@@ -139,6 +144,7 @@ class SqliteTransactionFactory:
         logger: logging.Logger,
     ) -> None:
         self.current: SqliteTransaction | None = None
+        """The latest transaction, which may have ended."""
         self.store = store
         self.committer = committer
         self.connection = connection
@@ -146,18 +152,18 @@ class SqliteTransactionFactory:
         self.meter = meter
         self.logger = logger
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="mqlite-transaction")
-        self._checks_enforced = False
+        self._check_constraints_enabled = False
 
-    def enforce_checks(self) -> None:
+    def enable_check_constraints(self) -> None:
         """Turns CHECK constraints on before the application's own SQL runs; the store skips them
         for its own statements. They then stay on, because each change of this setting recompiles
         all statements."""
-        if not self._checks_enforced:
-            set_ignore_check_constraints(self.connection, False)
-            self._checks_enforced = True
+        if not self._check_constraints_enabled:
+            set_ignore_check_constraints(self.connection, ignore=False)
+            self._check_constraints_enabled = True
 
     def begin(self, deadline: float) -> SqliteTransaction:
-        """Opens a transaction that belongs to the calling context. Raises InTransaction, or
+        """Opens a transaction that belongs to the calling thread or task. Raises InTransaction, or
         Unavailable at the `deadline` (monotonic)."""
         lock_handle = self._writer.new_lock_handle()
         try:
@@ -177,21 +183,21 @@ class SqliteTransactionFactory:
         """Like `begin`, for a task."""
         lock_handle = self._writer.new_lock_handle()
         await self._writer.acquire_lock_async(lock_handle, deadline)
-        transaction = await HeldAsyncTransaction.begin(
+        async_wrapper = await HeldAsyncTransaction.begin(
             self._executor, lambda: self._begin(lock_handle, deadline)
         )
-        transaction.transaction.attach_to_context()
-        return transaction
+        async_wrapper.transaction.attach_to_context()
+        return async_wrapper
 
     def _begin(self, lock_handle: TransactionLockHandle, deadline: float) -> SqliteTransaction:
         self.current = SqliteTransaction(self, lock_handle, deadline)
         return self.current
 
     def warn_if_open_too_long(self) -> TransactionPlan[None]:
-        """A maintenance pass that logs a transaction that has been open too long."""
+        """A periodic maintenance task, which logs a transaction that has been open too long."""
         if self.current is not None:
             self.current.warn_if_open_too_long()
-        yield from ()
+        yield from ()  # a maintenance task is a generator, but this one has no database work
 
     def shutdown(self) -> None:
         """Waits for the pending calls of async transactions, and refuses further ones."""

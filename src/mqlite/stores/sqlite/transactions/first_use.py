@@ -1,10 +1,14 @@
-"""Joins a transaction on a file that this process has not opened, and that may have no queue yet."""
+"""Lets mqlite work inside the application's transaction, on a file that it has not opened yet.
+
+Such a file may still lack mqlite's tables, so this module creates them first. The rest is as in
+`joined.py`.
+"""
 
 from __future__ import annotations
 
 import os
 import sqlite3
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from mqlite.clock import Clock
@@ -24,49 +28,48 @@ from mqlite.stores.sqlite.transactions import joined
 def join(
     connection: Any, clock: Clock, database: str | os.PathLike[str], open_file: Callable[[], object]
 ) -> joined.SqliteJoinedTransaction | joined.AsyncSqliteJoinedTransaction:
-    """Joins the caller's transaction, creating the queue's tables if they are missing.
+    """Returns an object that runs mqlite's operations inside the transaction of `connection`.
 
-    If the transaction has not begun yet, `open_file` creates them. Otherwise `open_file` could wait
-    for the caller's own write lock, so they are created inside the transaction. Raises the same
-    errors as `joined.join`.
+    `open_file` opens the database in the normal way, which creates or upgrades its tables. It is
+    called only if the transaction has not begun yet. Raises the same errors as `joined.join`.
     """
     path = parse_location(database).path
     if path is None:
         raise InvalidArgument("a queue in memory cannot be joined; use mq.transaction()")
 
-    def validate(caller: CallerConnection) -> None:
-        if not (path.exists() and main_database_path(caller.connection).samefile(path)):
-            verify_and_record_database_path(
-                caller, path=path
-            )  # raises the error for a different file
-        if not caller.connection.in_transaction:
+    def create_tables_and_validate(app_connection: CallerConnection) -> None:
+        raw_connection = app_connection.connection
+        is_expected_file = path.exists() and main_database_path(raw_connection).samefile(path)
+        if not is_expected_file:
+            verify_and_record_database_path(app_connection, path)  # raises InvalidArgument
+        if not raw_connection.in_transaction:
             open_file()
-        elif not _has_tables(caller.connection):
-            _create_tables(caller.connection, clock.now())
-        joined.check_schema(caller)
-        if caller.connection.in_transaction and not _is_current(caller.connection):
+        elif not _has_tables(raw_connection):
+            # `open_file` could wait for the application's own write lock.
+            _create_tables(raw_connection, clock.now())
+        joined.check_schema_and_record_path(app_connection)
+        if raw_connection.in_transaction and not _has_all_migrations(raw_connection):
             raise SchemaMismatch(
                 f"{path} must be upgraded, which cannot be done inside a transaction; call"
                 " app.prepare() at startup, or start a worker first"
             )
 
-    return joined.join(connection, clock, validate)
+    return joined.join(connection, clock, create_tables_and_validate)
 
 
 def _create_tables(connection: sqlite3.Connection, now: int) -> None:
-    """Create all tables inside the connection's open transaction. Raises Unavailable."""
-    cursor, statement = sqlite3.Cursor(connection), ""
+    """Runs all migrations inside the connection's open transaction, and records them in the ledger
+    (the table of applied migrations). Raises Unavailable."""
+    cursor = sqlite3.Cursor(connection)
     cursor.execute("SAVEPOINT mqlite_create")
     try:
-        # `executescript` would commit the caller's transaction, so run one statement at a time.
-        for piece in "\n".join(
-            [migration_ledger.CREATE_LEDGER_TABLES, *(each.script for each in load_migrations())]
-        ).split(";"):
-            if sqlite3.complete_statement(statement := f"{statement}{piece};"):
-                cursor.execute(statement).fetchall()
-                statement = ""
-        applied = [(each.version, each.name, each.checksum, now) for each in load_migrations()]
-        cursor.executemany(migration_ledger.INSERT_APPLIED, applied)
+        migrations = load_migrations()
+        scripts = [migration_ledger.CREATE_LEDGER_TABLES, *(each.script for each in migrations)]
+        # `executescript` would commit the transaction, so run one statement at a time.
+        for statement in _split_statements("\n".join(scripts)):
+            cursor.execute(statement).fetchall()
+        ledger_rows = [(each.version, each.name, each.checksum, now) for each in migrations]
+        cursor.executemany(migration_ledger.INSERT_APPLIED, ledger_rows)
         cursor.execute(migration_ledger.INSERT_VERSION, (SCHEMA_VERSION,))
     except BaseException as error:
         if connection.in_transaction:
@@ -79,13 +82,23 @@ def _create_tables(connection: sqlite3.Connection, now: int) -> None:
             cursor.execute("RELEASE mqlite_create")
 
 
-def _is_current(connection: sqlite3.Connection) -> bool:
-    applied = sqlite3.Cursor(connection).execute("SELECT count(*) FROM main.mqlite_ledger")
-    return bool(applied.fetchone()[0] >= len(load_migrations()))
+def _split_statements(script: str) -> Iterator[str]:
+    statement = ""
+    for piece in script.split(";"):
+        statement += f"{piece};"
+        if sqlite3.complete_statement(statement):  # False if the ";" is in a comment or string
+            yield statement
+            statement = ""
+
+
+def _has_all_migrations(connection: sqlite3.Connection) -> bool:
+    cursor = sqlite3.Cursor(connection).execute("SELECT count(*) FROM main.mqlite_ledger")
+    applied_count: int = cursor.fetchone()[0]
+    return applied_count >= len(load_migrations())
 
 
 def _has_tables(connection: sqlite3.Connection) -> bool:
-    """Whether the queue's tables exist. This only compiles a statement, because a read would start
+    """Whether mqlite's tables exist. This only compiles a statement, because a read would start
     a snapshot from which the transaction might be unable to write."""
     try:
         sqlite3.Cursor(connection).execute("EXPLAIN SELECT 1 FROM main.mqlite_ledger").fetchall()

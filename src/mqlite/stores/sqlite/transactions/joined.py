@@ -1,11 +1,8 @@
-"""Runs operations inside a transaction on the application's own connection, a *joined* transaction.
+"""Runs mqlite's operations inside a transaction on the application's own connection.
 
-This takes no lock of the store, and waits for none of its threads. An operation's *effects*, such
-as wake-ups, are written as a row in the same transaction. A process that has opened the database
-with mqlite publishes them after the commit, and a rollback discards them.
-
-A `CallerConnection` describes the application's connection: its `sqlite3` connection, its file, and the
-library through which the application uses it.
+We say that mqlite joins that transaction. This takes none of the store's locks, and waits for none
+of its threads. An operation's effects, such as wake-ups for receivers, are stored as a row in the
+same transaction. After the commit, a process that has opened the database publishes them.
 """
 
 from __future__ import annotations
@@ -24,16 +21,17 @@ from mqlite.stores import effects
 from mqlite.stores.name_cache import NullNameCache
 from mqlite.stores.sqlite.caller_connections import (
     DEFERRED_BEGIN_ADVICE,
+    AsyncCallerConnection,
     CallerConnection,
     adapt_async_connection,
     adapt_connection,
     check_async_connection_supported,
-    get_connection_state,
     main_database_path,
     submit_to_aiosqlite_thread,
     with_text_factory,
 )
-from mqlite.stores.sqlite.external_commits import PREPARED_CONNECTION_PREFIX
+from mqlite.stores.sqlite.connection_state import get_connection_state
+from mqlite.stores.sqlite.external_commits import DELEGATES_CHECKPOINTS_PREFIX
 from mqlite.stores.sqlite.failures import as_unavailable_error
 from mqlite.stores.sqlite.processes.access import check_no_wal_under_other_name
 from mqlite.stores.sqlite.runner import SqliteRunner
@@ -52,41 +50,42 @@ _SELECT_SCHEMA_VERSION: Final = f"""
     SELECT CAST(value AS BLOB), EXISTS (SELECT 1 FROM main.sqlite_master WHERE name = '{UNFINISHED_COPY_TABLE}')
       FROM main.mqlite_meta WHERE key = 'schema_version'
 """
-_RETRY_S: Final = 0.002
+_BUSY_RETRY_DELAY_S: Final = 0.002
 
 
 class SqliteJoinedTransaction:
-    """A `JoinedTransaction`. Each operation runs in a savepoint, so its failure undoes nothing
-    else.
+    """Runs each operation in a savepoint, so that its failure undoes nothing else.
 
     If the connection has no transaction yet and does not autocommit, a write begins one, which the
     application must end. If threads share the connection, their operations run one at a time.
-    `check_store_usable` is called before each operation, and raises if the store accepts no work.
     """
 
     def __init__(
         self,
-        caller: CallerConnection,
+        app_connection: CallerConnection,
         clock: Clock,
-        admit: Callable[[], None] = lambda: None,
+        check_store_usable: Callable[[], None] = lambda: None,
     ) -> None:
-        self._caller = caller
-        self._connection = caller.connection
+        self._app_connection = app_connection
+        self._connection = app_connection.connection
         self._clock = clock
-        self._admit = admit
+        self._check_store_usable = check_store_usable
+        """Raises if the store accepts no work."""
 
     def run(self, operation: Operation[T]) -> T:
-        self._admit()
-        self._caller.check_transaction_open()
+        self._check_store_usable()
+        self._app_connection.check_transaction_open()
         try:
             with get_connection_state(self._connection).lock:
                 if not self._connection.in_transaction:
+                    # Unread rows would keep an old snapshot, from which we could not write.
                     buffer_open_reads(self._connection)
+                # The application may have changed how text is decoded, but mqlite needs `str`.
                 result = with_text_factory(self._connection, str, lambda: self._run(operation))
         except sqlite3.Error as error:
-            raise _translated_error(error, self._caller.library) from error
+            raise _translate_error(error, self._app_connection.library) from error
         if not operation.read_only:
-            outbox.announce_send_and_limit_wal(self._caller)
+            outbox.announce_send_and_limit_wal(self._app_connection)
         return result
 
     def _run(self, operation: Operation[T]) -> T:
@@ -94,15 +93,15 @@ class SqliteJoinedTransaction:
         was_in_transaction = self._connection.in_transaction
         try:
             if operation.read_only:
-                return self._read(cursor, operation)
-            self._begin(cursor)
-            return _retry_while_busy(cursor, lambda: self._in_savepoint(cursor, operation))
+                return self._run_read_only(cursor, operation)
+            self._begin_if_needed(cursor)
+            return _retry_while_busy(cursor, lambda: self._write_in_savepoint(cursor, operation))
         except BaseException:
             if not was_in_transaction:
                 self._connection.rollback()
             raise
 
-    def _read(self, cursor: sqlite3.Cursor, operation: Operation[T]) -> T:
+    def _run_read_only(self, cursor: sqlite3.Cursor, operation: Operation[T]) -> T:
         """Runs a read in one snapshot. It does not take the write lock, because the application's
         transaction would then keep that lock until it ends."""
         cursor.execute("SAVEPOINT mqlite_joined")
@@ -111,14 +110,14 @@ class SqliteJoinedTransaction:
         finally:
             cursor.execute("RELEASE mqlite_joined")
 
-    def _begin(self, cursor: sqlite3.Cursor) -> None:
+    def _begin_if_needed(self, cursor: sqlite3.Cursor) -> None:
         if self._connection.in_transaction:
             return
-        if self._caller.is_autocommit:
-            raise no_transaction_error(self._caller.library)
+        if self._app_connection.is_autocommit:
+            raise no_transaction_error(self._app_connection.library)
         cursor.execute("BEGIN IMMEDIATE")
 
-    def _in_savepoint(self, cursor: sqlite3.Cursor, operation: Operation[T]) -> T:
+    def _write_in_savepoint(self, cursor: sqlite3.Cursor, operation: Operation[T]) -> T:
         runner = SqliteRunner(cursor, self._clock, NullNameCache())
         try:
             cursor.execute("SAVEPOINT mqlite_joined")
@@ -126,13 +125,13 @@ class SqliteJoinedTransaction:
             # once another connection commits. A write waits for the lock instead.
             cursor.execute(TAKE_WRITE_LOCK)
             result = runner.run(operation)
-            pending = runner.take_effects()
-            if pending:
-                text = effects.encode(pending)
-                # The prefix tells the process that publishes these effects that it need not warn
-                # about this connection running its own checkpoints.
+            pending_effects = runner.take_effects()
+            if pending_effects:
+                text = effects.encode(pending_effects)
+                # The process that publishes these effects warns of connections that run their own
+                # checkpoints, which is unsafe on some SQLite versions. The prefix prevents that.
                 if outbox.delegates_checkpoints_to_mqlite(self._connection):
-                    text = PREPARED_CONNECTION_PREFIX + text
+                    text = DELEGATES_CHECKPOINTS_PREFIX + text
                 cursor.execute(INSERT_EFFECTS, (text,))
         except BaseException:
             # The application might still commit, so undo the partial operation. The ROLLBACK TO is
@@ -148,32 +147,37 @@ class SqliteJoinedTransaction:
 
 
 class AsyncSqliteJoinedTransaction(AsyncJoinedTransaction):
-    """A `SqliteJoinedTransaction` for an aiosqlite connection. Each operation runs entirely on aiosqlite's
-    thread, so the event loop is not blocked."""
+    """A `SqliteJoinedTransaction` for an aiosqlite connection. Each operation runs entirely on
+    aiosqlite's thread, so the event loop is not blocked."""
 
     def __init__(
         self,
         connection: Any,
         validate: Callable[[CallerConnection], None],
         clock: Clock,
-        admit: Callable[[], None],
+        check_store_usable: Callable[[], None],
     ) -> None:
         self._connection = connection
         self._validate = validate
         self._clock = clock
-        self._admit = admit
-        self._recognised: tuple[Any, CallerConnection] | None = None
+        self._check_store_usable = check_store_usable
+        self._adapted: AsyncCallerConnection | None = None
+        """Set by the first operation, because adapting the connection must be awaited."""
 
     async def run(self, operation: Operation[T]) -> T:
-        self._admit()
-        if self._recognised is None:
-            driver, caller = await adapt_async_connection(self._connection)
-            await submit_to_aiosqlite_thread(driver, lambda _: self._validate(caller))
-            self._recognised = driver, caller
-        driver, caller = self._recognised
-        caller.check_transaction_open()
-        joined = SqliteJoinedTransaction(caller, self._clock)
-        return await submit_to_aiosqlite_thread(driver, lambda _: joined.run(operation))
+        self._check_store_usable()
+        if self._adapted is None:
+            adapted = await adapt_async_connection(self._connection)
+            await submit_to_aiosqlite_thread(
+                adapted.aiosqlite_connection, lambda _: self._validate(adapted.sync_connection)
+            )
+            self._adapted = adapted
+        aiosqlite_connection, sync_connection = self._adapted
+        sync_connection.check_transaction_open()
+        joined = SqliteJoinedTransaction(sync_connection, self._clock)
+        return await submit_to_aiosqlite_thread(
+            aiosqlite_connection, lambda _: joined.run(operation)
+        )
 
 
 def _retry_while_busy(cursor: sqlite3.Cursor, attempt: Callable[[], T]) -> T:
@@ -194,11 +198,11 @@ def _retry_while_busy(cursor: sqlite3.Cursor, attempt: Callable[[], T]) -> T:
             timeout_ms = cursor.execute("PRAGMA busy_timeout").fetchone()[0]
             if monotonic() - started >= timeout_ms / 1000:
                 raise
-        time.sleep(_RETRY_S)
+        time.sleep(_BUSY_RETRY_DELAY_S)
 
 
-def _translated_error(error: sqlite3.Error, library: str) -> Exception:
-    """Translates SQLite's error for the owner of a joined transaction."""
+def _translate_error(error: sqlite3.Error, library: str) -> Exception:
+    """Returns the mqlite error that corresponds to SQLite's, or `error` itself if there is none."""
     if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_BUSY_SNAPSHOT:
         return TransactionNotWritable(
             "another connection has written since this transaction began to read, so it can no "
@@ -221,20 +225,20 @@ def join(
     Raises InvalidArgument, DatabaseLocked, SchemaMismatch or Unavailable. For an async connection,
     the first operation raises them instead.
     """
-    validate = validate or check_schema
+    validate = validate or check_schema_and_record_path
     if is_async(connection):
         check_async_connection_supported(connection)
         return AsyncSqliteJoinedTransaction(connection, validate, clock, check_store_usable)
-    caller = adapt_connection(connection)
-    with get_connection_state(caller.connection).lock:
-        validate(caller)
-    return SqliteJoinedTransaction(caller, clock, check_store_usable)
+    app_connection = adapt_connection(connection)
+    with get_connection_state(app_connection.connection).lock:
+        validate(app_connection)
+    return SqliteJoinedTransaction(app_connection, clock, check_store_usable)
 
 
-def check_schema(caller: CallerConnection) -> None:
+def check_schema_and_record_path(app_connection: CallerConnection) -> None:
     """Checks that the connection's file is a writable mqlite database with this version's schema,
-    and records its path in `caller.database_path`. Raises Unavailable, DatabaseLocked, SchemaMismatch."""
-    path = caller.database_path = main_database_path(caller.connection)
+    and sets `app_connection.database_path`. Raises Unavailable, DatabaseLocked, SchemaMismatch."""
+    path = app_connection.database_path = main_database_path(app_connection.connection)
     try:
         path.stat()  # `exists` would swallow a signal handler's TimeoutError, which is an OSError.
     except (FileNotFoundError, NotADirectoryError):
@@ -242,26 +246,27 @@ def check_schema(caller: CallerConnection) -> None:
             f"{path} was deleted or moved while the connection was open", reason="database_gone"
         ) from None
     check_no_wal_under_other_name(path)
-    cursor = sqlite3.Cursor(caller.connection)
+    cursor = sqlite3.Cursor(app_connection.connection)
     try:
         # Take the write lock before reading. A read would start a snapshot, from which the
         # transaction cannot write once another connection commits.
-        if caller.connection.in_transaction:
+        if app_connection.connection.in_transaction:
             _retry_while_busy(cursor, lambda: cursor.execute(TAKE_WRITE_LOCK))
         row = cursor.execute(_SELECT_SCHEMA_VERSION).fetchone()
     except sqlite3.OperationalError as error:
-        translated = _translated_error(error, caller.library)
+        translated = _translate_error(error, app_connection.library)
         if translated is not error:
             raise translated from error
-        row = None
+        row = None  # for example, mqlite's tables are missing
     if row is None:
         raise SchemaMismatch(
             f"{path} holds no queue yet: create one with mqlite.open({str(path)!r}) and "
             f"create_queue, or run 'MQLITE_DB=file:{path} mqlite create-queue NAME' once"
         )
-    if row[1]:
+    version_bytes, is_unfinished_copy = row
+    if is_unfinished_copy:
         raise unfinished_copy_error(path)
-    version = row[0].decode()
+    version = version_bytes.decode()
     if version != SCHEMA_VERSION:
         raise SchemaMismatch(
             f"{path} has schema version {version}, this version of mqlite needs {SCHEMA_VERSION}: "

@@ -1,0 +1,242 @@
+"""Decides when the transactions of a Django connection take SQLite's write lock.
+
+Django begins `atomic` with a deferred BEGIN. Such a transaction cannot write if another connection
+has committed since its first read, and mqlite's workers commit all the time. `WriteLockWrapper`
+prevents that failure by taking the lock earlier or by beginning later: see `AtomicLock`.
+
+One thread can have transactions on two database aliases for the same file, and would then wait for
+its own lock. So a transaction that has only read gives up the lock when the other one needs it.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any, Final, Literal, NamedTuple
+
+from mqlite.runtime.safe_logging import get_logger
+from mqlite.stores.sqlite.failures import is_busy
+from mqlite.stores.sqlite.transactions import outbox
+from mqlite.stores.sqlite.transactions.buffered_cursor import buffer_open_reads
+from mqlite.stores.sqlite.transactions.joined import TAKE_WRITE_LOCK
+from mqlite.stores.sqlite.transactions.statement_kinds import (
+    BEGIN_WRITE_PATTERN,
+    SET_PRAGMA_PATTERN,
+    TRANSACTION_CONTROL_PATTERN,
+    WRITE_STATEMENT_PATTERN,
+    only_reads,
+)
+from mqlite.stores.transactions.orm import strip_tracing_proxies
+
+AtomicLock = Literal["first_query", "first_write"]
+"""When an `atomic` block takes the write lock.
+
+- "first_query": before its first statement. Transactions stay serializable.
+- "first_write": before its first write or `select_for_update`; BEGIN is delayed until then. Earlier
+  reads block no writer, but are outside the transaction, as under READ COMMITTED.
+"""
+
+_log: Final = get_logger("mqlite")
+
+
+class AliasContext(NamedTuple):
+    """What a connection must know to share the write lock with the project's other aliases."""
+
+    file: Path
+    """This alias's database file."""
+    is_queue_alias: bool
+    """Whether mqlite's queues use this alias. If two transactions have only read, the one on this
+    alias gets the lock, because it is more likely to write."""
+    list_thread_connections: Callable[[], Iterable[Any]]
+    """Returns the current thread's Django connections."""
+
+
+class WriteLockWrapper:
+    """A Django execute wrapper, which Django calls for every statement of one connection. It stays
+    in place when Django opens a new underlying `sqlite3` connection."""
+
+    def __init__(self) -> None:
+        self.mode: AtomicLock = "first_query"
+        self.mode_is_explicit = False
+        """Whether `mqlite.configure` has set `mode`, so that mqlite's Django app must keep it."""
+        self.alias_context: AliasContext | None = None
+        """Set by mqlite's Django app. Without it, this connection ignores other aliases."""
+        self.next_is_for_update = False
+        """Whether the next statement was compiled from `select_for_update`."""
+
+        # The remaining attributes describe the current transaction.
+        self.total_changes_at_begin = -1
+        self.took_lock = False
+        """Whether the mode "first_query" has taken the write lock."""
+        self._must_try_lock = False
+        self._can_give_up_lock = False
+        """Whether the transaction can be restarted without the lock, because it has only read."""
+        self._savepoints_to_replay: list[str] = []
+        """The savepoint statements that such a restart must run again."""
+        self._schema_version_at_begin: object = None
+
+    def effective_mode(self, django_connection: Any) -> AtomicLock | None:
+        """Returns `mode`, or None if the project has set Django's own `transaction_mode` option."""
+        return None if getattr(django_connection, "transaction_mode", None) else self.mode
+
+    def __call__(self, execute: Any, sql: str, parameters: Any, many: bool, context: Any) -> Any:
+        """Runs one statement, after taking the write lock if the mode requires that now."""
+        django_connection = context["connection"]
+        is_for_update = self.next_is_for_update
+        self.next_is_for_update = False
+        raw_connection = strip_tracing_proxies(django_connection.connection)
+        if raw_connection is None or django_connection.needs_rollback:
+            return execute(sql, parameters, many, context)  # Django raises its own error
+        mode = self.effective_mode(django_connection)
+
+        with django_connection.wrap_database_errors:
+            has_begun = raw_connection.in_transaction
+            if not has_begun:
+                self._reset_for_new_transaction(raw_connection, mode, sql)
+                if is_for_update or not only_reads(sql):
+                    _prepare_for_write(raw_connection, writing_cursor=context["cursor"].cursor)
+                if many and isinstance(parameters, Iterator):
+                    parameters = _iter_and_buffer_reads(parameters, raw_connection)
+
+            if self.alias_context and not self.took_lock and (is_for_update or _needs_lock(sql)):
+                self.make_other_aliases_give_up_lock()
+
+            if has_begun and mode == "first_query":
+                if self._must_try_lock:
+                    self._try_take_lock(raw_connection, sql)
+                if self._can_give_up_lock and not only_reads(sql):
+                    if TRANSACTION_CONTROL_PATTERN.match(sql):
+                        result = execute(sql, parameters, many, context)
+                        self._savepoints_to_replay.append(sql)
+                        return result
+                    self._can_give_up_lock = False  # the statement may write
+
+        begin_is_delayed = mode == "first_write" and not (has_begun or django_connection.autocommit)
+        if begin_is_delayed and (is_for_update or _must_follow_begin(sql)):
+            execute("BEGIN IMMEDIATE", None, False, context)
+        return execute(sql, parameters, many, context)
+
+    def _reset_for_new_transaction(
+        self, raw_connection: sqlite3.Connection, mode: AtomicLock | None, sql: str
+    ) -> None:
+        """Runs before every statement outside a transaction, since any of them might begin one."""
+        self.total_changes_at_begin = raw_connection.total_changes
+        self._must_try_lock = True
+        self.took_lock = False
+        self._can_give_up_lock = False
+        if mode == "first_query" and self.alias_context and sql == "BEGIN":
+            self._schema_version_at_begin = _read_schema_version(raw_connection)
+            self._savepoints_to_replay = []
+            self._can_give_up_lock = True
+
+    def _try_take_lock(self, raw_connection: sqlite3.Connection, sql: str) -> None:
+        """Takes the write lock before `sql`, the transaction's first query, if possible.
+
+        Without the lock, the transaction continues as Django's own does: it can read, and SQLite
+        refuses a write that would follow a stale read.
+        """
+        if TRANSACTION_CONTROL_PATTERN.match(sql):
+            return  # not a query, so the next statement tries again
+        if self.alias_context and not WRITE_STATEMENT_PATTERN.match(sql):
+            if self.alias_context.is_queue_alias:
+                self.make_other_aliases_give_up_lock()
+            # Another alias of this thread cannot release the lock while this thread waits. So if
+            # one keeps the lock, read without it.
+            if any(self._iter_other_lock_holders()):
+                self._must_try_lock = False
+                return
+        try:
+            sqlite3.Cursor(raw_connection).execute(TAKE_WRITE_LOCK)
+            self.took_lock = True
+        except sqlite3.OperationalError as error:
+            # Errors other than "busy" are ignored. They mean that the connection is read-only, or
+            # that the file does not have mqlite's tables yet.
+            if is_busy(error):
+                if WRITE_STATEMENT_PATTERN.match(sql):
+                    raise
+                _log.warning(
+                    "an atomic block did not get SQLite's write lock, and reads without it; "
+                    "see 'On SQLite' in docs/django.md"
+                )
+        self._must_try_lock = False
+
+    def make_other_aliases_give_up_lock(self) -> None:
+        """Makes this thread's other connections give up the write lock, if they have only read."""
+        for wrapper, raw_connection in self._iter_other_lock_holders():
+            wrapper._give_up_lock_if_only_read(raw_connection)
+
+    def _give_up_lock_if_only_read(self, raw_connection: sqlite3.Connection) -> None:
+        # A write on the raw connection bypasses this wrapper, so ask SQLite as well.
+        rows_changed = raw_connection.total_changes != self.total_changes_at_begin
+        schema_changed = _read_schema_version(raw_connection) != self._schema_version_at_begin
+        if self._can_give_up_lock and not rows_changed and not schema_changed:
+            _restart_without_lock(raw_connection, self._savepoints_to_replay)
+            self.took_lock = False
+
+    def _iter_other_lock_holders(self) -> Iterator[tuple[WriteLockWrapper, sqlite3.Connection]]:
+        """Yields this thread's other connections that hold the write lock of the same file."""
+        if self.alias_context is None:
+            return
+        for django_connection in self.alias_context.list_thread_connections():
+            other = find_lock_wrapper(django_connection)
+            raw_connection = strip_tracing_proxies(django_connection.connection)
+            if other is None or other is self:
+                continue
+            if raw_connection is None or django_connection.closed_in_transaction:
+                continue
+            if other.alias_context is None or other.alias_context.file != self.alias_context.file:
+                continue
+            has_written = raw_connection.total_changes != other.total_changes_at_begin
+            if raw_connection.in_transaction and (other.took_lock or has_written):
+                yield other, raw_connection
+
+
+def find_lock_wrapper(django_connection: Any) -> WriteLockWrapper | None:
+    wrappers = django_connection.execute_wrappers
+    return next((wrapper for wrapper in wrappers if isinstance(wrapper, WriteLockWrapper)), None)
+
+
+def _needs_lock(sql: str) -> bool:
+    may_write = not (only_reads(sql) or TRANSACTION_CONTROL_PATTERN.match(sql))
+    return may_write or bool(BEGIN_WRITE_PATTERN.match(sql))
+
+
+def _must_follow_begin(sql: str) -> bool:
+    """Whether a delayed BEGIN must be sent before this statement. Setting a PRAGMA counts, because
+    Django relies on SQLite refusing some of those inside a transaction."""
+    return bool(WRITE_STATEMENT_PATTERN.match(sql) or SET_PRAGMA_PATTERN.match(sql))
+
+
+def _prepare_for_write(raw_connection: sqlite3.Connection, writing_cursor: object) -> None:
+    # Unread rows would keep the connection on an old snapshot, from which it cannot write.
+    buffer_open_reads(raw_connection, except_for=writing_cursor)
+    # After a checkpoint, the coming write can reuse the write-ahead log from its start.
+    outbox.checkpoint_large_wals()
+
+
+def _iter_and_buffer_reads(
+    parameter_rows: Iterator[Any], raw_connection: sqlite3.Connection
+) -> Iterator[Any]:
+    """Yields the parameters of `executemany`. If they come from a query, this fetches all of that
+    query's rows, so that its old snapshot cannot make the write fail."""
+    for row in parameter_rows:
+        buffer_open_reads(raw_connection)
+        yield row
+
+
+def _restart_without_lock(raw_connection: sqlite3.Connection, savepoints: list[str]) -> None:
+    """Replaces a transaction that has not written with a deferred one, which holds no lock.
+
+    A query is left unfinished meanwhile, which keeps the connection on the same snapshot. So SQLite
+    still refuses a later write if another connection has committed since the earlier reads.
+    """
+    with closing(sqlite3.Cursor(raw_connection)) as unfinished_query:
+        unfinished_query.execute("SELECT 1 FROM main.sqlite_master")
+        for sql in ("COMMIT", "BEGIN", *savepoints):
+            sqlite3.Cursor(raw_connection).execute(sql)
+
+
+def _read_schema_version(raw_connection: sqlite3.Connection) -> object:
+    return sqlite3.Cursor(raw_connection).execute("PRAGMA schema_version").fetchall()

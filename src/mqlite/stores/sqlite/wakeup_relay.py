@@ -1,0 +1,72 @@
+"""Passes the wake-ups that other processes send on to this process's waiting threads and tasks.
+
+Each waiter waits on a channel. That is either a queue's id or, from `WakeWaiters.FIRST` up, the
+number of another event, such as the end of a job. Channels are hashed to buckets in shared memory.
+After a commit, a process signals the bucket of each channel that it has affected.
+"""
+
+from __future__ import annotations
+
+from mqlite.clock import Clock
+from mqlite.engine.steps import WakeWaiters
+from mqlite.stores.deadlines import MaintenanceDueTimes
+from mqlite.stores.sqlite.processes import wakeups
+from mqlite.stores.sqlite.write.committer import Committer
+from mqlite.stores.waiters import Waiters
+
+
+class WakeupRelay:
+    """Connects `listener`, which receives the wake-ups, to this process's `waiters`."""
+
+    def __init__(
+        self,
+        listener: wakeups.WakeupListener,
+        committer: Committer,
+        waiters: Waiters,
+        due_times: MaintenanceDueTimes,
+        clock: Clock,
+    ) -> None:
+        self._listener = listener
+        self._committer = committer
+        self._waiters = waiters
+        self._due_times = due_times
+        self._clock = clock
+
+    def request_wakeups(self) -> None:
+        """Has other processes signal the channels of all current and future waiters."""
+        self._waiters.on_wait = self._listener.arm
+        for channel in self._waiters.active_channels():
+            self._listener.arm(channel)
+
+    def relay(self, signaled_buckets: list[int]) -> None:
+        """Wakes the waiters whose buckets were signaled. Some buckets instead mean that a kind of
+        maintenance work has become due."""
+        for channel in self._waiters.active_channels():
+            if wakeups.bucket_of(channel) in signaled_buckets:
+                is_queue = channel < WakeWaiters.FIRST
+                # If no other process waits on this queue, our receiver will probably get the
+                # message. So let it take SQLite's write lock without first checking for messages.
+                if is_queue and self._listener.is_only_waiter(channel):
+                    self._committer.expect_messages(channel)
+                self._wake(channel)
+        for maintenance_kind, bucket in wakeups.BUCKET_BY_DUE_KIND.items():
+            if bucket in signaled_buckets:
+                self._due_times.record_due_time(maintenance_kind, self._clock.now())
+
+    def recover_lost_wakeups(self, detection_count: int) -> None:
+        """Acts as if every bucket had been signaled, unless no other connection has committed since
+        the last call. `detection_count` is the number of checks so far that found such a commit."""
+        external_commits = self._committer.external_commits
+        if detection_count != external_commits.detection_count_at_invalidation:
+            self._due_times.invalidate(self._clock.now())
+            external_commits.detection_count_at_invalidation = detection_count
+            for channel in self._waiters.active_channels():
+                self._wake(channel)
+
+    def _wake(self, channel: int) -> None:
+        self._listener.arm(channel)  # requests the channel's next wake-up
+        if channel >= WakeWaiters.FIRST:
+            self._waiters.wake_channel(channel)
+        else:
+            # One receiver is enough, because it wakes the next if it finds more messages.
+            self._waiters.wake_one_receiver(channel)
