@@ -1,13 +1,9 @@
 """Sizes the chunks of bulk actions and maintenance, each of which is one transaction.
 
 A chunk must not hold the write lock for long, and must fit into the space that a full disk has left
-for the write-ahead log.
+for the write-ahead log. Its messages or jobs are given by sequence number (`seq`).
 
-Terms:
-- `seq`: a message's sequence number, the key of its row.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. A `TransactionPlan` yields whole operations instead, each of which is one transaction.
+The generators here yield SQL, or whole transactions, for the store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -23,34 +19,47 @@ from mqlite.errors import Unavailable
 T = TypeVar("T")
 
 MAX_CHUNK_BYTES: Final = 32 * 1024 * 1024
-"""The most bytes of message bodies, or of checkpoint values, that a chunk may have."""
+"""The most bytes of message bodies, or of jobs' saved progress (checkpoints), in one chunk."""
 MAX_RELATED_ROWS: Final = 4_000
-"""The most rows of each kind that may belong to a chunk's messages and jobs: recorded failures,
-links to the jobs before and after them, and saved checkpoints."""
+"""The most rows of each kind that may belong to a chunk: recorded failures, dependencies between
+jobs, and checkpoints."""
 _SHRINK_FACTOR: Final = 4
 
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
-_DEPENDENCIES: Final = "mqlite_jobs AS j CROSS JOIN mqlite_dependencies AS d ON d.{} = j.job_id"
-"""Joins each job to its dependency rows. Format it with "job_id" for the jobs before it, or
-"after_id" for the jobs after it."""
-_CHECKPOINTS: Final = "mqlite_jobs AS j CROSS JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id"
+_JOBS_WITH_PREDECESSORS: Final = (
+    "mqlite_jobs AS j CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id"
+)
+_JOBS_WITH_DEPENDENTS: Final = (
+    "mqlite_jobs AS j CROSS JOIN mqlite_dependencies AS d ON d.after_id = j.job_id"
+)
+_JOBS_WITH_CHECKPOINTS: Final = (
+    "mqlite_jobs AS j CROSS JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id"
+)
+
+
+def _too_many_bytes_sql(size: str, tables: str) -> str:
+    return (
+        f"(SELECT coalesce(sum({size}), 0) FROM {tables} WHERE {_SEQ_IN_LIST}) > {MAX_CHUNK_BYTES}"
+    )
+
+
+def _too_many_rows_sql(tables: str) -> str:
+    return (
+        f"(SELECT 1 FROM {tables} WHERE {_SEQ_IN_LIST} LIMIT 1 OFFSET {MAX_RELATED_ROWS})"
+        " IS NOT NULL"
+    )
+
+
 _LIMIT_CHECKS: Final = [
-    *(
-        f"(SELECT coalesce(sum(body_size), 0) FROM {table} WHERE {_SEQ_IN_LIST}) > {MAX_CHUNK_BYTES}"
-        for table in ("mqlite_messages", "mqlite_finished")
-    ),
-    *(
-        f"(SELECT 1 FROM {rows} WHERE {_SEQ_IN_LIST} LIMIT 1 OFFSET {MAX_RELATED_ROWS}) IS NOT NULL"
-        for rows in (
-            "mqlite_failures",
-            *map(_DEPENDENCIES.format, ("job_id", "after_id")),
-            _CHECKPOINTS,
-        )
-    ),
-    f"(SELECT coalesce(sum(length(c.value)), 0) FROM {_CHECKPOINTS} WHERE {_SEQ_IN_LIST}) > {MAX_CHUNK_BYTES}",
+    _too_many_bytes_sql("body_size", "mqlite_messages"),
+    _too_many_bytes_sql("body_size", "mqlite_finished"),
+    _too_many_rows_sql("mqlite_failures"),
+    _too_many_rows_sql(_JOBS_WITH_PREDECESSORS),
+    _too_many_rows_sql(_JOBS_WITH_DEPENDENTS),
+    _too_many_rows_sql(_JOBS_WITH_CHECKPOINTS),
+    _too_many_bytes_sql("length(c.value)", _JOBS_WITH_CHECKPOINTS),
 ]
-"""One SQL condition for each limit, true if the chunk exceeds it. Each takes the chunk's sequence
-numbers as a JSON list."""
+"""Each condition has one parameter: the chunk's sequence numbers as a JSON list."""
 SELECT_IF_TOO_LARGE: Final = Sql.no_lock(f"SELECT 1 WHERE {' OR '.join(_LIMIT_CHECKS)}")
 """Returns a row if the chunk exceeds any limit."""
 

@@ -2,10 +2,9 @@
 
 The key is the message id, or the body's digest if there is no id. The window starts at the first
 accepted send, and a suppressed duplicate does not extend it. A message with a known key but another
-body is a *conflict*. Only the body is compared, as in Go mqlite.
+body is a *conflict*. Only the body is compared, as in the Go implementation of mqlite.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. After the commit, `CountMessageEvent` updates a metric.
+The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ import msgspec
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.names import MAX_INDEXED_CHARS, index_key_of
-from mqlite.engine.state.fifo import split_into_json_safe_batches
+from mqlite.engine.state.json_batches import split_into_json_safe_batches
 from mqlite.engine.statements import LockKeySpec, Sql
 from mqlite.engine.steps import CountMessageEvent, ExecuteMany, OperationSteps, Row, Statement
 from mqlite.runtime.lazy_imports import hashlib
@@ -28,17 +27,16 @@ SELECT_STORED_KEY: Final = Sql.with_advisory_lock(
     """
     SELECT key, body_digest, seq FROM mqlite_dedup WHERE queue_id = ? AND key = ? AND seen_at > ?
     """,
-    key=LockKeySpec((0, 1), kind="dedup"),
+    key=LockKeySpec(parameter_indexes=(0, 1), kind="dedup"),
 )
 """Finds a key that was sent after the given time. On PostgreSQL, it first takes a lock named after
-parameters 0 and 1, the queue id and the key, so that two senders cannot both find the key
-unused."""
+the queue id and the key, so that two senders cannot both find the key unused."""
 SELECT_STORED_KEYS: Final = Sql.with_advisory_lock(
     """
     SELECT key, body_digest, seq FROM mqlite_dedup
      WHERE queue_id = ? AND key IN (SELECT value FROM json_each(?)) AND seen_at > ?
     """,
-    key=LockKeySpec((0,), json_list_index=1, kind="dedup"),
+    key=LockKeySpec(parameter_indexes=(0,), json_list_index=1, kind="dedup"),
 )
 """The same for a JSON list of keys, with a lock for each."""
 UPSERT_KEY: Final = Sql.write("""
@@ -49,7 +47,7 @@ UPSERT_KEY: Final = Sql.write("""
 
 
 class DedupResult(msgspec.Struct):
-    """The result of `find_duplicates` for one queue. Messages are identified by their index in the call."""
+    """The result of `find_duplicates`. Messages are identified by their index in the call."""
 
     new_indexes: list[int] = []
     """The messages that must be stored."""
@@ -59,91 +57,97 @@ class DedupResult(msgspec.Struct):
     """Maps each duplicate within the call to the index of the original."""
     conflicts: set[int] = set()
     """The messages whose key was already used with another body."""
-    keys: dict[int, tuple[str, bytes]] = {}
-    """The key and body digest of the first acceptable message with each key, by index."""
+    key_and_digest_by_index: dict[int, tuple[str, bytes]] = {}
+    """Has an entry for the first message with each key that is not a conflict."""
 
 
 def find_duplicates(
     queue: Queue, messages: Sequence[OutMessage], indexes: Sequence[int], now: int
 ) -> OperationSteps[DedupResult]:
     """Sorts the messages at `indexes` into new ones, duplicates and conflicts."""
-    window = queue.config.dedup_window_ms
-    if not window:
+    window_ms = queue.config.dedup_window_ms
+    if not window_ms:
         return DedupResult(new_indexes=list(indexes))
-    screened = DedupResult()
-    identities = {index: _identify(messages[index]) for index in indexes}
-    keys = {key for key, _ in identities.values()}
-    # The key of a long message id is a digest of that id. Rows that were written under schema
-    # version 2 or earlier have the id itself, so look for both forms.
+    keys_and_digests = {index: _key_and_body_digest(messages[index]) for index in indexes}
+    keys = {key for key, _ in keys_and_digests.values()}
     long_ids = {
-        id_ for index in indexes if len(id_ := messages[index].message_id) > MAX_INDEXED_CHARS
+        messages[index].message_id
+        for index in indexes
+        if len(messages[index].message_id) > MAX_INDEXED_CHARS
     }
-    stored = yield from _load_stored_keys(queue, keys | long_ids, now - window)
-    for id_ in long_ids & stored.keys():
-        stored.setdefault(index_key_of(id_), stored[id_])
-    first_index: dict[str, int] = {}
-    for index, (key, digest) in identities.items():
-        if key in first_index:
+    stored = yield from _load_stored_keys(queue, keys, long_ids, since=now - window_ms)
+
+    result = DedupResult()
+    first_index_by_key: dict[str, int] = {}
+    for index, (key, digest) in keys_and_digests.items():
+        if key in first_index_by_key:
             # An earlier message of this call has the same key.
-            same_body = screened.keys[first_index[key]][1] == digest
-            if not same_body:
-                screened.conflicts.add(index)
-            elif first_index[key] in screened.duplicates_of_stored:
-                screened.duplicates_of_stored[index] = screened.duplicates_of_stored[
-                    first_index[key]
-                ]
+            first_index = first_index_by_key[key]
+            _, first_digest = keys_and_digests[first_index]
+            if digest != first_digest:
+                result.conflicts.add(index)
+            elif first_index in result.duplicates_of_stored:
+                result.duplicates_of_stored[index] = result.duplicates_of_stored[first_index]
             else:
-                screened.duplicates_within_call[index] = first_index[key]
+                result.duplicates_within_call[index] = first_index
             continue
-        # The default makes an unknown key pass the comparison; its sequence number 0 is never used.
-        stored_digest, stored_seq = stored.get(key, (digest, 0))
-        if stored_digest != digest:
-            screened.conflicts.add(index)
-            continue
-        first_index[key] = index
-        screened.keys[index] = key, digest
         if key in stored:
-            screened.duplicates_of_stored[index] = stored_seq
+            stored_digest, stored_seq = stored[key]
+            if digest != stored_digest:
+                result.conflicts.add(index)
+                continue
+            result.duplicates_of_stored[index] = stored_seq
         else:
-            screened.new_indexes.append(index)
-    yield from _count_events(queue, screened)
-    return screened
+            result.new_indexes.append(index)
+        first_index_by_key[key] = index
+        result.key_and_digest_by_index[index] = key, digest
+    yield from _update_metrics(queue, result)
+    return result
 
 
-def _identify(message: OutMessage) -> tuple[str, bytes]:
-    """Returns a message's key and the digest of its body."""
+def _key_and_body_digest(message: OutMessage) -> tuple[str, bytes]:
+    """`index_key_of` returns the id itself, or a digest of it if it is too long to index."""
     digest = hashlib.sha256(message.body)
     return index_key_of(message.message_id) or digest.hexdigest(), digest.digest()
 
 
 def _load_stored_keys(
-    queue: Queue, keys: set[str], since: int
+    queue: Queue, keys: set[str], long_ids: set[str], since: int
 ) -> OperationSteps[dict[str, tuple[bytes, int]]]:
-    """Returns the body digest and sequence number of each key that was sent after `since`."""
+    """Returns the body digest and sequence number of each key that was sent after `since`.
+
+    The key of a long message id is a digest of that id. Rows that were written under schema version
+    2 or earlier have the id itself as their key, so this looks for the `long_ids` too.
+    """
     rows: list[Row] = []
-    for batch in split_into_json_safe_batches(keys):
+    for batch in split_into_json_safe_batches(keys | long_ids):
         if len(batch) == 1:
             rows += yield Statement(SELECT_STORED_KEY, (queue.id, batch[0], since))
         else:
             rows += yield Statement(SELECT_STORED_KEYS, (queue.id, json.dumps(batch), since))
-    return {key: (digest, seq) for key, digest, seq in rows}
+    stored = {key: (digest, seq) for key, digest, seq in rows}
+    for long_id in long_ids & stored.keys():
+        stored.setdefault(index_key_of(long_id), stored[long_id])
+    return stored
 
 
 def record_keys(
-    queue: Queue, screened: DedupResult, seqs: dict[int, int], now: int
+    queue: Queue, result: DedupResult, seq_by_index: dict[int, int], now: int
 ) -> OperationSteps[None]:
-    """Records the keys of the new messages. Call it in the transaction that stores them. `seqs`
-    maps their indexes to their sequence numbers."""
-    if screened.keys and screened.new_indexes:
+    """Records the keys of the new messages. Call it in the transaction that stores them."""
+    if result.key_and_digest_by_index and result.new_indexes:
         yield ExecuteMany(
             UPSERT_KEY,
-            [(queue.id, *screened.keys[index], seqs[index], now) for index in screened.new_indexes],
+            [
+                (queue.id, *result.key_and_digest_by_index[index], seq_by_index[index], now)
+                for index in result.new_indexes
+            ],
         )
 
 
-def _count_events(queue: Queue, screened: DedupResult) -> OperationSteps[None]:
-    duplicates = len(screened.duplicates_of_stored) + len(screened.duplicates_within_call)
+def _update_metrics(queue: Queue, result: DedupResult) -> OperationSteps[None]:
+    duplicates = len(result.duplicates_of_stored) + len(result.duplicates_within_call)
     if duplicates:
         yield CountMessageEvent("deduplicated", queue.id, duplicates)
-    if screened.conflicts:
-        yield CountMessageEvent("dedup_conflict", queue.id, len(screened.conflicts))
+    if result.conflicts:
+        yield CountMessageEvent("dedup_conflict", queue.id, len(result.conflicts))

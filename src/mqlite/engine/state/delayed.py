@@ -1,14 +1,9 @@
-"""Makes scheduled and delayed messages active when they are due.
+"""Makes scheduled messages active when they are due, or earlier on request.
 
-Terms:
-- `line`, `head`: a message's FIFO group, and whether it is first there, as it must be to be
-  claimed. A message without a group counts as a head; a strict queue is one group.
-- chunk: the rows that one transaction handles. Chunks are small, so that other writers never wait
-  long.
+An active message can be claimed if its `head` column is 1, which means that no earlier message of
+its FIFO group blocks it. `seq` is a message's sequence number.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. After the commit, `MessagesReady` wakes receivers, `WorkDue` sets a maintenance timer and
-`CountMessageEvent` updates a metric.
+The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -16,10 +11,10 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 from mqlite.engine.catalog import require_queue
-from mqlite.engine.state import follow_ups, job_state
+from mqlite.engine.state import follow_ups, job_phases
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -35,6 +30,7 @@ from mqlite.engine.steps import (
 )
 
 CHUNK_ROWS: Final = 500
+"""The most messages that one transaction activates, so that other writers never wait long."""
 
 SELECT_DUE: Final = Sql.skip_locked("""
     SELECT seq, queue_id, head, job_id FROM mqlite_messages
@@ -55,28 +51,44 @@ DELIVER_NOW: Final = Sql.write("""
     RETURNING expires_at
 """)
 """Makes messages active ahead of time, and restarts their time to live. Parameters: the current
-time, the new `sort_time_for` (their position in the queue), the current time again, and the sequence
+time, the new `sort_at` (their position in the queue), the current time again, and the sequence
 numbers."""
 ACTIVATE: Final = Sql.write("UPDATE mqlite_messages SET state = 'active' WHERE seq = ?")
 
 
+class _DueMessage(NamedTuple):
+    """A row of `SELECT_DUE`."""
+
+    seq: int
+    queue_id: int
+    is_head: int
+    job_id: str
+    """Empty for a plain message."""
+
+
 @operation()
 def activate(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
-    """Activates a chunk of due messages, and returns how many."""
+    """Activates up to `limit` due messages, and returns how many."""
     now: int = yield GET_TIME
     rows = yield Statement(SELECT_DUE, (now, limit))
-    if rows:
-        yield ExecuteMany(ACTIVATE, [(seq,) for seq, *_ in rows])
-        yield from job_state.set_phases_of_due_jobs([seq for seq, _, _, job_id in rows if job_id])
-        for queue_id, count in Counter(id_ for _, id_, _, _ in rows).items():
+    due = [_DueMessage(*row) for row in rows]
+    if due:
+        yield ExecuteMany(ACTIVATE, [(message.seq,) for message in due])
+        job_seqs = [message.seq for message in due if message.job_id]
+        yield from job_phases.set_phases_of_due_jobs(job_seqs)
+        activated_by_queue = Counter(message.queue_id for message in due)
+        for queue_id, count in activated_by_queue.items():
             yield CountMessageEvent("activated", queue_id, count)
-        for queue_id, count in Counter(id_ for _, id_, head, _ in rows if head).items():
+        claimable_by_queue = Counter(message.queue_id for message in due if message.is_head)
+        for queue_id, count in claimable_by_queue.items():
             yield MessagesReady(queue_id, count)
-    if len(rows) < limit:
-        next_due = yield Statement(SELECT_NEXT_DUE_TIME)
-        if next_due:
-            yield WorkDue(SCHEDULED_MESSAGE_DUE, follow_ups.next_pass_time(next_due[0][0], now))
-    return len(rows)
+    if len(due) < limit:
+        # No more are due, so set the maintenance timer for the next one.
+        next_rows = yield Statement(SELECT_NEXT_DUE_TIME)
+        if next_rows:
+            [(next_due_at,)] = next_rows
+            yield WorkDue(SCHEDULED_MESSAGE_DUE, follow_ups.next_pass_time(next_due_at, now))
+    return len(due)
 
 
 @operation()
@@ -89,10 +101,11 @@ def deliver_now(queue_name: str, seqs: Iterable[int]) -> OperationSteps[int]:
     if scheduled:
         seqs_json = json.dumps([seq for seq, _, _ in scheduled])
         rows = yield Statement(DELIVER_NOW, (now, queue.sort_time_for(now), now, seqs_json))
-        yield from job_state.set_phases_of_due_jobs([seq for seq, _, job_id in scheduled if job_id])
+        job_seqs = [seq for seq, _, job_id in scheduled if job_id]
+        yield from job_phases.set_phases_of_due_jobs(job_seqs)
         yield CountMessageEvent("activated", queue.id, len(scheduled))
         if expiry_times := [expires_at for (expires_at,) in rows if expires_at]:
             yield WorkDue(TTL_EXPIRY_DUE, min(expiry_times))
-        if ready := sum(head for _, head, _ in scheduled):
-            yield MessagesReady(queue.id, ready)
+        if claimable_count := sum(is_head for _, is_head, _ in scheduled):
+            yield MessagesReady(queue.id, claimable_count)
     return len(scheduled)

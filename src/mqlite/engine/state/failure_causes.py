@@ -1,7 +1,8 @@
 """Derives the cause of a message's latest failure, which determines its failure group.
 
 A *failure group* is the set of dead letters and retrying messages with the same queue, subject,
-error type and location in the code.
+error type and location in the code. Callers select `CAUSE_COLUMNS` with `JOIN_LATEST_FAILURE`, and
+pass each row to `cause_from_row`.
 """
 
 from __future__ import annotations
@@ -12,32 +13,46 @@ from functools import lru_cache
 from hashlib import sha256
 from typing import Final, NamedTuple
 
+from mqlite.engine.state.failure_history import IS_COUNTED_FAILURE_SQL
 from mqlite.engine.state.removal import REASON_APP_REQUESTED, REASON_MAX_DELIVERIES
 from mqlite.engine.steps import Row
 from mqlite.types.activity import MAX_TASK_CHARS
 
 MAX_ERROR_CHARS: Final = 1_000
-_TYPE_CHARS: Final = 100
+_MAX_TYPE_CHARS: Final = 100
 
-JOIN_LATEST_FAILURE: Final = """
+JOIN_LATEST_FAILURE: Final = f"""
     LEFT JOIN mqlite_failures AS f ON f.id = (
-        SELECT l.id FROM mqlite_failures AS l WHERE l.seq = m.seq AND l.rejected < 2
+        SELECT l.id FROM mqlite_failures AS l WHERE l.seq = m.seq AND l.{IS_COUNTED_FAILURE_SQL}
          ORDER BY l.id DESC LIMIT 1)
 """
-"""Joins the latest failure `f` of the message `m`. `rejected` is 0 for a failed delivery and 1 for
-a rejection. Higher values are not failures, but snoozes, interruptions and the like."""
+"""Joins the latest recorded failure `f` of the message `m`."""
 CAUSE_COLUMNS: Final = f"""
     m.state, m.failure_count, m.dead_lettered_at, m.dead_letter_reason,
     substr(m.dead_letter_description, 1, {MAX_ERROR_CHARS}), f.failed_at, f.rejected,
     substr(f.error, 1, {MAX_ERROR_CHARS}), f.error_type, f.location
 """
-"""The select list for a message `m` that is joined with `JOIN_LATEST_FAILURE`."""
+"""The select list for a `_CauseRow`."""
 
-_EXCEPTION: Final = re.compile(r"((?:\w+\.)*[A-Z]\w*)(?::|$)")
+_EXCEPTION_NAME: Final = re.compile(r"((?:\w+\.)*[A-Z]\w*)(?::|$)")
 """Matches an exception's name, such as `ValueError` or `json.JSONDecodeError`, before a colon or
 the end."""
 _WORD_WITH_DIGIT: Final = re.compile(r"\b[\w-]*\d[\w-]*")
 """Matches a word with a digit in it, such as a number or an id."""
+
+
+class _CauseRow(NamedTuple):
+    state: str
+    failure_count: int
+    dead_lettered_at: int
+    dead_letter_reason: str
+    dead_letter_description: str | None
+    # The remaining fields describe the latest recorded failure, and are None if there is none.
+    failed_at: int | None
+    was_rejection: int | None
+    error: str | None
+    error_type: str | None
+    location: str | None
 
 
 class FailureCause(NamedTuple):
@@ -54,53 +69,52 @@ class FailureCause(NamedTuple):
 
 
 def cause_from_row(row: Row) -> FailureCause | None:
-    """Returns the cause in a row of `CAUSE_COLUMNS`, or None if the message is neither a dead letter nor
-    retrying."""
-    (
-        state,
-        failure_count,
-        dead_at,
-        reason,
-        description,
-        failed_at,
-        rejected,
-        error,
-        error_type,
-        location,
-    ) = row
-    is_dead = state == "dead_lettered"
-    if not (is_dead or failure_count):
-        return None
-    # The failure `f` is the cause if the message is still retrying, has used up its deliveries,
-    # or was dead-lettered by `f`, a rejection with an error type. The dead letter's description
-    # and reason fill in what `f` lacks.
-    if (
-        not is_dead
-        or reason == REASON_MAX_DELIVERIES
-        or (rejected and failed_at == dead_at and error_type)
-    ):
-        error = error or description or ""
-        error_type = error_type or _derive_error_type(error) or reason or ""
-        return FailureCause(
-            error_type,
-            location or "",
-            error or reason or "",
-            dead_at if is_dead else (failed_at or 0),
-        )
-    # Otherwise use the dead letter's reason. `REASON_APP_REQUESTED` is only the default reason of a
-    # rejection, so for that one the description gives a better error type.
-    error = f"{reason}: {description}" if description else reason
-    described_type = _derive_error_type(description or "") if reason == REASON_APP_REQUESTED else ""
+    """Returns the cause in a row of `CAUSE_COLUMNS`, or None if the message is neither a dead
+    letter nor retrying."""
+    message = _CauseRow(*row)
+    if message.state != "dead_lettered":
+        if not message.failure_count:
+            return None
+        return _cause_from_latest_failure(message, failed_at_ms=message.failed_at or 0)
+    used_up_deliveries = message.dead_letter_reason == REASON_MAX_DELIVERIES
+    dead_by_rejection = message.was_rejection and message.failed_at == message.dead_lettered_at
+    if used_up_deliveries or (dead_by_rejection and message.error_type):
+        return _cause_from_latest_failure(message, failed_at_ms=message.dead_lettered_at)
+    return _cause_from_dead_letter_reason(message)
+
+
+def _cause_from_latest_failure(message: _CauseRow, failed_at_ms: int) -> FailureCause:
+    """The dead letter's description and reason fill in what the recorded failure lacks."""
+    reason = message.dead_letter_reason or ""
+    error = message.error or message.dead_letter_description or ""
     return FailureCause(
-        described_type or _derive_error_type(reason), "", error[:MAX_ERROR_CHARS], dead_at
+        error_type=message.error_type or _derive_error_type(error) or reason,
+        location=message.location or "",
+        error=error or reason,
+        failed_at_ms=failed_at_ms,
+    )
+
+
+def _cause_from_dead_letter_reason(message: _CauseRow) -> FailureCause:
+    reason = message.dead_letter_reason
+    description = message.dead_letter_description or ""
+    error = f"{reason}: {description}" if description else reason
+    # `REASON_APP_REQUESTED` is only the default reason of a rejection, so for that one the
+    # description gives a better error type.
+    described_type = _derive_error_type(description) if reason == REASON_APP_REQUESTED else ""
+    return FailureCause(
+        error_type=described_type or _derive_error_type(reason),
+        location="",
+        error=error[:MAX_ERROR_CHARS],
+        failed_at_ms=message.dead_lettered_at,
     )
 
 
 def last_error_from_row(row: Row) -> tuple[str, int]:
-    """Returns the text and time of the latest failure in a row of `CAUSE_COLUMNS`, even if the message
-    was dead-lettered and requeued since."""
-    *_, failed_at, _, error, _, _ = row
-    return error or "", failed_at or 0
+    """Returns the text and time of the latest failure in a row of `CAUSE_COLUMNS`, even if the
+    message was dead-lettered and requeued since."""
+    message = _CauseRow(*row)
+    return message.error or "", message.failed_at or 0
 
 
 @lru_cache(1024)
@@ -108,9 +122,11 @@ def _derive_error_type(error: str) -> str:
     """Derives an error type from an error's text, for failures whose worker reported none. It is
     the exception name that starts the text, or else the first line with numbers and ids replaced by
     "#"."""
-    line = error.strip().partition("\n")[0]
-    match = _EXCEPTION.match(line)
-    return (match[1] if match else _WORD_WITH_DIGIT.sub("#", line[: 2 * _TYPE_CHARS]))[:_TYPE_CHARS]
+    first_line = error.strip().partition("\n")[0]
+    if match := _EXCEPTION_NAME.match(first_line):
+        return match[1][:_MAX_TYPE_CHARS]
+    # Replacing words shortens the text, so start with more than will be kept.
+    return _WORD_WITH_DIGIT.sub("#", first_line[: 2 * _MAX_TYPE_CHARS])[:_MAX_TYPE_CHARS]
 
 
 @lru_cache(1024)

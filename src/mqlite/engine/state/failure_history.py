@@ -1,15 +1,9 @@
-"""Records why deliveries of a message failed. Claims and successful settlements do not read it.
+"""Records why deliveries of a message failed, and reads that history back.
 
-The `rejected` column is 0 for a failed delivery and 1 for a rejection. Higher values mark runs that
-did not count as attempts, and are not listed here; see `activity/uncounted_starts.py`.
+The history is in `mqlite_failures`, keyed by the message's sequence number (`seq`). Claims and
+successful deliveries never read it.
 
-Terms:
-- `AttemptReport`: what a worker reports about one attempt, such as its timing and traceback.
-- `MessageRef` (columns `MESSAGE_REF_COLUMNS`): a message's sequence number, with its links to other rows.
-- disk reserve: the last free space, which is kept so that consumers can still settle messages.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
+The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -20,23 +14,26 @@ from functools import lru_cache
 from typing import Final
 
 from mqlite.engine.catalog import require_queue
-from mqlite.engine.state.fifo import MessageRef
+from mqlite.engine.state.message_refs import MessageRef
+from mqlite.engine.state.text_truncation import (
+    MAX_BYTES_ON_FULL_DISK as MAX_BYTES_ON_FULL_DISK,  # MOVED
+    truncate_for_storage as truncate_for_storage,  # MOVED
+    truncate_to_fit_disk as truncate_to_fit_disk,  # MOVED
+)
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import ExecuteMany, HasDiskSpace, OperationSteps, Row, Statement, operation
+from mqlite.engine.steps import ExecuteMany, OperationSteps, Row, Statement, operation
 from mqlite.errors import NotFound
 from mqlite.types.activity import MAX_TRACEBACK_BYTES, AttemptReport
 from mqlite.types.integers import MAX_INT64
-from mqlite.types.limits import MAX_ERROR_BYTES, MAX_NAME_BYTES
+from mqlite.types.limits import MAX_NAME_BYTES
 from mqlite.types.messages import Failure
 
 MAX_FAILURES_PER_MESSAGE: Final = 100
 """How many of a message's latest failures are kept."""
-MAX_BYTES_ON_FULL_DISK: Final = 256
-"""A settlement may store this many bytes even on a full disk. It is about the size of a message's
-row."""
-_TRUNCATION_MARK: Final = "…[truncated]"
-LEASE_EXPIRED_ERROR: Final = "delivery lease expired"
 
+IS_COUNTED_FAILURE_SQL: Final = "rejected < 2"
+"""The `rejected` column is 0 for a failed delivery and 1 for a rejection. Higher values mark runs
+that did not count as attempts, such as snoozes; see `activity/uncounted_starts.py`."""
 INSERT_FAILURE: Final = Sql.write(
     """
     INSERT INTO mqlite_failures (
@@ -46,22 +43,22 @@ INSERT_FAILURE: Final = Sql.write(
     """,
     stores_error_text=True,
 )
-DELETE_OLDEST: Final = Sql.write("""
-    DELETE FROM mqlite_failures WHERE seq = ? AND rejected < 2 AND id <= (
-        SELECT id FROM mqlite_failures WHERE seq = ? AND rejected < 2 ORDER BY id DESC LIMIT 1 OFFSET ?)
+DELETE_OLDEST: Final = Sql.write(f"""
+    DELETE FROM mqlite_failures WHERE seq = ? AND {IS_COUNTED_FAILURE_SQL} AND id <= (
+        SELECT id FROM mqlite_failures WHERE seq = ? AND {IS_COUNTED_FAILURE_SQL} ORDER BY id DESC LIMIT 1 OFFSET ?)
 """)
 """Deletes all but a message's newest failures. Parameters: its sequence number (twice), and how
 many to keep."""
-SELECT_FAILURES: Final = Sql.no_lock("""
+SELECT_FAILURES: Final = Sql.no_lock(f"""
     SELECT id, failure_count, delivery_count, failed_at, error, error_type, location, traceback
       FROM mqlite_failures
-     WHERE seq = ? AND id < ? AND rejected < 2 ORDER BY id DESC LIMIT ?
+     WHERE seq = ? AND id < ? AND {IS_COUNTED_FAILURE_SQL} ORDER BY id DESC LIMIT ?
 """)
 MESSAGE_EXISTS: Final = Sql.no_lock("""
     SELECT 1 FROM mqlite_messages WHERE seq = ? AND queue_id = ?
     UNION ALL SELECT 1 FROM mqlite_finished WHERE seq = ? AND queue_id = ?
 """)
-"""Returns a row if the queue has this message, live or retained."""
+"""Returns a row if the queue has this message, either live or retained after it finished."""
 IS_ORPHANED_SQL: Final = """
     NOT EXISTS (SELECT 1 FROM mqlite_messages AS m WHERE m.seq = mqlite_failures.seq)
     AND NOT EXISTS (SELECT 1 FROM mqlite_finished AS f WHERE f.seq = mqlite_failures.seq)
@@ -79,72 +76,57 @@ def failures(queue_name: str, seq: int) -> OperationSteps[list[Failure]]:
     """Returns the recorded failures of a live or retained message, newest first. Raises
     NotFound."""
     queue = yield from require_queue(queue_name)
-    if not (yield Statement(MESSAGE_EXISTS, (seq, queue.id) * 2)):
+    if not (yield Statement(MESSAGE_EXISTS, (seq, queue.id, seq, queue.id))):
         raise NotFound(f"queue {queue_name!r} has no message {seq}")
-    return (yield from read_failures(seq, MAX_INT64, MAX_FAILURES_PER_MESSAGE))
+    return (yield from read_failures(seq, before_id=MAX_INT64, limit=MAX_FAILURES_PER_MESSAGE))
 
 
-def truncate_for_storage(text: str, max_bytes: int = MAX_ERROR_BYTES) -> str:
-    """Prepares text from outside for storage. It replaces NUL, which PostgreSQL cannot store. Text
-    over `max_bytes` bytes of UTF-8 is cut at a character boundary, and marked as truncated."""
-    text = text[: max_bytes + 1].replace("\0", "\ufffd")
-    # A character takes at most 4 bytes, so a short text need not be encoded to be measured.
-    if len(text) * 4 <= max_bytes or len(text.encode()) <= max_bytes:
-        return text
-    return (
-        text.encode()[: max_bytes - len(_TRUNCATION_MARK.encode())].decode(errors="ignore")
-        + _TRUNCATION_MARK
-    )
-
-
-def truncate_to_fit_disk(text: str, max_bytes: int = MAX_ERROR_BYTES) -> OperationSteps[str]:
-    """Like `truncate_for_storage`, but cuts the text to `MAX_BYTES_ON_FULL_DISK` if storing more would use the disk
-    reserve."""
-    text = truncate_for_storage(text, max_bytes)
-    size = len(text.encode())
-    if size <= MAX_BYTES_ON_FULL_DISK or (yield HasDiskSpace(size)):
-        return text
-    return truncate_for_storage(text, MAX_BYTES_ON_FULL_DISK)
+def read_failures(seq: int, before_id: int, limit: int) -> OperationSteps[list[Failure]]:
+    """Returns a message's latest failures with ids below `before_id`, newest first."""
+    rows: list[Row] = yield Statement(SELECT_FAILURES, (seq, before_id, limit))
+    return [Failure(*row) for row in rows]
 
 
 def record_failures(
-    failed: Sequence[tuple[MessageRef, int]],
+    refs_and_delivery_counts: Sequence[tuple[MessageRef, int]],
     now: int,
     error: str,
     report: AttemptReport | None = None,
     *,
     rejected: bool = False,
 ) -> OperationSteps[None]:
-    """Records a failure of each message. `failed` has pairs of a message and its delivery count. A
-    rejection does not increase the failure count."""
-    report_columns = "", "", "", ""
+    """Records a failure of each message. `report` is what the worker reported about the attempt, if
+    anything. A rejection does not increase the failure count."""
+    attempt_json = error_type = location = traceback = ""
     if report is not None:
-        report_columns = (
-            json.dumps(attempt_summary_values(report)),
-            truncate_for_storage(report.error_type, MAX_NAME_BYTES),
-            truncate_for_storage(report.location, MAX_NAME_BYTES),
-            (yield from truncate_to_fit_disk(report.traceback, MAX_TRACEBACK_BYTES)),
-        )
+        attempt_json = json.dumps(attempt_summary_values(report))
+        error_type = truncate_for_storage(report.error_type, MAX_NAME_BYTES)
+        location = truncate_for_storage(report.location, MAX_NAME_BYTES)
+        traceback = yield from truncate_to_fit_disk(report.traceback, MAX_TRACEBACK_BYTES)
+    added_failures = 0 if rejected else 1
     yield ExecuteMany(
         INSERT_FAILURE,
         [
             (
                 ref.seq,
-                ref.failure_count + (not rejected),
-                deliveries,
+                ref.failure_count + added_failures,
+                delivery_count,
                 now,
                 error,
                 int(rejected),
-                *report_columns,
+                attempt_json,
+                error_type,
+                location,
+                traceback,
             )
-            for ref, deliveries in failed
+            for ref, delivery_count in refs_and_delivery_counts
         ],
     )
-    # Trim the histories that may be too long. A redrive resets the failure count but keeps the
-    # history, so a message that has been a dead letter is trimmed whatever its count is.
+    # Trim the histories that may be too long. Requeuing a dead letter resets its failure count but
+    # keeps its history, so a former dead letter is trimmed whatever its count is.
     if to_trim := [
         (ref.seq, ref.seq, MAX_FAILURES_PER_MESSAGE)
-        for ref, _ in failed
+        for ref, _ in refs_and_delivery_counts
         if ref.failure_count >= MAX_FAILURES_PER_MESSAGE or ref.dead_lettered_at
     ]:
         yield ExecuteMany(DELETE_OLDEST, to_trim)
@@ -165,20 +147,14 @@ def _printable_ascii(name: str) -> str:
 
 
 def report_from_json(stored: str | None) -> AttemptReport:
-    """Rebuilds a report from the JSON of `attempt_summary_values`. Returns an empty report if nothing was
-    stored."""
+    """Rebuilds a report from the JSON of `attempt_summary_values`. Returns an empty report if
+    nothing was stored."""
     if not stored:
         return AttemptReport()
     worker, waited, ran, number, max_attempts = json.loads(stored)
     return AttemptReport(
         worker=worker, waited_ms=waited, ran_ms=ran, number=number, max_attempts=max_attempts
     )
-
-
-def read_failures(seq: int, before_id: int, limit: int) -> OperationSteps[list[Failure]]:
-    """Returns a message's latest failures with ids below `before_id`, newest first."""
-    rows: list[Row] = yield Statement(SELECT_FAILURES, (seq, before_id, limit))
-    return [Failure(*row) for row in rows]
 
 
 def delete_history(seqs: Sequence[int]) -> OperationSteps[None]:

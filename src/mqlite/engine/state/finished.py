@@ -1,17 +1,11 @@
-"""Retains completed and canceled messages, for queues with `retain_completed_ms`. Live messages
-never depend on these rows.
+"""Retains completed and canceled messages in `mqlite_finished`, and deletes them again later.
 
-A message that was published with an idempotency key is retained in every queue, because a repeated
-publish finds the key through it.
+A queue retains them for its `retain_completed_ms`. A message that was published with an idempotency
+key is retained whatever that setting is, because a repeated publish finds the key through it. Live
+messages never depend on these rows.
 
-Terms:
-- `MessageRef` (columns `MESSAGE_REF_COLUMNS`): a message's sequence number, with its links to other rows.
-- payload: a separate row for a message's body and properties, if they are large or shared.
-- chunk: the rows that one transaction handles. Chunks are small, so that other writers never wait
-  long.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
+The generators here yield SQL for the store to run; see `engine/steps.py`. `seq` is a message's
+sequence number.
 """
 
 from __future__ import annotations
@@ -23,11 +17,12 @@ from typing import Final, Literal
 from mqlite.engine import columns, content
 from mqlite.engine.catalog import Queue
 from mqlite.engine.state import chunks, failure_history
-from mqlite.engine.state.fifo import MessageRef
+from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Row, Statement, operation
 
 CHUNK_ROWS: Final = 1000
+"""The most messages that one transaction deletes, so that other writers never wait long."""
 IDEMPOTENCY_KEY_RETENTION_MS: Final = 24 * 3600 * 1000
 """How long a message with an idempotency key is retained in a queue without
 `retain_completed_ms`."""
@@ -35,9 +30,9 @@ IDEMPOTENCY_KEY_RETENTION_MS: Final = 24 * 3600 * 1000
 HAS_IDEMPOTENCY_KEY: Final = """
     (SELECT p.fingerprint FROM mqlite_payloads AS p WHERE p.id = payload_id) IS NOT NULL
 """
-"""The SQL condition that a message was published with an idempotency key, in which case its payload
-has a fingerprint. It avoids EXISTS, which newer versions of SQLite turn into a join that can scan
-every message with a payload."""
+"""The SQL condition that a message was published with an idempotency key. Such a message has its
+body in a separate *payload* row, with a fingerprint. The condition avoids EXISTS, which newer
+versions of SQLite turn into a join that can scan every message with a payload."""
 SELECT_WITH_IDEMPOTENCY_KEY: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND {HAS_IDEMPOTENCY_KEY}
@@ -72,7 +67,7 @@ SELECT_OF_QUEUE: Final = Sql.skip_locked("""
 DELETE: Final = Sql.write("DELETE FROM mqlite_finished WHERE seq = ?")
 
 
-def retain(
+def retain_and_return_rest(
     queue: Queue,
     refs: Sequence[MessageRef],
     outcome: Literal["completed", "canceled"],
@@ -83,44 +78,44 @@ def retain(
     """Copies messages that are about to be deleted to `mqlite_finished`, and returns the messages
     that it did not copy.
 
-    If the queue retains nothing, or `only_with_idempotency_key` is set, it copies only the messages that have an
-    idempotency key.
+    If the queue retains nothing, or `only_with_idempotency_key` is set, it copies only the messages
+    that have an idempotency key.
     """
-    to_retain = {ref.seq for ref in refs}
+    seqs_to_retain = {ref.seq for ref in refs}
     if only_with_idempotency_key or not queue.config.retain_completed_ms:
-        with_payload = [ref.seq for ref in refs if ref.payload_id is not None]
-        rows = (
-            (yield Statement(SELECT_WITH_IDEMPOTENCY_KEY, (json.dumps(with_payload),)))
-            if with_payload
-            else []
-        )
-        to_retain = {seq for (seq,) in rows}
-    if to_retain:
+        rows = []
+        if seqs_with_payload := [ref.seq for ref in refs if ref.payload_id is not None]:
+            rows = yield Statement(SELECT_WITH_IDEMPOTENCY_KEY, (json.dumps(seqs_with_payload),))
+        seqs_to_retain = {seq for (seq,) in rows}
+    if seqs_to_retain:
         now: int = yield GET_TIME
-        yield ExecuteMany(RETAIN, [(outcome, reason, now, json.dumps(sorted(to_retain)))])
-    return [ref for ref in refs if ref.seq not in to_retain]
+        yield ExecuteMany(RETAIN, [(outcome, reason, now, json.dumps(sorted(seqs_to_retain)))])
+    return [ref for ref in refs if ref.seq not in seqs_to_retain]
 
 
 @operation()
 def forget(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
-    """Deletes a chunk of messages whose retention has expired, and returns how many. If the rows
-    were too large for one transaction, it returns `limit`, so that the caller runs another
-    chunk."""
+    """Deletes up to `limit` messages whose retention has expired, and returns how many."""
     now: int = yield GET_TIME
     rows = yield Statement(SELECT_RETAINED_TOO_LONG, (now, limit))
-    deleted = (yield from _delete(rows)) if rows else 0
-    return limit if deleted < len(rows) else deleted
+    deleted_count = (yield from _delete_as_many_as_fit(rows)) if rows else 0
+    if deleted_count < len(rows):
+        # The rows were too large for one transaction. Reporting `limit` makes the caller run again.
+        return limit
+    return deleted_count
 
 
 def delete_retained_of_queue(queue_id: int, limit: int) -> OperationSteps[int]:
-    """Deletes a chunk of a deleted queue's retained messages, and returns how many."""
-    return (yield from _delete((yield Statement(SELECT_OF_QUEUE, (queue_id, limit)))))
+    """Deletes up to `limit` of a deleted queue's retained messages, and returns how many."""
+    rows = yield Statement(SELECT_OF_QUEUE, (queue_id, limit))
+    return (yield from _delete_as_many_as_fit(rows))
 
 
-def _delete(rows: list[Row]) -> OperationSteps[int]:
+def _delete_as_many_as_fit(rows: list[Row]) -> OperationSteps[int]:
     """Deletes as many of the messages as fit into one transaction, and returns how many. Each row
     is a sequence number and a payload id."""
-    rows = rows[: (yield from chunks.count_fitting_in_chunk([seq for seq, _ in rows]))]
+    count = yield from chunks.count_fitting_in_chunk([seq for seq, _ in rows])
+    rows = rows[:count]
     yield ExecuteMany(DELETE, [(seq,) for seq, _ in rows])
     yield from failure_history.delete_history([seq for seq, _ in rows])
     yield from content.delete_unreferenced_payloads([payload_id for _, payload_id in rows])

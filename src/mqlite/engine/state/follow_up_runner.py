@@ -1,37 +1,31 @@
 """Runs *follow-ups*: work that a transaction recorded to be done after its commit.
 
-Each has a `kind` and a `name`. The name identifies a FIFO group, a concurrency or rate limit, or a
-job. Only a group's follow-up has a `queue_id`.
+Each follow-up has a `kind`, which `follow_ups` lists, and the `name` of the FIFO group, the
+concurrency or rate limit, or the job that it concerns.
 
-The generators here yield SQL for the store to run; see `engine/steps.py`. After the commit, `WorkDue`
-sets a maintenance timer.
+The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
 
 import json
 from collections import defaultdict
-from typing import Final
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 from mqlite.engine.state import (
     admission,
     fifo,
     follow_ups,
+    job_phases,
     job_state,
     removal,
     superseded,
-    waits as job_waits,
+    waits,
     workflows,
 )
 from mqlite.engine.statements import LockKeySpec, Sql
-from mqlite.engine.steps import (
-    GET_TIME,
-    LIMIT_SLOT_DUE,
-    OperationSteps,
-    Statement,
-    WorkDue,
-    operation,
-)
+from mqlite.engine.steps import GET_TIME, OperationSteps, Row, Statement, WorkDue, operation
 
 MAX_FOLLOW_UPS_PER_TRANSACTION: Final = 500
 
@@ -45,14 +39,29 @@ LOCK_AND_DELETE: Final = Sql.with_advisory_lock(
      WHERE id IN (SELECT value FROM json_each(?)) AND length(CAST(? AS TEXT)) > 0
     RETURNING kind, queue_id, name
     """,
-    key=LockKeySpec((), json_list_index=1, kind="named"),
+    key=LockKeySpec(parameter_indexes=(), json_list_index=1, kind="named"),
 )
 """Deletes follow-ups by id, and returns them. The second parameter is a JSON list of lock names,
 which the store locks first on PostgreSQL; the SQL mentions it only so that it can be bound.
 
-Because of those locks, the statement waits for any other operation that is running the same
-follow-ups. A claim that comes next therefore sees the results of those follow-ups.
+Because of those locks, the statement waits for any other transaction that is running the same
+follow-ups. Whatever the caller does next, such as receiving messages, therefore sees their results.
 """
+
+
+class _PendingFollowUp(NamedTuple):
+    """A row of `SELECT_EARLIEST`."""
+
+    id: int
+    queue_id: int
+    """0 unless the follow-up concerns a FIFO group."""
+    name: str
+    due_at: int
+
+    @property
+    def lock_name(self) -> str:
+        """The name under which other transactions lock the same FIFO group or limit."""
+        return f"{self.queue_id}\n{self.name}" if self.queue_id else self.name
 
 
 @operation()
@@ -61,50 +70,56 @@ def run_due(
 ) -> OperationSteps[int]:
     """Runs up to `limit` due follow-ups, and returns how many.
 
-    If another process is already running follow-ups, this returns 0, or with `waits=True` blocks
-    until that process is done.
+    If another process is already running follow-ups, this returns 0. With `wait_for_lock`, it waits
+    for that process instead.
     """
     now: int = yield GET_TIME
     rows = yield Statement(SELECT_EARLIEST, (limit,))
-    due = [row for row in rows if row[-1] <= now]  # the last column is `due_at`
-    if len(due) < len(rows):
-        # Set the timer for the first that is not due. Follow-ups share `LIMIT_SLOT_DUE` with job limits.
-        yield WorkDue(LIMIT_SLOT_DUE, rows[len(due)][-1])
+    earliest = [_PendingFollowUp(*row) for row in rows]
+    due = [follow_up for follow_up in earliest if follow_up.due_at <= now]
+    if future_times := [follow_up.due_at for follow_up in earliest if follow_up.due_at > now]:
+        yield WorkDue(follow_ups.FOLLOW_UP_DUE, min(future_times))
     if not due:
         return 0
-    if not (wait_for_lock or (yield from follow_ups.try_lock_maintenance_pass())):
+    if not wait_for_lock and not (yield from follow_ups.try_lock_maintenance_pass()):
         return 0
-    # These are the names under which other operations lock a FIFO group or a limit key.
-    lock_names = [f"{queue_id}\n{name}" if queue_id else name for _, queue_id, name, _ in due]
-    deleted = yield Statement(
-        LOCK_AND_DELETE, (json.dumps([row[0] for row in due]), json.dumps(lock_names))
-    )
+    ids_json = json.dumps([follow_up.id for follow_up in due])
+    lock_names_json = json.dumps([follow_up.lock_name for follow_up in due])
+    deleted_rows = yield Statement(LOCK_AND_DELETE, (ids_json, lock_names_json))
+    yield from _run_follow_ups(deleted_rows)
+    return len(due)
+
+
+def _run_follow_ups(rows: Sequence[Row]) -> OperationSteps[None]:
+    """Does the work of these follow-ups, one kind at a time."""
     groups_by_queue: dict[int, set[str]] = defaultdict(set)
     names_by_kind: dict[str, set[str]] = defaultdict(set)
-    for kind, queue_id, name in deleted:
-        if kind == "group":
+    for kind, queue_id, name in rows:
+        if kind == follow_ups.PROMOTE_GROUP_HEAD:
             groups_by_queue[queue_id].add(name)
         else:
             names_by_kind[kind].add(name)
-    # Cancel the jobs that a later job with the same debounce key has replaced.
-    yield from superseded.cancel_after_enqueue(names_by_kind["superseded"])
-    # Attach new jobs to the jobs that they run after, update the jobs that run after ended ones,
-    # and cancel the children of canceled jobs. Each call returns the messages of jobs it canceled.
-    yield from removal.delete_canceled_job_messages(
-        (yield from workflows.link_to_predecessors(names_by_kind["link"]))
-    )
-    yield from removal.delete_canceled_job_messages(
-        (yield from job_state.update_dependents(names_by_kind["followers"]))
-    )
-    yield from removal.delete_canceled_job_messages(
-        (yield from job_state.cancel_children(names_by_kind["waits"]))
-    )
-    # Resume the paused jobs whose wait is over, and delete the checkpoints of deleted jobs.
-    yield from job_state.resume_parked_jobs(
-        names_by_kind["waits"] | (yield from job_waits.select_parent_ids(names_by_kind["waits"]))
-    )
-    yield from job_waits.delete_orphaned_checkpoints(names_by_kind["waits"])
+
+    yield from superseded.cancel_after_enqueue(names_by_kind[follow_ups.CANCEL_IF_SUPERSEDED])
+
+    # These two calls can cancel jobs, and leave it to the caller to delete their messages.
+    new_job_ids = names_by_kind[follow_ups.LINK_TO_PREDECESSORS]
+    canceled = yield from workflows.link_to_predecessors(new_job_ids)
+    yield from removal.delete_canceled_job_messages(canceled)
+    canceled = yield from job_state.update_dependents(names_by_kind[follow_ups.UPDATE_DEPENDENTS])
+    yield from removal.delete_canceled_job_messages(canceled)
+
+    yield from _check_waits(names_by_kind[follow_ups.CHECK_WAITS])
     for queue_id, groups in groups_by_queue.items():
         yield from fifo.make_group_heads_claimable(queue_id, groups)
-    yield from admission.assign_slots(names_by_kind["limit"])
-    return len(due)
+    yield from admission.assign_slots(names_by_kind[follow_ups.ASSIGN_SLOTS])
+
+
+def _check_waits(job_ids: set[str]) -> OperationSteps[None]:
+    """Handles jobs that can pause to wait for a signal or for child jobs. The follow-up does not
+    say what has happened to a job, so each call below picks out the jobs to which it applies."""
+    canceled = yield from job_state.cancel_children(job_ids)
+    yield from removal.delete_canceled_job_messages(canceled)
+    parent_ids = yield from waits.select_parent_ids(job_ids)
+    yield from job_phases.resume_parked_jobs(job_ids | parent_ids)
+    yield from waits.delete_orphaned_checkpoints(job_ids)

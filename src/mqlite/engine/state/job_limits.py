@@ -1,19 +1,15 @@
 """Frees the slots of concurrency and rate limits; `admission` gives them out.
 
-Each attempt of a limited job needs a *slot* of its limit key, which is a row of `mqlite_slots`.
-Until the job has a slot, its message is deferred. A slot is in one of three states:
+Each attempt of a limited job needs a *slot* of its limit key, which is a row of `mqlite_slots`. A
+slot is in one of three states:
 
 - In use: `seq` is the job's sequence number, and `free_at` is NULL.
-- Vacated: `seq` is NULL, and the slot expires at `free_at`. For a rate limit, that is one period
-  (`per_ms`) after the attempt has ended. The period cannot begin when the slot is given out:
-  slots would then expire and be given out again while no worker was running, and all those jobs
-  could later start at once.
+- Vacated: `seq` is NULL. The slot counts toward a rate limit until it expires at `free_at`.
 - On hold: both are set. The job was canceled while running, and keeps the slot until its worker has
-  stopped it. The worker's renewals postpone `free_at`.
+  stopped it.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. After the commit, `WorkDue` sets a maintenance timer. In SQL, no-ops such as `+ 0`
-keep the planner from choosing a worse index.
+The generators here yield SQL for the store to run; see `engine/steps.py`. In SQL, `+ 0` keeps the
+planner from choosing a worse index.
 """
 
 from __future__ import annotations
@@ -38,6 +34,7 @@ from mqlite.engine.steps import (
 from mqlite.errors import InvalidArgument
 
 CHUNK_ROWS: Final = 100
+"""The most expired slots that one transaction handles."""
 
 VACATE_SLOTS: Final = Sql.write("""
     UPDATE mqlite_slots SET seq = NULL, free_at = ? + CASE WHEN attempts = (
@@ -46,9 +43,13 @@ VACATE_SLOTS: Final = Sql.write("""
      WHERE seq IN (SELECT value FROM json_each(?)) AND seq IS NOT NULL
     RETURNING free_at
 """)
-"""Vacates the slots of jobs. Parameters: the current time and the sequence numbers. If the
-message's delivery count still equals the slot's `attempts`, the attempt never started, and the slot
-expires immediately."""
+"""Vacates the slots of jobs. Parameters: the current time and the sequence numbers.
+
+A slot expires one rate period (`per_ms`) after its attempt has ended. If the period began when the
+slot was given out, jobs would collect slots while no worker was running, and then all start at
+once. The slot of an attempt that never started expires immediately; the message's delivery count
+then still equals the slot's `attempts`.
+"""
 _SLOT_OF_LISTED_JOB: Final = "seq IN (SELECT value FROM json_each(?)) AND seq IS NOT NULL"
 PUT_SLOTS_ON_HOLD: Final = Sql.write(f"""
     UPDATE mqlite_slots SET free_at = per_ms + (
@@ -75,27 +76,29 @@ SELECT_ANY_LIMITED: Final = Sql.no_lock("""
 """)
 
 
-def vacate_slots(limit_keys: Mapping[int, str]) -> OperationSteps[None]:
-    """Frees the slots of these jobs, and admits the next jobs. `limit_keys` maps sequence numbers
-    to limit keys; a job with an empty key has no limit, and is ignored."""
-    if not (seqs := [seq for seq, key in limit_keys.items() if key]):
+def vacate_slots(limit_key_by_seq: Mapping[int, str]) -> OperationSteps[None]:
+    """Vacates the slots of these jobs, and gives any free slots to waiting jobs. A job with an
+    empty key has no limit, and is ignored."""
+    if not (seqs := [seq for seq, key in limit_key_by_seq.items() if key]):
         return
     now: int = yield GET_TIME
     rows = yield Statement(VACATE_SLOTS, (now, json.dumps(seqs)))
     if future_expiries := [free_at for (free_at,) in rows if free_at > now]:
         yield WorkDue(LIMIT_SLOT_DUE, min(future_expiries))
-    yield from admission.assign_slots(limit_keys[seq] for seq in seqs)
+    yield from admission.assign_slots(limit_key_by_seq[seq] for seq in seqs)
 
 
-def put_running_jobs_on_hold(limit_keys: Mapping[int, str]) -> OperationSteps[dict[int, str]]:
-    """Takes canceled jobs, and puts their slots on hold if a worker is still running them. Returns
-    the entries of `limit_keys` for the other limited jobs, whose slots the caller must vacate."""
-    if not (seqs := [seq for seq, key in limit_keys.items() if key]):
+def hold_running_and_return_rest(
+    limit_key_by_seq: Mapping[int, str],
+) -> OperationSteps[dict[int, str]]:
+    """Puts the slots of these canceled jobs on hold if a worker is still running them. Returns the
+    entries of the other limited jobs, whose slots the caller must vacate."""
+    if not (seqs := [seq for seq, key in limit_key_by_seq.items() if key]):
         return {}
     free_at_by_seq = dict((yield Statement(PUT_SLOTS_ON_HOLD, (json.dumps(seqs),))))
     if free_at_by_seq:
         yield WorkDue(LIMIT_SLOT_DUE, min(free_at_by_seq.values()))
-    return {seq: limit_keys[seq] for seq in seqs if seq not in free_at_by_seq}
+    return {seq: limit_key_by_seq[seq] for seq in seqs if seq not in free_at_by_seq}
 
 
 def extend_limit_slots(seqs: Sequence[int], until: int) -> OperationSteps[None]:
@@ -106,30 +109,32 @@ def extend_limit_slots(seqs: Sequence[int], until: int) -> OperationSteps[None]:
 
 
 def free_held_slots(seqs: Sequence[int]) -> OperationSteps[None]:
-    """Frees the slots of these jobs if they are on hold, because their worker has now stopped
+    """Vacates the slots of these jobs if they are on hold. Call it when their worker has stopped
     them."""
     if seqs:
-        yield from vacate_slots(dict((yield Statement(SELECT_ON_HOLD, (json.dumps(seqs),)))))
+        rows = yield Statement(SELECT_ON_HOLD, (json.dumps(seqs),))
+        yield from vacate_slots(dict(rows))
 
 
 @operation()
-def free_slots(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
-    """Gives the slots whose `free_at` has passed to waiting jobs, and returns how many it found."""
+def free_slots(max_slots: int = CHUNK_ROWS) -> OperationSteps[int]:
+    """Gives expired slots to waiting jobs, and returns how many had expired."""
     now: int = yield GET_TIME
-    rows = yield Statement(SELECT_NEXT_TO_EXPIRE, (limit,))
-    due_keys = [key for key, free_at in rows if free_at <= now]
-    if due_keys and not (yield from follow_ups.try_lock_maintenance_pass()):
-        return 0
-    yield from admission.assign_slots(due_keys)
-    if len(due_keys) < len(rows):
-        yield WorkDue(LIMIT_SLOT_DUE, rows[len(due_keys)][1])
-    return len(due_keys)
+    rows = yield Statement(SELECT_NEXT_TO_EXPIRE, (max_slots,))
+    expired_slot_keys = [limit_key for limit_key, free_at in rows if free_at <= now]
+    if expired_slot_keys and not (yield from follow_ups.try_lock_maintenance_pass()):
+        return 0  # another process is doing this work
+    yield from admission.assign_slots(expired_slot_keys)
+    if future_expiries := [free_at for _, free_at in rows if free_at > now]:
+        yield WorkDue(LIMIT_SLOT_DUE, min(future_expiries))
+    return len(expired_slot_keys)
 
 
 def check_no_limited_jobs(queue: Queue) -> OperationSteps[None]:
-    """Raises InvalidArgument if a strict FIFO queue has a limited job. That job could hold the slot
-    that a job ahead of it waits for, which would be a deadlock."""
-    if found := (yield Statement(SELECT_ANY_LIMITED, (queue.name, queue.id))):
+    """Raises InvalidArgument if a strict FIFO queue has a limited job. That job could occupy the
+    slot that a job ahead of it waits for, which would be a deadlock."""
+    if rows := (yield Statement(SELECT_ANY_LIMITED, (queue.name, queue.id))):
+        [(job_id,)] = rows
         raise InvalidArgument(
-            f"job {found[0][0]!r} has a limit, and cannot be in a strict_fifo queue ({queue.name!r})"
+            f"job {job_id!r} has a limit, and cannot be in a strict_fifo queue ({queue.name!r})"
         )

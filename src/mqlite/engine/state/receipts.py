@@ -1,13 +1,12 @@
 """Settlement receipts, which make a retried settlement request idempotent.
 
 A receipt is a digest of the whole request. It is written in the settlement's transaction and is
-valid for 30 minutes; a retry does not extend that.
+valid for 30 minutes. A retry that finds it writes nothing.
 
 A *settlement* ends a message's lease, for example by completing or abandoning it. `seq` is the
 message's sequence number, and `token` is its lock token.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `FinalStatement` marks the final statement, so that the store can commit with it.
+The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -43,13 +42,13 @@ INSERT_RECEIPT: Final = Sql.write(f"""
 """)
 
 
-def digest(queue_id: int, seq: int, token: str, operation: str, *arguments: str) -> bytes:
+def digest(queue_id: int, seq: int, token: str, settlement_kind: str, *arguments: str) -> bytes:
     """Returns the digest that identifies a settlement request. Requests that differ in any part
     have different digests."""
-    if operation == "completed":
+    if settlement_kind == "completed":
         # Not hashed, so that SQL can compute the same value; see `COMPLETION_DIGEST`.
         return f"{queue_id} {token}".encode()
-    return _hashed(queue_id, seq, token, operation, *arguments)
+    return _hashed(queue_id, seq, token, settlement_kind, *arguments)
 
 
 def is_completed(receipts: set[Row], queue_id: int, seq: int, token: str) -> bool:
@@ -82,7 +81,8 @@ def insert_parameters(seq: int, request_digest: bytes, now: int) -> Row:
 
 
 def final_insert_statement(seq: int, request_digest: bytes, now: int) -> FinalStatement:
-    """Returns the statement that writes a receipt. A settlement must yield it as its last one."""
+    """Returns the statement that writes a receipt. A settlement must yield it as its last one,
+    because the store may commit with it."""
     return FinalStatement(
         ExecuteMany(INSERT_RECEIPT, (insert_parameters(seq, request_digest, now),))
     )

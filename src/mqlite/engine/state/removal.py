@@ -1,13 +1,12 @@
 """Removes messages from the live queue, by dead-lettering or deleting them.
 
-Terms:
-- `MessageRef` (columns `MESSAGE_REF_COLUMNS`): a message's sequence number, with its links to other rows.
-- `fifo_group`, `head`: a message's FIFO group, and whether it is first there, as it must be to be
-  claimed. A message without a group counts as a head; a strict queue is one group.
-- payload: a separate row for a message's body and properties, if they are large or shared.
+Removing a message has up to three consequences. Its job ends, the next message of its FIFO group
+becomes claimable, and its dependent rows (failure history and separately stored body) are deleted.
+`dead_letter`, `finish_messages` and `purge_messages_of_deleted_queue` do all that applies; the
+other functions do parts of it.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. After the commit, `CountMessageEvent` updates a metric.
+The generators here yield SQL for the store to run; see `engine/steps.py`. `seq` is a message's
+sequence number.
 """
 
 from __future__ import annotations
@@ -18,8 +17,16 @@ from typing import Final, Literal
 
 from mqlite.engine import content
 from mqlite.engine.catalog import Queue
-from mqlite.engine.state import canceled_steps, failure_history, fifo, finished, job_state
-from mqlite.engine.state.fifo import MessageRef
+from mqlite.engine.state import (
+    canceled_steps,
+    failure_history,
+    fifo,
+    finished,
+    job_ending,
+    job_state,
+    text_truncation,
+)
+from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, CountMessageEvent, ExecuteMany, OperationSteps
 from mqlite.types.activity import AttemptReport
@@ -40,8 +47,9 @@ DEAD_LETTER: Final = Sql.write(
     """,
     stores_error_text=True,
 )
-"""Parameters: the number of failures to add, the reason, the description (NULL keeps the old one),
-the time and the sequence number."""
+"""`line = NULL, head = 1` takes the message out of its FIFO group. Parameters: the number of
+failures to add, the reason, the description (NULL keeps the old one), the time and the sequence
+number."""
 DELETE: Final = Sql.write("DELETE FROM mqlite_messages WHERE seq = ?")
 DELETE_SEVERAL: Final = Sql.write("""
     DELETE FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
@@ -60,9 +68,8 @@ def dead_letter(
     """Dead-letters live messages of one queue, fails their jobs, and adds `added_failures` to their
     failure counts.
 
-    `at_ms` is the time to record; 0 means now. A caller that has just written a rejection to the
-    failure history passes that time, by which `failure_causes` recognizes the rejection as the
-    cause.
+    `at_ms` is the time to record; 0 means now. After recording a rejection, pass the rejection's
+    time: `failure_causes` matches the two by their times.
     """
     now: int = at_ms or (yield GET_TIME)
     yield ExecuteMany(
@@ -74,73 +81,6 @@ def dead_letter(
         job_error = f"{reason}: {description}"
     yield from end_jobs(refs, "failed", job_error)
     yield from fifo.make_group_heads_claimable(queue_id, [ref.fifo_group for ref in refs])
-
-
-def end_jobs(
-    refs: Sequence[MessageRef],
-    ending: job_state.Ending,
-    error: str = "",
-    reports: Mapping[int, AttemptReport] | None = None,
-    results: Mapping[int, str] | None = None,
-) -> OperationSteps[None]:
-    """Ends the jobs of messages that are being removed, and deletes the messages of the dependent
-    jobs that this cancels."""
-    if seqs := [ref.seq for ref in refs if ref.job_id]:
-        error = failure_history.truncate_for_storage(error)
-        canceled = yield from job_state.end_jobs_and_update_followers(
-            seqs, ending, error, reports, results
-        )
-        yield from delete_canceled_job_messages(canceled)
-
-
-def delete_canceled_job_messages(
-    by_queue: Mapping[int, Sequence[MessageRef]],
-) -> OperationSteps[None]:
-    """Deletes the messages of jobs that were canceled as a consequence of another job's end."""
-    yield from canceled_steps.keep_messages_for_retry(
-        [ref.seq for refs in by_queue.values() for ref in refs]
-    )
-    for queue_id, refs in by_queue.items():
-        yield from delete_and_clean_up(queue_id, refs)
-        yield CountMessageEvent("canceled", queue_id, len(refs))
-
-
-def delete_rows_step(refs: Sequence[MessageRef]) -> ExecuteMany:
-    """Returns the step that deletes only the messages' own rows, not their payloads or failures."""
-    return delete_rows_by_seq_step([ref.seq for ref in refs])
-
-
-def delete_rows_by_seq_step(seqs: Sequence[int]) -> ExecuteMany:
-    """Like `delete_rows_step`, for messages given by sequence number."""
-    if len(seqs) == 1:  # a JSON list of one takes five times as long
-        return ExecuteMany(DELETE, [(seqs[0],)])
-    return ExecuteMany(DELETE_SEVERAL, [(json.dumps(seqs),)])
-
-
-def purge_messages_of_deleted_queue(refs: Sequence[MessageRef]) -> OperationSteps[None]:
-    """Deletes messages of a deleted queue with their dependent rows, and cancels their jobs."""
-    yield from end_jobs(refs, "canceled", "its queue was deleted")
-    yield delete_rows_step(refs)
-    yield from delete_dependent_rows(refs)
-
-
-def delete_dependent_rows(refs: Sequence[MessageRef]) -> OperationSteps[None]:
-    """Deletes the failure histories and unshared payloads of deleted messages."""
-    yield from failure_history.delete_history_if_failed(refs)
-    yield from content.delete_unreferenced_payloads([ref.payload_id for ref in refs])
-
-
-def clean_up_after_delete(queue_id: int, refs: Sequence[MessageRef]) -> OperationSteps[None]:
-    """Cleans up after messages were deleted: deletes their dependent rows, and promotes the next
-    message in each FIFO group."""
-    yield from delete_dependent_rows(refs)
-    yield from fifo.make_group_heads_claimable(queue_id, [ref.fifo_group for ref in refs])
-
-
-def delete_and_clean_up(queue_id: int, refs: Sequence[MessageRef]) -> OperationSteps[None]:
-    """Deletes messages of an existing queue. Their jobs, if any, must have ended."""
-    yield delete_rows_step(refs)
-    yield from clean_up_after_delete(queue_id, refs)
 
 
 def finish_messages(
@@ -156,13 +96,82 @@ def finish_messages(
     """Removes completed or canceled messages, and ends their jobs.
 
     If the queue retains finished messages, they are copied to `mqlite_finished` with the `reason`.
-    With `retain_only_with_idempotency_key`, only messages that have an idempotency key are copied. `results` and `reports`
-    are keyed by sequence number, and are stored with the jobs.
+    With `retain_only_with_idempotency_key`, only messages that have an idempotency key are copied.
+    `results` and `reports` are keyed by sequence number, and are stored with the jobs.
     """
-    not_retained = yield from finished.retain(
+    not_retained = yield from finished.retain_and_return_rest(
         queue, refs, outcome, reason, only_with_idempotency_key=retain_only_with_idempotency_key
     )
     yield from end_jobs(refs, outcome, reason, reports, results)
     yield delete_rows_step(refs)
     yield from delete_dependent_rows(not_retained)
     yield from fifo.make_group_heads_claimable(queue.id, [ref.fifo_group for ref in refs])
+
+
+def purge_messages_of_deleted_queue(refs: Sequence[MessageRef]) -> OperationSteps[None]:
+    """Deletes messages of a deleted queue with their dependent rows, and cancels their jobs."""
+    yield from end_jobs(refs, "canceled", "its queue was deleted")
+    yield delete_rows_step(refs)
+    yield from delete_dependent_rows(refs)
+
+
+def end_jobs(
+    refs: Sequence[MessageRef],
+    ending: job_ending.Ending,
+    error: str = "",
+    reports: Mapping[int, AttemptReport] | None = None,
+    results: Mapping[int, str] | None = None,
+) -> OperationSteps[None]:
+    """Ends the jobs of messages that are being removed, and deletes the messages of the dependent
+    jobs that this cancels."""
+    if seqs := [ref.seq for ref in refs if ref.job_id]:
+        error = text_truncation.truncate_for_storage(error)
+        canceled = yield from job_state.end_jobs_and_update_followers(
+            seqs, ending, error, reports, results
+        )
+        yield from delete_canceled_job_messages(canceled)
+
+
+def delete_canceled_job_messages(
+    refs_by_queue: Mapping[int, Sequence[MessageRef]],
+) -> OperationSteps[None]:
+    """Deletes the messages of jobs that were canceled as a consequence of another job's end. If
+    that job failed, copies are kept, so that retrying it can restore them."""
+    yield from canceled_steps.keep_messages_for_retry(
+        [ref.seq for refs in refs_by_queue.values() for ref in refs]
+    )
+    for queue_id, refs in refs_by_queue.items():
+        yield from delete_and_clean_up(queue_id, refs)
+        yield CountMessageEvent("canceled", queue_id, len(refs))
+
+
+def delete_and_clean_up(queue_id: int, refs: Sequence[MessageRef]) -> OperationSteps[None]:
+    """Deletes messages of an existing queue. Their jobs, if any, must have ended."""
+    yield delete_rows_step(refs)
+    yield from clean_up_after_delete(queue_id, refs)
+
+
+def clean_up_after_delete(queue_id: int, refs: Sequence[MessageRef]) -> OperationSteps[None]:
+    """Deletes the dependent rows of messages that were just deleted, and makes the next message of
+    each FIFO group claimable."""
+    yield from delete_dependent_rows(refs)
+    yield from fifo.make_group_heads_claimable(queue_id, [ref.fifo_group for ref in refs])
+
+
+def delete_dependent_rows(refs: Sequence[MessageRef]) -> OperationSteps[None]:
+    """Deletes the failure histories of deleted messages, and the separately stored bodies
+    (payloads) that no other message shares."""
+    yield from failure_history.delete_history_if_failed(refs)
+    yield from content.delete_unreferenced_payloads([ref.payload_id for ref in refs])
+
+
+def delete_rows_step(refs: Sequence[MessageRef]) -> ExecuteMany:
+    """Returns a statement, for the caller to yield, that deletes only the messages' own rows."""
+    return delete_rows_by_seq_step([ref.seq for ref in refs])
+
+
+def delete_rows_by_seq_step(seqs: Sequence[int]) -> ExecuteMany:
+    """Like `delete_rows_step`, for messages given by sequence number."""
+    if len(seqs) == 1:  # a JSON list of one takes five times as long
+        return ExecuteMany(DELETE, [(seqs[0],)])
+    return ExecuteMany(DELETE_SEVERAL, [(json.dumps(seqs),)])

@@ -1,17 +1,13 @@
-"""Moves the slots of a limit between queues, so that a worker is not idle while a slot waits in a
-queue that it does not serve.
+"""Moves the slots of a concurrency or rate limit to the queue that a worker is claiming from.
 
-Jobs with the same limit key share a number of *slots*, and a job needs one to run; see `admission`.
-If such jobs are in several queues, the best waiting job of each queue is a *standby*: its message
-is active although it has no slot. Standbys, and the unstarted jobs that hold the slots, are
-*marked* in the `standby` column. On finding a marked message, a claim calls `reassign_slots`.
+Jobs with the same limit key share a number of *slots*, and a job needs one to run. Suppose that the
+only slot belongs to an unstarted job in queue A, while a worker that serves only queue B is idle.
+So that the worker need not wait, `admission` makes B's first waiting job a *standby*: claims can
+see it although it has no slot. Both jobs' messages get the `standby` flag, and a claim that finds
+either calls `reassign_slots`.
 
-Terms:
-- `seq`: the sequence number of a job's message, which is also the key of the job's row.
-- follow-up: work that is recorded now and run after the commit; see `state/follow_ups.py`.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
+The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
+sequence number of its message.
 """
 
 from __future__ import annotations
@@ -21,8 +17,8 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from mqlite.engine.catalog import Queue
-from mqlite.engine.state import admission, follow_ups
-from mqlite.engine.state.admission import LimitKeyState, UnstartedJob, WaitingJob
+from mqlite.engine.state import admission, follow_ups, slot_changes, slot_queries
+from mqlite.engine.state.slot_queries import LimitKeyState, UnstartedJob, WaitingJob
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, GetQueueById, OperationSteps, Statement
 
@@ -32,16 +28,18 @@ SELECT_LIMIT_KEYS: Final = Sql.no_lock(
 
 
 class Claimant(NamedTuple):
-    """Describes the claiming receiver: whether it is a worker, its queues if it has several, and
-    whether it always tries them in that order."""
+    """The receiver that is claiming."""
 
     is_worker: bool = False
+    """False for a plain receive."""
     queues: Sequence[str] = ()
+    """The names of its queues, if it has several."""
     strict_order: bool = False
+    """Whether it always tries its queues in that order."""
 
     def prefers(self, other_queue: Queue | None, own_queue: Queue) -> bool:
         """Whether the claimant would claim from `other_queue` before `own_queue`. It never prefers
-        a queue that is deleted (None) or paused (`is_delivery_paused`)."""
+        a queue that is deleted (None) or paused."""
         if not self.strict_order or other_queue is None or other_queue.is_delivery_paused:
             return False
         names = self.queues
@@ -49,96 +47,120 @@ class Claimant(NamedTuple):
 
 
 def reassign_slots(
-    queue: Queue, seqs: Sequence[int], limit: int, claimant: Claimant
+    queue: Queue, flagged_seqs: Sequence[int], max_messages: int, claimant: Claimant
 ) -> OperationSteps[None]:
-    """Decides which jobs get the slots, after a claim on `queue` has found and locked the marked
-    messages `seqs`. `limit` is the most messages that the claim wants, not a job's limit.
+    """Decides which jobs get the slots, after a claim of up to `max_messages` from `queue` has
+    found and locked messages with the `standby` flag.
 
-    Afterwards each of these messages is unmarked, and either has a slot or is deferred. Other
-    waiting jobs of the same keys may get slots too.
+    Afterwards none of these messages has the flag, and each either has a slot or is deferred
+    (hidden from claims). Other waiting jobs with the same limit keys may get slots too.
     """
     now: int = yield GET_TIME
-    key_names = {name for _, name, _ in (yield Statement(SELECT_LIMIT_KEYS, (json.dumps(seqs),)))}
-    keys = yield from admission.lock_limit_keys(sorted(key_names))
-    target_queues = yield from _target_queues(keys, queue, claimant)
-    # The slots should go to the best waiting jobs (by priority, then age) of each target queue.
-    parameters = [(key.name, target_queues[key].id, limit) for key in keys]
-    row_lists = yield from admission.select_each(admission.SELECT_WAITING_IN_QUEUE, parameters)
-    waiting = {
-        key: [WaitingJob(*row) for row in rows] for key, rows in zip(keys, row_lists, strict=True)
-    }
-    # If a key has too few free slots for these jobs, choose unstarted jobs to give up theirs.
-    losers: list[tuple[LimitKeyState, UnstartedJob]] = []
-    keys_with_unstarted = set()
-    for key, unstarted in zip(
-        keys, (yield from admission.select_unstarted_jobs(keys)), strict=True
-    ):
-        if unstarted:
-            keys_with_unstarted.add(key.name)
+    rows = yield Statement(SELECT_LIMIT_KEYS, (json.dumps(flagged_seqs),))
+    keys = yield from slot_queries.lock_limit_keys(sorted({name for _, name, _ in rows}))
+    target_queues = yield from _choose_target_queues(keys, queue, claimant)
+    candidates_by_key = yield from _select_candidates(target_queues, max_messages)
+    unstarted_lists = yield from slot_queries.select_unstarted_jobs(keys)
+    holders_by_key = dict(zip(keys, unstarted_lists, strict=True))
+
+    # If a key has too few free slots for its candidates, unstarted jobs give up theirs.
+    to_revoke: list[tuple[LimitKeyState, UnstartedJob]] = []
+    for key, holders in holders_by_key.items():
         if target_queues[key] is queue:
-            evictable = yield from _evictable_jobs(unstarted, queue, claimant, now)
+            revocable = yield from _revocable_in_other_queues(holders, queue, claimant, now)
         else:
             # The claimant prefers another queue, so the jobs in this queue give way.
-            evictable = [job for job in unstarted if job.queue_id == queue.id]
-        if (jobs := waiting[key]) and key.free_slot_count(jobs[0]) + len(evictable) > 0:
-            shortage = max(len(jobs) - key.free_slot_count(jobs[0]), 0)
-            losers += [(key, job) for job in evictable[:shortage]]
-    # Move the slots. The losers become standbys, and the chosen jobs keep their queue positions.
-    yield from admission.revoke_slots(losers, standby=True)
-    chosen = [(key, job) for key, jobs in waiting.items() for job in key.jobs_that_fit(jobs)]
-    yield from admission.give_slots(chosen, {job.seq for _, job in chosen})
+            revocable = [job for job in holders if job.queue_id == queue.id]
+        if candidates := candidates_by_key[key]:
+            free_slots = key.free_slot_count(candidates[0])
+            if free_slots + len(revocable) > 0:
+                shortage = max(len(candidates) - free_slots, 0)
+                to_revoke += [(key, job) for job in revocable[:shortage]]
+    yield from slot_changes.revoke_slots(to_revoke, make_standbys=True)
+    admitted = [
+        (key, job) for key, jobs in candidates_by_key.items() for job in key.jobs_that_fit(jobs)
+    ]
+    yield from slot_changes.give_slots(
+        admitted, keep_position_seqs={job.seq for _, job in admitted}
+    )
+
     # Give out any slots that are still free, and choose new standbys.
-    yield from admission.assign_slots(
-        {key.name for key, _ in (*losers, *chosen)}, claiming_queue_id=queue.id
-    )
-    keys_without_slot = yield from _unmark(seqs, missed=claimant.is_worker)
+    changed_keys = {key.name for key, _ in (*to_revoke, *admitted)}
+    yield from admission.assign_slots(changed_keys, claiming_queue_id=queue.id)
+    keys_without_slot = yield from _clear_flags_and_defer_waiting(flagged_seqs, claimant)
+
     # Try again shortly for the keys that have a job whose message could not be locked.
-    yield from follow_ups.record_retry("limit", [key.name for key in keys if key.skipped_seqs])
-    # A slot can be reserved for the queue of its unstarted job for `SLOT_RESERVATION_MS`. If this claim
-    # could not take a slot, check again after that time, in case no worker has used it.
+    yield from follow_ups.record_retry(
+        follow_ups.ASSIGN_SLOTS, [key.name for key in keys if key.skipped_seqs]
+    )
+    # The slot that this claim could not take may be reserved for another queue. Check again when
+    # the reservation has ended, in case no worker has used it.
+    keys_with_unstarted = {key.name for key, holders in holders_by_key.items() if holders}
     yield from follow_ups.record(
-        "limit",
+        follow_ups.ASSIGN_SLOTS,
         keys_without_slot & keys_with_unstarted,
-        due_at_ms=now + admission.SLOT_RESERVATION_MS,
+        due_at_ms=now + slot_changes.SLOT_RESERVATION_MS,
     )
 
 
-def _target_queues(
+def _choose_target_queues(
     keys: Sequence[LimitKeyState], own_queue: Queue, claimant: Claimant
 ) -> OperationSteps[dict[LimitKeyState, Queue]]:
-    """Returns each key's *target queue*, whose jobs should get its slots. That is `own_queue`,
-    which is being claimed from, unless the claimant prefers another queue with a waiting job."""
-    targets = dict.fromkeys(keys, own_queue)
+    """Returns for each key the queue whose jobs should get its slots. That is `own_queue`, which is
+    being claimed from, unless the claimant prefers another queue with a waiting job."""
+    target_queues = dict.fromkeys(keys, own_queue)
     if claimant.strict_order:
-        for key, job in (yield from admission.select_first_waiting_per_queue(keys)):
-            if claimant.prefers(other_queue := (yield GetQueueById(job.queue_id)), targets[key]):
-                targets[key] = other_queue
-    return targets
+        for key, job in (yield from slot_queries.select_first_waiting_per_queue(keys)):
+            other_queue = yield GetQueueById(job.queue_id)
+            if claimant.prefers(other_queue, target_queues[key]):
+                target_queues[key] = other_queue
+    return target_queues
 
 
-def _evictable_jobs(
-    unstarted: Sequence[UnstartedJob], own_queue: Queue, claimant: Claimant, now: int
+def _select_candidates(
+    target_queues: dict[LimitKeyState, Queue], max_jobs: int
+) -> OperationSteps[dict[LimitKeyState, list[WaitingJob]]]:
+    """Returns each key's first waiting jobs, by priority and then age, in its target queue."""
+    row_lists = yield from slot_queries.select_each(
+        slot_queries.SELECT_WAITING_IN_QUEUE,
+        [(key.name, queue.id, max_jobs) for key, queue in target_queues.items()],
+    )
+    return {
+        key: [WaitingJob(*row) for row in rows]
+        for key, rows in zip(target_queues, row_lists, strict=True)
+    }
+
+
+def _revocable_in_other_queues(
+    holders: Sequence[UnstartedJob], own_queue: Queue, claimant: Claimant, now: int
 ) -> OperationSteps[list[UnstartedJob]]:
-    """Returns the unstarted jobs in other queues whose slots this claim may take. A slot that is
-    still reserved (`reserved_until_ms`) may be taken only if the claimant serves that job's queue too."""
-    evictable = []
-    for job in unstarted:
-        if job.queue_id != own_queue.id and (
-            job.reserved_until_ms <= now or job.queue_name in claimant.queues
-        ):
-            other_queue = (yield GetQueueById(job.queue_id)) if claimant.strict_order else None
-            if not claimant.prefers(other_queue, own_queue):
-                evictable.append(job)
-    return evictable
+    """Returns the jobs in other queues whose slots this claim may take. A slot that is still
+    reserved for its job's queue may be taken only if the claimant serves that queue too."""
+    revocable = []
+    for job in holders:
+        is_reserved = job.reserved_until_ms > now and job.queue_name not in claimant.queues
+        if job.queue_id == own_queue.id or is_reserved:
+            continue
+        other_queue = (yield GetQueueById(job.queue_id)) if claimant.strict_order else None
+        if not claimant.prefers(other_queue, own_queue):
+            revocable.append(job)
+    return revocable
 
 
-def _unmark(seqs: Sequence[int], *, missed: bool) -> OperationSteps[set[str]]:
-    """Removes the marks, defers the jobs that got no slot, and returns their limit keys. With
-    `missed`, the next slot that such a job gets is reserved for its queue."""
+def _clear_flags_and_defer_waiting(
+    seqs: Sequence[int], claimant: Claimant
+) -> OperationSteps[set[str]]:
+    """Clears the `standby` flag of these messages, and defers those whose jobs got no slot. Returns
+    the limit keys of the deferred ones."""
     rows = yield Statement(SELECT_LIMIT_KEYS, (json.dumps(seqs),))
-    yield ExecuteMany(admission.SET_STANDBY, [(0, json.dumps(seqs))])
-    if without_slot := {seq: key for seq, key, phase in rows if phase == "limited"}:
-        yield ExecuteMany(admission.DEFER, [(json.dumps([*without_slot]),)])
-        if missed:
-            yield ExecuteMany(admission.SET_PHASE, [("limited", 1, json.dumps([*without_slot]))])
-    return {*without_slot.values()}
+    yield ExecuteMany(slot_changes.SET_STANDBY, [(0, json.dumps(seqs))])
+    # The phase "limited" means that the job still waits for a slot.
+    key_by_waiting_seq = {seq: limit_key for seq, limit_key, phase in rows if phase == "limited"}
+    if key_by_waiting_seq:
+        seqs_json = json.dumps([*key_by_waiting_seq])
+        yield ExecuteMany(slot_changes.DEFER, [(seqs_json,)])
+        if claimant.is_worker:
+            # A worker was ready to run these jobs, so their next slot is reserved for their queue.
+            missed_claim = 1
+            yield ExecuteMany(slot_changes.SET_PHASE, [("limited", missed_claim, seqs_json)])
+    return {*key_by_waiting_seq.values()}

@@ -1,8 +1,9 @@
 """A key-value store. Each key has a value, a version, a list of items and an optional expiry.
 
-A value's `items` column counts its list, and an item's `place` is its position there, from 1.
+In `mqlite_values`, the `items` column is the length of the key's list. In `mqlite_value_items`,
+`place` is an item's position in that list, from 1.
 
-The generators here yield SQL for the store to run; see `engine/steps.py`.
+The generators here yield SQL for the database backend to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 from urllib.parse import quote, unquote
 
 from mqlite.engine.names import check_name, check_range
@@ -19,7 +20,6 @@ from mqlite.engine.steps import (
     GET_TIME,
     Operation,
     OperationSteps,
-    Row,
     Statement,
     WakeWaiters,
     operation,
@@ -31,20 +31,18 @@ from mqlite.types.values import MAX_KEYS, PAGE_BYTES, PAGE_ITEMS, StoredValue
 T = TypeVar("T")
 
 EXPIRED_KEYS_PER_CHUNK: Final = 200
+"""The most keys that one transaction of `delete_expired` deletes."""
 _NEVER: Final = MAX_INT64
 """The stored `expires_at` of a key that does not expire."""
 _ANY_CHANGE: Final = WakeWaiters.for_name("values")
-"""The signal that every set or append sends. A `WakeWaiters` wakes the waiting readers after the
-commit."""
+"""The wake-up that every set or append sends to waiting readers, after its commit."""
 _KEY_IN_LIST: Final = "key IN (SELECT value FROM json_each(?))"
-_LOCK_EACH_KEY: Final = LockKeySpec((), json_list_index=0)
+_LOCK_EACH_KEY: Final = LockKeySpec(parameter_indexes=(), json_list_index=0)
 """On PostgreSQL, takes one lock for each key in the first parameter, a JSON list."""
 
 SELECT_FOR_WRITE: Final = Sql.with_advisory_lock(
     f"SELECT version, expires_at, items FROM mqlite_values WHERE {_KEY_IN_LIST}", key=_LOCK_EACH_KEY
 )
-"""Locks a key, and selects its version, expiry time and number of items. The functions below call
-the result `old_rows`; it has one row, or none if the key is not stored."""
 _UPSERT: Final = """
     INSERT INTO mqlite_values (key, version, expires_at, items, data) VALUES (?, ?, ?, ?, ?)
         ON CONFLICT (key) DO UPDATE
@@ -79,8 +77,16 @@ SELECT_ITEM_SIZES: Final = Sql.no_lock(f"SELECT length(data) {_FROM_ITEM_PAGE}")
 SELECT_ITEMS: Final = Sql.no_lock(f"SELECT data {_FROM_ITEM_PAGE}")
 
 
+class _ValueRow(NamedTuple):
+    """A row of `SELECT_FOR_WRITE`. It may have expired without being deleted yet."""
+
+    version: int
+    expires_at: int
+    item_count: int
+
+
 def change_signal_for_keys(keys: Sequence[str]) -> WakeWaiters:
-    """Returns the signal that a reader of these keys waits for. A reader of several keys is woken
+    """Returns the wake-up that a reader of these keys waits for. A reader of several keys is woken
     by every set or append, whatever its key."""
     return WakeWaiters.for_name(f"value {keys[0]}") if len(keys) == 1 else _ANY_CHANGE
 
@@ -113,46 +119,63 @@ def _check_write(key: str, data: bytes, ttl_ms: int, max_bytes: int) -> None:
 
 
 def _set_value(key: str, data: bytes, ttl_ms: int, if_version: int | None) -> OperationSteps[int]:
-    old_rows = yield Statement(SELECT_FOR_WRITE, (_keys_json([key]),))
+    old_row = yield from _lock_key(key)
     now: int = yield GET_TIME
-    version, _, items = old_rows[0] if _is_live(old_rows, now) else (0, 0, 0)
+    version = item_count = 0  # for a missing or expired key
+    if old_row is not None and old_row.expires_at > now:
+        version = old_row.version
+        item_count = old_row.item_count
     if if_version is not None and if_version != version:
         raise VersionConflict(f"key {key!r} has version {version}, not {if_version}")
-    return (yield from _write(UPSERT, key, data, items, ttl_ms, old_rows, now))
+    return (
+        yield from _write_row(key, old_row, now, data=data, item_count=item_count, ttl_ms=ttl_ms)
+    )
 
 
 def _append_item(key: str, data: bytes, item_id: str, ttl_ms: int) -> OperationSteps[int]:
-    """Implements `append_item`. A missing or expired key starts again with an empty value and
-    list."""
-    old_rows = yield Statement(SELECT_FOR_WRITE, (_keys_json([key]),))
+    old_row = yield from _lock_key(key)
     now: int = yield GET_TIME
-    position, upsert = 1, UPSERT
-    if _is_live(old_rows, now):
-        if duplicate := (yield Statement(SELECT_POSITION, (_encode_key(key), item_id))):
-            return int(duplicate[0][0])
-        # The new position is the stored number of items, plus one.
-        position, upsert = old_rows[0][2] + 1, UPSERT_KEEPING_DATA
-    yield from _write(upsert, key, b"", position, ttl_ms, old_rows, now)
+    if old_row is not None and old_row.expires_at > now:
+        if duplicates := (yield Statement(SELECT_POSITION, (_encode_key(key), item_id))):
+            (existing_position,) = duplicates[0]
+            return int(existing_position)
+        position = old_row.item_count + 1
+        yield from _write_row(key, old_row, now, data=None, item_count=position, ttl_ms=ttl_ms)
+    else:
+        # A missing or expired key starts again with an empty value and list.
+        position = 1
+        yield from _write_row(key, old_row, now, data=b"", item_count=position, ttl_ms=ttl_ms)
     yield Statement(INSERT_ITEM, (_encode_key(key), position, item_id, data))
     return position
 
 
-def _is_live(old_rows: list[Row], now: int) -> bool:
-    """Whether a result of `SELECT_FOR_WRITE` has a row that has not expired."""
-    return bool(old_rows) and old_rows[0][1] > now  # compares `expires_at`
+def _lock_key(key: str) -> OperationSteps[_ValueRow | None]:
+    """Locks a key, and returns its row if it has one."""
+    rows = yield Statement(SELECT_FOR_WRITE, (_keys_json([key]),))
+    return _ValueRow(*rows[0]) if rows else None
 
 
-def _write(
-    upsert: Sql, key: str, data: bytes, item_count: int, ttl_ms: int, old_rows: list[Row], now: int
+def _write_row(
+    key: str,
+    old_row: _ValueRow | None,
+    now: int,
+    *,
+    data: bytes | None,
+    item_count: int,
+    ttl_ms: int,
 ) -> OperationSteps[int]:
-    """Writes the key's row, wakes its readers and returns the new version. `old_rows` is the result
-    of `SELECT_FOR_WRITE`; if that row has expired, its list is deleted."""
+    """Writes the key's row, wakes its readers and returns the new version. If `data` is None, the
+    key keeps its value. If the old row has expired, its list is deleted."""
     # The new version is the old one plus 1, but at least the current time in microseconds. So a key
     # that is deleted and written again does not reuse an old version.
-    version = max(old_rows[0][0] + 1 if old_rows else 1, now * 1000)
+    old_version = 0 if old_row is None else old_row.version
+    version = max(old_version + 1, now * 1000)
     expires_at = min(now + ttl_ms, _NEVER) if ttl_ms else _NEVER
-    yield Statement(upsert, (_encode_key(key), version, expires_at, item_count, data))
-    if old_rows and not _is_live(old_rows, now):
+    upsert = UPSERT_KEEPING_DATA if data is None else UPSERT
+    yield Statement(
+        upsert, (_encode_key(key), version, expires_at, item_count, b"" if data is None else data)
+    )
+    if old_row is not None and old_row.expires_at <= now:
         yield Statement(DELETE_ITEMS, (_keys_json([key]),))
     yield change_signal_for_keys([key])
     yield _ANY_CHANGE
@@ -160,22 +183,28 @@ def _write(
 
 
 @operation(read_only=True)
-def get_values(keys: Sequence[str], known: Mapping[str, int]) -> OperationSteps[list[StoredValue]]:
-    """Returns a page of the values whose versions differ from the `known` ones. Raises
+def get_values(
+    keys: Sequence[str], known_versions: Mapping[str, int]
+) -> OperationSteps[list[StoredValue]]:
+    """Returns a page of the values whose versions differ from `known_versions`. Raises
     InvalidArgument."""
     sizes = yield Statement(SELECT_SIZES, (_validated_keys_json(keys),))
     now: int = yield GET_TIME
-    changed_keys = _page(
+    changed_keys = _first_page(
         (_decode_key(key), size)
         for key, version, size, expires_at in sizes
-        if expires_at > now and known.get(_decode_key(key)) != version
+        if expires_at > now and known_versions.get(_decode_key(key)) != version
     )
     rows = (yield Statement(SELECT_VALUES, (_keys_json(changed_keys),))) if changed_keys else []
     return [
         StoredValue(
-            _decode_key(key), version, bytes(data), items, 0 if expires_at == _NEVER else expires_at
+            _decode_key(key),
+            version,
+            bytes(data),
+            item_count,
+            0 if expires_at == _NEVER else expires_at,
         )
-        for key, version, data, items, expires_at in rows
+        for key, version, data, item_count, expires_at in rows
     ]
 
 
@@ -187,25 +216,25 @@ def list_items(key: str, offset: int) -> OperationSteps[list[bytes]]:
     if not any(expires_at > now for *_, expires_at in value_rows):
         return []
     sizes = yield Statement(SELECT_ITEM_SIZES, (_encode_key(key), offset, PAGE_ITEMS))
-    count = len(_page((None, size) for (size,) in sizes))
-    return [
-        bytes(data)
-        for (data,) in (yield Statement(SELECT_ITEMS, (_encode_key(key), offset, count)))
-    ]
+    count = len(_first_page((None, size) for (size,) in sizes))
+    rows = yield Statement(SELECT_ITEMS, (_encode_key(key), offset, count))
+    return [bytes(data) for (data,) in rows]
 
 
-def _page(entries_with_sizes: Iterable[tuple[T, int]]) -> list[T]:
+def _first_page(entries_with_sizes: Iterable[tuple[T, int]]) -> list[T]:
     """Takes pairs of an entry and its size, and returns the first entries that fill one page."""
-    page, total = [], 0
+    page = []
+    total_bytes = 0
     for entry, size in entries_with_sizes:
         page.append(entry)
-        total += size
-        if total >= PAGE_BYTES:
+        total_bytes += size
+        if total_bytes >= PAGE_BYTES:
             break
     return page
 
 
-# `is_settlement` lets the store retry this, and use the write budget kept for settlements.
+# `is_settlement` treats this like completing a message: the backend may retry it, and lets it use
+# the write capacity that is reserved for such operations.
 @operation(is_settlement=True)
 def delete_values(keys: Sequence[str]) -> OperationSteps[None]:
     """Deletes keys with their lists. Raises InvalidArgument."""
@@ -216,7 +245,7 @@ def delete_values(keys: Sequence[str]) -> OperationSteps[None]:
 
 @operation()
 def delete_expired(limit: int = EXPIRED_KEYS_PER_CHUNK) -> OperationSteps[int]:
-    """Deletes a chunk of expired keys, and returns how many."""
+    """Deletes up to `limit` expired keys, and returns how many."""
     now: int = yield GET_TIME
     keys = [_decode_key(key) for (key,) in (yield Statement(SELECT_EXPIRED, (now, limit)))]
     if keys:

@@ -4,16 +4,8 @@ Debouncing merges an enqueue into the unstarted job with the same key. If it can
 new job, the older job's *successor*. The older job must then not be retried, because it could
 overwrite the successor's work using old arguments.
 
-Terms:
-- `seq`: the sequence number of a job's message, which is also the key of the job's row.
-- `forget_at`: when a finished job can be deleted; 0 while the job is unfinished.
-- follow-up: work that is recorded now and run after the commit; see `state/follow_ups.py`.
-- `MessageRef` (columns `MESSAGE_REF_COLUMNS`): a message's sequence number, with its links to other rows.
-
-The generators here yield SQL for the store to run; see `engine/steps.py`. `IN_APP_TRANSACTION` is true
-inside an application's own PostgreSQL transaction, which can stay open for long and so must not
-lock rows that others need. `CountMessageEvent` updates a metric. In SQL, `+ 0` keeps the planner from choosing
-a worse index.
+The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
+sequence number of its message.
 """
 
 from __future__ import annotations
@@ -24,7 +16,7 @@ from typing import Final
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.state import follow_ups, removal, waits
-from mqlite.engine.state.fifo import MESSAGE_REF_COLUMNS, MessageRef
+from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     IN_APP_TRANSACTION,
@@ -43,18 +35,19 @@ SELECT_SUCCESSORS: Final = Sql.no_lock("""
       FROM mqlite_jobs AS j
      WHERE j.seq IN (SELECT value FROM json_each(?)) AND j.debounce_key || j.unique_key <> ''
 """)
-"""Selects each given job's id with the id of its successor, or NULL. For a given job without a
-debounce key, its unique key is compared with the debounce keys of the later jobs."""
+"""Selects the id of each given job `j`, with the id of its successor `n` or NULL. If `j` has no
+debounce key, its unique key is compared instead."""
 SELECT_UNFINISHED: Final = Sql.no_lock("""
     SELECT seq, job_id FROM mqlite_jobs
      WHERE job_id IN (SELECT value FROM json_each(?)) AND forget_at + 0 = 0
 """)
+"""`forget_at` is 0 until a job ends. The `+ 0` keeps the planner from choosing a worse index."""
+_HAS_RUN: Final = f"delivery_count > 0 OR {waits.HAS_CHECKPOINTS_SQL}"
+"""SQL for whether a message's job has been delivered, or has saved progress in an earlier run."""
 LOCK_MESSAGES: Final = Sql.skip_locked(f"""
-    SELECT queue_id, state, delivery_count > 0 OR {waits.HAS_CHECKPOINTS_SQL}, {MESSAGE_REF_COLUMNS} FROM mqlite_messages
+    SELECT queue_id, state, {_HAS_RUN}, {MESSAGE_REF_COLUMNS} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?))
 """)
-"""Locks messages. The third column says whether the job has ever started: it has been delivered, or
-it has stored a checkpoint (`HAS_CHECKPOINTS_SQL`)."""
 
 
 def find_successor_ids(seqs: Sequence[int]) -> OperationSteps[dict[str, str]]:
@@ -66,56 +59,58 @@ def find_successor_ids(seqs: Sequence[int]) -> OperationSteps[dict[str, str]]:
 def cancel_if_superseded(seqs: Sequence[int]) -> OperationSteps[None]:
     """Cancels each of these jobs that is superseded. Call it when their attempts have just ended
     without finishing them."""
-    yield from cancel_superseded_jobs((yield from find_successor_ids(seqs)))
+    successor_by_job_id = yield from find_successor_ids(seqs)
+    yield from cancel_superseded_jobs(successor_by_job_id)
 
 
-def cancel_after_enqueue(ids: Collection[str]) -> OperationSteps[None]:
+def cancel_after_enqueue(older_job_ids: Collection[str]) -> OperationSteps[None]:
     """Cancels each of these jobs that a newly enqueued job supersedes, with two exceptions:
 
     - A running job finishes its attempt.
     - A job that has never started still gets its first attempt. It can have a successor because,
       for example, it had reached its maximum debounce wait, which prevented merging.
     """
-    if not ids:
+    if not older_job_ids:
         return
     if (yield IN_APP_TRANSACTION):
-        yield from follow_ups.record("superseded", ids)
+        # The application's transaction can stay open for long, and so must not lock the messages.
+        # Call this function again after the commit.
+        yield from follow_ups.record(follow_ups.CANCEL_IF_SUPERSEDED, older_job_ids)
         return
-    rows = yield Statement(SELECT_UNFINISHED, (json.dumps([*ids]),))
-    yield from cancel_superseded_jobs(
-        (yield from find_successor_ids([seq for seq, _ in rows])), include_unstarted=False
-    )
+    rows = yield Statement(SELECT_UNFINISHED, (json.dumps([*older_job_ids]),))
+    successor_by_job_id = yield from find_successor_ids([seq for seq, _ in rows])
+    yield from cancel_superseded_jobs(successor_by_job_id, include_unstarted=False)
 
 
 def cancel_superseded_jobs(
-    successor_ids: Mapping[str, str], *, include_unstarted: bool = True
+    successor_by_job_id: Mapping[str, str], *, include_unstarted: bool = True
 ) -> OperationSteps[None]:
-    """Cancels the superseded jobs in a result of `find_successor_ids`. Jobs that have never started are
+    """Cancels the jobs whose ids are the keys of the mapping. Jobs that have never started are
     canceled only if `include_unstarted` is set.
 
-    A running job is not canceled, but its message stays locked until the commit. The transaction
-    that ends its attempt needs that lock, and so sees the successor.
+    A running job is not canceled, but this transaction locks its message's row. The transaction
+    that ends its attempt needs that lock too, and so sees the successor.
     """
-    if not successor_ids:
+    if not successor_by_job_id:
         return
-    ids_by_seq = dict((yield Statement(SELECT_UNFINISHED, (json.dumps([*successor_ids]),))))
-    for queue_id, state, started, *row in (
-        yield Statement(LOCK_MESSAGES, (json.dumps([*ids_by_seq]),))
-    ):
-        ref = MessageRef(*row)
-        del ids_by_seq[ref.seq]
+    unfinished = yield Statement(SELECT_UNFINISHED, (json.dumps([*successor_by_job_id]),))
+    unhandled_id_by_seq = dict(unfinished)
+    locked_rows = yield Statement(LOCK_MESSAGES, (json.dumps([*unhandled_id_by_seq]),))
+    for queue_id, state, has_run, *ref_columns in locked_rows:
+        ref = MessageRef(*ref_columns)
+        del unhandled_id_by_seq[ref.seq]
         queue: Queue | None = yield GetQueueById(queue_id)
-        awaits_attempt = state not in ("locked", "dead_lettered")
+        is_running_or_dead = state in ("locked", "dead_lettered")
+        if queue is None or is_running_or_dead:
+            continue
         # A requeued dead letter has started too, although its delivery count was reset.
-        if (
-            queue is not None
-            and awaits_attempt
-            and (include_unstarted or started or ref.dead_lettered_at)
-        ):
-            reason = (
-                f"superseded by job {successor_ids[ref.job_id]}, a later call with its debounce key"
-            )
+        has_started = has_run or ref.dead_lettered_at
+        if has_started or include_unstarted:
+            successor_id = successor_by_job_id[ref.job_id]
+            reason = f"superseded by job {successor_id}, a later call with its debounce key"
             yield from removal.finish_messages(queue, [ref], "canceled", reason)
             yield CountMessageEvent("canceled", queue_id)
-    # The remaining jobs were skipped, because another transaction has locked their messages.
-    yield from follow_ups.record_retry("superseded", ids_by_seq.values())
+    # Another transaction has locked the messages of the remaining jobs, so try again shortly.
+    yield from follow_ups.record_retry(
+        follow_ups.CANCEL_IF_SUPERSEDED, unhandled_id_by_seq.values()
+    )

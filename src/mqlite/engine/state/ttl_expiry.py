@@ -1,23 +1,19 @@
-"""Time to live: dead-letters or discards expired messages, according to the queue's settings.
+"""Dead-letters or discards the messages whose time to live has ended, as their queue specifies.
 
-Terms:
-- `MessageRef` (columns `MESSAGE_REF_COLUMNS`): a message's sequence number, with its links to other rows.
-- chunk: the rows that one transaction handles. Chunks are small, so that other writers never wait
-  long.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. After the commit, `WorkDue` sets a maintenance timer and `CountMessageEvent` updates a metric.
+The generators here yield SQL for the store to run; see `engine/steps.py`. `seq` is a message's
+sequence number.
 """
 
 from __future__ import annotations
 
 import json
 from collections import defaultdict
+from collections.abc import Sequence
 from typing import Final
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.state import chunks, follow_ups, removal
-from mqlite.engine.state.fifo import MESSAGE_REF_COLUMNS, MessageRef
+from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -31,6 +27,7 @@ from mqlite.engine.steps import (
 )
 
 CHUNK_ROWS: Final = 500
+"""The most messages that one transaction expires, so that other writers never wait long."""
 _POSTPONE_MS: Final = 1000
 """If a job's time to live ends while the job is running, its expiry is postponed by this much, as
 often as necessary."""
@@ -43,8 +40,8 @@ SELECT_EXPIRED_ACTIVE: Final = Sql.skip_locked(
     """,
     lock_fifo_groups=True,
 )
-"""Locks one queue's expired active messages. `lock_fifo_groups=True` also locks their FIFO groups, in which
-another message is about to become the first."""
+"""Locks one queue's expired active messages. It also locks their FIFO groups, in which another
+message is about to become the first."""
 SELECT_EXPIRED: Final = Sql.skip_locked(
     f"""
     SELECT queue_id, {MESSAGE_REF_COLUMNS} FROM mqlite_messages
@@ -70,7 +67,7 @@ SELECT_NEXT_EXPIRY: Final = Sql.no_lock("""
 
 
 def expire_active(queue: Queue, now: int) -> OperationSteps[None]:
-    """Expires a chunk of one queue's active messages. A claim calls this first."""
+    """Expires up to `CHUNK_ROWS` active messages of one queue. A receive calls this first."""
     rows = yield Statement(SELECT_EXPIRED_ACTIVE, (queue.id, now, CHUNK_ROWS))
     if rows:
         yield from _dead_letter_or_discard(queue, [MessageRef(*row) for row in rows])
@@ -78,50 +75,51 @@ def expire_active(queue: Queue, now: int) -> OperationSteps[None]:
 
 @operation()
 def expire(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
-    """Expires a chunk of messages, and returns how many it examined. Like Go mqlite, it also
-    expires locked messages.
-
-    If the rows were too large for one transaction, it returns `limit`, so that the caller runs
-    another chunk.
-    """
+    """Expires up to `limit` messages, and returns how many it examined. Like the Go implementation
+    of mqlite, it also expires leased messages."""
     now: int = yield GET_TIME
     rows = yield Statement(SELECT_EXPIRED, (now, limit))
-    count = yield from chunks.count_fitting_in_chunk(
-        [row[1] for row in rows]
-    )  # the sequence numbers
-    chunk = [(queue_id, MessageRef(*ref)) for queue_id, *ref in rows[:count]]
-    postponed_seqs: set[int] = set()
-    if job_seqs := [ref.seq for _, ref in chunk if ref.job_id]:
-        postponed_rows = yield Statement(
-            POSTPONE_IF_RUNNING, (now + _POSTPONE_MS, json.dumps(job_seqs))
-        )
-        postponed_seqs = {seq for (seq,) in postponed_rows}
+    expired = [(queue_id, MessageRef(*ref_columns)) for queue_id, *ref_columns in rows]
+    count = yield from chunks.count_fitting_in_chunk([ref.seq for _, ref in expired])
+    chunk = expired[:count]
+    postponed_seqs = yield from _postpone_running_jobs([ref for _, ref in chunk], now)
     refs_by_queue: dict[int, list[MessageRef]] = defaultdict(list)
     for queue_id, ref in chunk:
         if ref.seq not in postponed_seqs:
             refs_by_queue[queue_id].append(ref)
-    for queue_id, expired in refs_by_queue.items():
+    for queue_id, refs in refs_by_queue.items():
         queue: Queue | None = yield GetQueueById(queue_id)
         if queue is None:
-            # The queue was deleted.
-            yield from removal.purge_messages_of_deleted_queue(expired)
+            yield from removal.purge_messages_of_deleted_queue(refs)
         else:
-            yield from _dead_letter_or_discard(queue, expired)
-    if count < len(rows):
+            yield from _dead_letter_or_discard(queue, refs)
+    if count < len(expired):
+        # The rows were too large for one transaction. Reporting `limit` makes the caller run again.
         return limit
-    if len(rows) < limit:
-        next_expiry = yield Statement(SELECT_NEXT_EXPIRY)
-        if next_expiry:
-            # This was the last chunk, so set the timer for the next expiry.
-            yield WorkDue(TTL_EXPIRY_DUE, follow_ups.next_pass_time(next_expiry[0][0], now))
-    return len(rows)
+    if len(expired) < limit:
+        # No more have expired, so set the maintenance timer for the next expiry.
+        next_rows = yield Statement(SELECT_NEXT_EXPIRY)
+        if next_rows:
+            [(next_expiry,)] = next_rows
+            yield WorkDue(TTL_EXPIRY_DUE, follow_ups.next_pass_time(next_expiry, now))
+    return len(expired)
+
+
+def _postpone_running_jobs(refs: Sequence[MessageRef], now: int) -> OperationSteps[set[int]]:
+    """Postpones the expiry of the jobs that may finish their attempt, and returns their sequence
+    numbers."""
+    if not (job_seqs := [ref.seq for ref in refs if ref.job_id]):
+        return set()
+    rows = yield Statement(POSTPONE_IF_RUNNING, (now + _POSTPONE_MS, json.dumps(job_seqs)))
+    return {seq for (seq,) in rows}
 
 
 def _dead_letter_or_discard(queue: Queue, refs: list[MessageRef]) -> OperationSteps[None]:
     if queue.config.dead_letter_on_expire:
         yield from removal.dead_letter(queue.id, refs, removal.REASON_TTL_EXPIRED)
     else:
-        # A discarded message is retained only if it has an idempotency key (`retain_only_with_idempotency_key`).
+        # Discard the messages. Only one with an idempotency key leaves a copy behind, through which
+        # a repeated publish is recognized.
         yield from removal.finish_messages(
             queue,
             refs,

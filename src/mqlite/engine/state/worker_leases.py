@@ -3,8 +3,9 @@
 A worker renews its leases automatically. They differ from the leases of a plain receive in three
 ways:
 
-- They can still be renewed and settled after their deadline, until maintenance reclaims them.
-- They are not reclaimed while a locked database prevents renewals; see `steps.GetExpiryPostponedUntil`.
+- They can still be renewed, and their messages completed, after their deadline. That ends when
+  maintenance reclaims them.
+- They are not reclaimed while a locked database prevents renewals.
 - A job that is canceled while it runs still counts toward its concurrency limit, until the worker
   has stopped it.
 """

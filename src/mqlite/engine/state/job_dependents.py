@@ -1,0 +1,175 @@
+"""Finds and locks the jobs that wait for other jobs, and keeps count of what they wait for.
+
+A *dependent* runs after other jobs, its *predecessors*. A row of `mqlite_dependencies` links the
+dependent (`job_id`) to one predecessor (`after_id`). The dependent is *waiting* while its
+`waiting_for`, the number of predecessors that still block it, is above 0. A *failure handler*
+(`if_failed`) is a dependent that runs only if a predecessor failed.
+
+The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
+sequence number of its message. In SQL, `+ 0` and `|| ''` keep the planner from choosing a worse
+index.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from itertools import chain
+from typing import Final, NamedTuple
+
+from mqlite.engine.state import follow_ups
+from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    OperationSteps,
+    Row,
+    Statement,
+)
+
+IfFailedRange = tuple[int, int]
+"""Selects dependents by kind: the lowest and highest value of their `if_failed` column."""
+ORDINARY_DEPENDENTS: Final[IfFailedRange] = (0, 0)
+FAILURE_HANDLERS: Final[IfFailedRange] = (1, 1)
+ALL_DEPENDENTS: Final[IfFailedRange] = (0, 1)
+
+_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
+SELECT_FOLLOWERS: Final = Sql.no_lock("""
+    SELECT j.seq, d.after_id FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
+     WHERE d.after_id IN (SELECT value FROM json_each(?)) AND j.waiting_for > 0
+       AND j.if_failed BETWEEN ? AND ?
+""")
+"""Selects the waiting dependents of the given jobs, each with the id of that predecessor."""
+SELECT_UNNEEDED_HANDLERS: Final = Sql.no_lock(f"""
+    SELECT seq FROM mqlite_jobs WHERE {_SEQ_IN_LIST} AND (
+        SELECT a.seq FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+         WHERE d.job_id = mqlite_jobs.job_id AND a.phase || '' = 'failed' LIMIT 1) IS NULL
+""")
+"""Selects the given failure handlers that have no failed predecessor."""
+SELECT_WORKFLOWS: Final = Sql.no_lock(
+    "SELECT DISTINCT workflow FROM mqlite_jobs WHERE job_id IN (SELECT value FROM json_each(?))"
+)
+"""A *workflow* is a set of jobs connected by dependencies."""
+_IS_IN_WORKFLOW: Final = "j.followed + j.step > 0"
+"""True if the job has a dependent (`followed`) or a predecessor (`step` is its depth). The index of
+workflows covers only such jobs, so a query needs this condition to use it."""
+SELECT_PENDING_DEPENDENCIES: Final = Sql.no_lock(f"""
+    SELECT d.after_id, d.job_id FROM mqlite_jobs AS j
+     CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
+     WHERE j.workflow IN (SELECT value FROM json_each(?))
+       AND {_IS_IN_WORKFLOW} AND j.waiting_for > 0 AND j.if_failed = 0
+""")
+"""Selects the predecessor's and the dependent's id for each dependency of a waiting job in these
+workflows, except for failure handlers."""
+LOCK_MESSAGES: Final = Sql.skip_locked(
+    f"SELECT queue_id, {MESSAGE_REF_COLUMNS} FROM mqlite_messages WHERE {_SEQ_IN_LIST} ORDER BY seq"
+)
+_FROM_PREDECESSORS: Final = """
+      FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+     WHERE d.job_id = mqlite_jobs.job_id
+"""
+"""Joins the predecessors `a` of the outer query's job."""
+_UNFINISHED_PREDECESSOR_COUNT: Final = (
+    f"(SELECT count(*) {_FROM_PREDECESSORS} AND a.forget_at + 0 = 0)"
+)
+"""`forget_at`, the time at which a job may be deleted, is 0 until the job ends."""
+SELECT_PREDECESSOR_STATES: Final = Sql.no_lock(f"""
+    SELECT seq, waiting_for - {_UNFINISHED_PREDECESSOR_COUNT},
+           CASE WHEN if_failed = 0 THEN (
+                SELECT a.phase || ' ' || a.job_id {_FROM_PREDECESSORS} AND a.phase || '' IN ('failed', 'canceled')
+                 ORDER BY d.place LIMIT 1) END
+      FROM mqlite_jobs WHERE {_SEQ_IN_LIST} AND waiting_for > 0
+""")
+"""Selects three columns for each waiting job:
+
+1. Its sequence number.
+2. How many predecessors have ended but are still counted in `waiting_for`.
+3. "<phase> <id>" of the first predecessor that failed or was canceled. This is NULL if there is
+   none, and for a failure handler.
+"""
+SELECT_WAITING: Final = Sql.no_lock(
+    f"SELECT seq FROM mqlite_jobs WHERE {_SEQ_IN_LIST} AND waiting_for > 0"
+)
+SUBTRACT_FROM_WAITING_FOR: Final = Sql.write(f"""
+    UPDATE mqlite_jobs SET waiting_for = waiting_for - ? WHERE {_SEQ_IN_LIST}
+    RETURNING seq, waiting_for, phase, if_failed
+""")
+
+
+class LockedDependent(NamedTuple):
+    """A waiting job whose message this transaction has locked."""
+
+    queue_id: int
+    ref: MessageRef
+    predecessor_ids: list[str]
+    """Only the predecessors that were passed to `lock_dependents`."""
+
+
+def lock_dependents(
+    job_ids: Collection[str], kinds: IfFailedRange
+) -> OperationSteps[list[LockedDependent]]:
+    """Locks and returns the waiting dependents of these jobs. A dependent that another transaction
+    has locked is skipped, and is updated after the commit."""
+    if not job_ids:
+        return []
+    rows = yield Statement(SELECT_FOLLOWERS, (json.dumps([*job_ids]), *kinds))
+    predecessor_ids_by_seq: dict[int, list[str]] = defaultdict(list)
+    for seq, predecessor_id in rows:
+        predecessor_ids_by_seq[seq].append(predecessor_id)
+    if not predecessor_ids_by_seq:
+        return []
+    locked_rows = yield Statement(LOCK_MESSAGES, (json.dumps([*predecessor_ids_by_seq]),))
+    dependents = []
+    for queue_id, *ref_columns in locked_rows:
+        ref = MessageRef(*ref_columns)
+        dependents.append(LockedDependent(queue_id, ref, predecessor_ids_by_seq.pop(ref.seq)))
+    # The locked dependents were popped above, so only the skipped ones remain.
+    yield from follow_ups.record(
+        follow_ups.UPDATE_DEPENDENTS, chain.from_iterable(predecessor_ids_by_seq.values())
+    )
+    return dependents
+
+
+def lock_messages(seqs: Sequence[int]) -> OperationSteps[dict[int, tuple[int, MessageRef]]]:
+    """Locks the messages that no other transaction has locked. Returns the queue id and the
+    `MessageRef` of each, by sequence number."""
+    rows = yield Statement(LOCK_MESSAGES, (json.dumps(seqs),))
+    messages = {}
+    for queue_id, *ref_columns in rows:
+        ref = MessageRef(*ref_columns)
+        messages[ref.seq] = queue_id, ref
+    return messages
+
+
+def subtract_from_waiting_for(amount_by_seq: Mapping[int, int]) -> OperationSteps[list[Row]]:
+    """Subtracts an amount, possibly negative, from each job's `waiting_for`. Returns each job's
+    `seq`, new `waiting_for`, `phase` and `if_failed`."""
+    seqs_by_amount: dict[int, list[int]] = defaultdict(list)
+    for seq, amount in amount_by_seq.items():
+        seqs_by_amount[amount].append(seq)
+    rows: list[Row] = []
+    for amount, seqs in seqs_by_amount.items():
+        rows += yield Statement(SUBTRACT_FROM_WAITING_FOR, (amount, json.dumps(seqs)))
+    return rows
+
+
+def extend_to_all_dependents(error_by_job_id: Mapping[str, str]) -> OperationSteps[dict[str, str]]:
+    """Returns a copy of the mapping with all direct and indirect waiting dependents added, except
+    for failure handlers. Each inherits the error of a predecessor.
+
+    The search runs in Python, because Turso has no recursive queries.
+    """
+    rows = yield Statement(SELECT_WORKFLOWS, (json.dumps([*error_by_job_id]),))
+    workflows_json = json.dumps([workflow for (workflow,) in rows])
+    dependencies = yield Statement(SELECT_PENDING_DEPENDENCIES, (workflows_json,))
+    dependents_by_predecessor: dict[str, list[str]] = defaultdict(list)
+    for predecessor_id, dependent_id in dependencies:
+        dependents_by_predecessor[predecessor_id].append(dependent_id)
+    all_errors = dict(error_by_job_id)
+    to_visit = list(error_by_job_id)
+    while to_visit:
+        job_id = to_visit.pop()
+        for dependent_id in dependents_by_predecessor.pop(job_id, ()):
+            all_errors.setdefault(dependent_id, all_errors[job_id])
+            to_visit.append(dependent_id)
+    return all_errors

@@ -1,0 +1,223 @@
+"""Records that jobs have completed, failed or were canceled, and notifies those who wait for that.
+
+A job is a row next to its message, and has the same sequence number (`seq`). When the job ends, its
+row gets the outcome and `forget_at`, the time at which it may be deleted; until then `forget_at` is
+0. Callers go through `job_state`, which also updates the jobs that run after the ended ones.
+
+The generators here yield SQL for the store to run; see `engine/steps.py`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from itertools import chain
+from typing import Final, Literal, NamedTuple, get_args
+
+import msgspec
+
+from mqlite.engine import content
+from mqlite.engine.state import (
+    failure_history,
+    job_phases,
+    waits,
+)
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    GET_TIME,
+    ExecuteMany,
+    HasDiskSpace,
+    OperationSteps,
+    Statement,
+    WakeWaiters,
+)
+from mqlite.types.activity import AttemptReport
+from mqlite.types.jobs import MAX_ARGUMENT_BYTES
+from mqlite.types.limits import MAX_WAIT_MS
+
+_MAX_JOBS_PER_JSON: Final = 48
+"""The most jobs whose results and reports are passed in one JSON object. SQLite searches the object
+linearly for each row, so a large object would be slow."""
+_LOW_SPACE_BYTES: Final = 16 * 1024 * 1024
+"""If less disk space than this is free, a job's arguments are not kept when it ends, so that ending
+it frees space."""
+
+Ending = Literal["completed", "failed", "canceled"]
+FINAL_PHASES: Final = get_args(Ending)
+
+_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
+JOB_ARGUMENTS_SQL: Final = f"""(
+    SELECT substr({content.BODY_SQL}, 1, {MAX_ARGUMENT_BYTES + 1})
+      FROM mqlite_messages AS b WHERE b.seq = {{}}.seq)"""
+"""SQL for the beginning of a job's body; format it with the job's table alias. The extra byte
+reveals whether the body was cut."""
+_JSON_ENTRY_OF_JOB: Final = """json_extract(?, '$."' || seq || '"')"""
+"""SQL for the job's entry in a parameter that is a JSON object keyed by sequence number."""
+
+
+def _message_column_sql(column: str) -> str:
+    return f"(SELECT m.{column} FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq)"
+
+
+def end_job_set_clause(
+    *,
+    phase: str,
+    error: str,
+    now: str,
+    canceled: str,
+    not_completed: str,
+    keep_flag: str,
+    result: str,
+    timing: str,
+) -> str:
+    """Returns the SET clause that ends a job. Each argument is an SQL expression:
+
+    - `canceled`: 1 if the job is canceled. If it was running, `lease_until` then records when its
+      lease ends, so that its worker can be notified until that time.
+    - `not_completed`: 1 if it failed or is canceled. Its unique key is then saved for a retry.
+    - `keep_flag`: the result of `keep_arguments_match_value`.
+    - `timing`: the last attempt's report as JSON; see `failure_history.attempt_summary_values`.
+    """
+    # `awaited` is above 0 if a parent job has paused until this job ends. A PostgreSQL trigger then
+    # arranges for the parent to be resumed after the commit, unless the update has incremented
+    # `awaited`. The increment thus says that this transaction resumes the parent itself.
+    increment_if_awaited = "awaited = awaited + min(awaited, 1)"
+    return f"""phase = {phase}, error = {error}, finished_at = {now}, forget_at = {now} + retain_ms,
+           unique_key = '', {increment_if_awaited}, waiting_for = 0,
+           attempts = coalesce({_message_column_sql("delivery_count")}, attempts),
+           lease_until = CASE WHEN {canceled} = 1
+                              THEN coalesce({_message_column_sql("locked_until")}, 0) ELSE 0 END,
+           former_key = CASE WHEN {not_completed} = 1 THEN unique_key ELSE '' END,
+           arguments = CASE WHEN keep_arguments = {keep_flag}
+                            THEN coalesce({JOB_ARGUMENTS_SQL.format("mqlite_jobs")}, arguments) END,
+           result = coalesce({result}, result), last_attempt = {timing}"""
+
+
+_END_JOBS_SET_CLAUSE: Final = end_job_set_clause(
+    phase="?",
+    error="?",
+    now="?",  # used twice
+    canceled="?",
+    not_completed="?",
+    keep_flag="?",
+    result=f"CAST({_JSON_ENTRY_OF_JOB} AS BLOB)",
+    timing=_JSON_ENTRY_OF_JOB,
+)
+END_JOBS: Final = Sql.write(
+    f"""
+    UPDATE mqlite_jobs SET {_END_JOBS_SET_CLAUSE}
+     WHERE {_SEQ_IN_LIST} AND forget_at = 0
+    RETURNING seq, job_id, queue_name, limit_key, followed, lease_until, parked_in, awaited
+    """,
+    stores_error_text=True,
+)
+"""Ends unfinished jobs, and returns the fields of `EndedJob`. Parameters: those of the SET clause,
+in the order above, and the sequence numbers."""
+COPY_ATTEMPTS: Final = Sql.write("UPDATE mqlite_jobs SET attempts = ?, arguments = ? WHERE seq = ?")
+"""Saves the delivery count and arguments of a job whose message is deleted before the job ends."""
+SET_ERROR: Final = Sql.write(
+    f"UPDATE mqlite_jobs SET error = ? WHERE {_SEQ_IN_LIST}", stores_error_text=True
+)
+EXTEND_RETENTION: Final = Sql.write(
+    "UPDATE mqlite_jobs SET forget_at = max(forget_at, ?) WHERE seq = ?"
+)
+
+
+class EndedJob(NamedTuple):
+    """A job that has just ended."""
+
+    seq: int
+    job_id: str
+    queue_name: str
+    limit_key: str
+    """The key of its concurrency or rate limit, or ""."""
+    has_dependents: int
+    """1 if other jobs run after it."""
+    lease_until: int
+    """When its lease would have ended, if it was canceled while running; otherwise 0."""
+    has_paused: int
+    """Above 0 if it has ever paused to wait. Only such a job can have child jobs."""
+    is_awaited: int
+    """Above 0 if a parent job has paused until this job ends."""
+
+
+def job_ended_signal(job_id: str) -> WakeWaiters:
+    """Returns the wake-up for the callers that wait for this job to end."""
+    return WakeWaiters.for_name(f"job {job_id}")
+
+
+def running_job_canceled_signal(queue_name: str) -> WakeWaiters:
+    """Returns the wake-up that notifies a queue's workers that a running job was canceled."""
+    return WakeWaiters.for_name(f"queue {queue_name}", rare=True)
+
+
+def keep_arguments_match_value(job_count: int) -> OperationSteps[int]:
+    """Returns the value to compare the `keep_arguments` column with when this many jobs end: 1
+    normally, or -1, which matches no job, if disk space is low."""
+    return 1 if (yield HasDiskSpace(_LOW_SPACE_BYTES + job_count * MAX_ARGUMENT_BYTES)) else -1
+
+
+def mark_ended(
+    seqs: Sequence[int],
+    ending: Ending,
+    error: str,
+    report_by_seq: Mapping[int, AttemptReport] | None = None,
+    result_by_seq: Mapping[int, str] | None = None,
+) -> OperationSteps[list[EndedJob]]:
+    """Writes the end of these jobs, and returns the jobs that were still unfinished. It notifies
+    the applications and parent jobs that wait for them, and the workers that are running canceled
+    ones."""
+    if not seqs:
+        return []
+    now: int = yield GET_TIME
+    canceled = int(ending == "canceled")
+    not_completed = int(ending != "completed")
+    keep_flag = yield from keep_arguments_match_value(len(seqs))
+    shared_parameters = (ending, error, now, now, canceled, not_completed, keep_flag)
+    report_by_seq = report_by_seq or {}
+    result_by_seq = result_by_seq or {}
+    batch_size = _MAX_JOBS_PER_JSON if report_by_seq or result_by_seq else len(seqs)
+    statements = []
+    for start in range(0, len(seqs), batch_size):
+        batch = seqs[start : start + batch_size]
+        timings = {
+            seq: failure_history.attempt_summary_values(report_by_seq[seq])
+            for seq in batch
+            if seq in report_by_seq
+        }
+        results = {seq: result_by_seq[seq] for seq in batch if seq in result_by_seq}
+        json_parameters = [msgspec.json.encode(each).decode() for each in (results, timings, batch)]
+        statements.append(Statement(END_JOBS, (*shared_parameters, *json_parameters)))
+    if len(statements) == 1:
+        row_lists = [(yield statements[0])]
+    else:
+        row_lists = yield tuple(statements)  # one list of rows for each statement
+    ended = [EndedJob(*row) for row in sorted(chain.from_iterable(row_lists))]
+
+    for job in ended:
+        yield job_ended_signal(job.job_id)
+        if job.lease_until:
+            yield running_job_canceled_signal(job.queue_name)
+            # Keep the canceled job until the workers' long polls have ended, so that its id is not
+            # reused. Until then, they would mistake a new job with that id for the canceled one.
+            yield ExecuteMany(EXTEND_RETENTION, [(job.lease_until + MAX_WAIT_MS, job.seq)])
+    if awaited_ids := [job.job_id for job in ended if job.is_awaited]:
+        parent_ids = yield from waits.select_parent_ids(awaited_ids)
+        yield from job_phases.resume_parked_jobs(parent_ids)
+    return ended
+
+
+def mark_canceled(error_by_seq: Mapping[int, str]) -> OperationSteps[list[EndedJob]]:
+    """Like `mark_ended`, for one or more canceled jobs that each have their own error."""
+    seqs_by_error: dict[str, list[int]] = defaultdict(list)
+    for seq, error in error_by_seq.items():
+        seqs_by_error[error].append(seq)
+    # End all the jobs with the first error, and then correct those that have another.
+    first_error, *other_errors = seqs_by_error
+    ended = yield from mark_ended([*error_by_seq], "canceled", first_error)
+    if other_errors:
+        yield ExecuteMany(
+            SET_ERROR, [(error, json.dumps(seqs_by_error[error])) for error in other_errors]
+        )
+    return ended

@@ -1,0 +1,169 @@
+"""Updates unfinished jobs when their messages become due, are retried, released or redriven.
+
+A job is a row next to its message, and has the same sequence number (`seq`). The `phase` of an
+unfinished job is one of:
+
+- "open": the state of the job's message is also the state of the job.
+- "blocked": the job cannot run until other jobs end, or until the application sends it a signal.
+- "limited": the job waits for a *slot*, which is a share of a concurrency or rate limit.
+
+A transaction must lock a job's message before it changes the phase. The generators here yield SQL
+for the store to run; see `engine/steps.py`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final
+
+from mqlite.engine.catalog import Queue
+from mqlite.engine.state import (
+    admission,
+    job_dependents,
+    job_limits,
+    slot_changes,
+    waits,
+)
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    GET_TIME,
+    TTL_EXPIRY_DUE,
+    ExecuteMany,
+    MessagesReady,
+    OperationSteps,
+    Statement,
+    WorkDue,
+)
+
+JOB_PHASE_SQL: Final = """(
+    SELECT j.phase FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq AND j.forget_at = 0)"""
+"""SQL for the phase of a message's job; NULL unless the job is unfinished (`forget_at = 0`). A
+message can outlive its job's end, for example when a receive-and-delete is undone. It then counts
+as a plain message."""
+_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
+SET_PHASE_WHEN_DUE: Final = Sql.write(f"""
+    UPDATE mqlite_jobs
+       SET phase = CASE WHEN waiting_for > 0 THEN 'blocked'
+                        WHEN limit_key <> '' THEN 'limited' ELSE 'open' END
+     WHERE {_SEQ_IN_LIST} RETURNING seq, phase, limit_key
+""")
+"""`waiting_for` counts the jobs that must still end before this one can run."""
+ACTIVATE: Final = Sql.write(f"""
+    UPDATE mqlite_messages SET state = 'active' WHERE {_SEQ_IN_LIST} AND state = 'deferred'
+    RETURNING queue_id, head
+""")
+"""The returned `head` is 1 if the message is claimable: no earlier one blocks its FIFO group."""
+RESET_AFTER_FAILURE: Final = Sql.write(
+    f"""
+    UPDATE mqlite_jobs SET progress = 0, note = '', error = ? WHERE {_SEQ_IN_LIST} RETURNING seq, limit_key
+    """,
+    stores_error_text=True,
+)
+"""Clears the progress of jobs whose attempt has failed, and stores the error."""
+CLEAR_PROGRESS: Final = Sql.write(
+    f"UPDATE mqlite_jobs SET progress = 0, note = '' WHERE {_SEQ_IN_LIST} RETURNING limit_key"
+)
+CLEAR_PROGRESS_OF_ONE: Final = Sql.write(
+    "UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = ? RETURNING seq, limit_key"
+)
+REOPEN: Final = Sql.write("""
+    UPDATE mqlite_jobs
+       SET seq = ?1, queue_id = ?2, queue_name = ?3, finished_at = 0, forget_at = 0, progress = 0,
+           note = '', error = '', arguments = NULL,
+           debounce_key = CASE WHEN queue_id = ?2 THEN debounce_key ELSE '' END
+     WHERE job_id = ?4
+""")
+"""Makes a failed job unfinished again. Parameters: its message's sequence number, queue id and
+queue name, and the job's id."""
+RESTART_AGE: Final = Sql.write(f"""
+    UPDATE mqlite_messages
+       SET enqueued_at = ?, sort_at = max(sort_at, ?),
+           expires_at = CASE WHEN ttl_ms > 0 THEN max(visible_at, ?) + ttl_ms ELSE 0 END
+     WHERE {_SEQ_IN_LIST} RETURNING expires_at
+""")
+"""Restarts the age, the position in the queue (`sort_at`) and the time to live of the messages of
+unblocked jobs. Parameters: the current time (three times), and the sequence numbers."""
+
+
+def set_phases_of_due_jobs(seqs: Sequence[int]) -> OperationSteps[list[int]]:
+    """Sets the phases of jobs that have become due, and returns the sequence numbers of the "open"
+    ones. It defers the messages of the others (hides them from claims), and then gives any free
+    slots to the "limited" ones."""
+    if not seqs:
+        return []
+    rows = yield Statement(SET_PHASE_WHEN_DUE, (json.dumps(seqs),))
+    if seqs_to_defer := [seq for seq, phase, _ in rows if phase != "open"]:
+        yield ExecuteMany(slot_changes.DEFER, [(json.dumps(seqs_to_defer),)])
+        limit_keys = (limit_key for _, phase, limit_key in rows if phase == "limited")
+        yield from admission.assign_slots(limit_keys, newly_due_seqs={*seqs_to_defer})
+    return [seq for seq, phase, _ in rows if phase == "open"]
+
+
+def reset_for_retry(is_due_now_by_seq: Mapping[int, bool], error: str) -> OperationSteps[None]:
+    """Prepares jobs for another attempt, which needs a new slot."""
+    rows = yield Statement(RESET_AFTER_FAILURE, (error, json.dumps([*is_due_now_by_seq])))
+    yield from job_limits.vacate_slots(dict(rows))
+    yield from set_phases_of_due_jobs(
+        [seq for seq, limit_key in rows if limit_key and is_due_now_by_seq[seq]]
+    )
+
+
+def reset_after_release(seqs: Sequence[int]) -> OperationSteps[None]:
+    """Resets jobs that were released and are claimable again. They keep their slots, but as
+    unstarted jobs they can now lose them, so `assign_slots` decides again who gets each slot."""
+    rows = yield Statement(CLEAR_PROGRESS, (json.dumps(seqs),))
+    yield from admission.assign_slots(limit_key for (limit_key,) in rows if limit_key)
+
+
+def reset_after_delayed_release(seq: int) -> OperationSteps[None]:
+    """Resets a job that was released with a delay, and frees its slot."""
+    rows = yield Statement(CLEAR_PROGRESS_OF_ONE, (seq,))
+    yield from job_limits.vacate_slots(dict(rows))
+
+
+def reopen_failed_jobs(queue: Queue, seq_by_job_id: Mapping[str, int]) -> OperationSteps[None]:
+    """Reopens failed jobs whose dead letters were redriven (requeued) into `queue`."""
+    if not seq_by_job_id:
+        return
+    yield ExecuteMany(
+        REOPEN, [(seq, queue.id, queue.name, job_id) for job_id, seq in seq_by_job_id.items()]
+    )
+    if queue.is_strict_fifo:
+        yield from job_limits.check_no_limited_jobs(queue)
+    yield from set_phases_of_due_jobs([*seq_by_job_id.values()])
+    # A failure handler is a job that runs only if a job before it fails. The handlers of these jobs
+    # have counted them as ended, and must now wait for them again, so their counts go back up.
+    handlers = yield from job_dependents.lock_dependents(
+        seq_by_job_id.keys(), job_dependents.FAILURE_HANDLERS
+    )
+    yield from job_dependents.subtract_from_waiting_for(
+        {handler.ref.seq: -len(handler.predecessor_ids) for handler in handlers}
+    )
+
+
+def resume_parked_jobs(job_ids: Collection[str]) -> OperationSteps[bool]:
+    """Resumes each of these jobs that is parked (paused) for a signal that has arrived, or for
+    child jobs that have all ended. Returns whether any job was resumed."""
+    seqs = yield from waits.prepare_to_resume(job_ids)
+    if seqs:
+        yield from make_unblocked_jobs_claimable(dict.fromkeys(seqs, "blocked"))
+    return bool(seqs)
+
+
+def make_unblocked_jobs_claimable(phase_by_seq: Mapping[int, str]) -> OperationSteps[None]:
+    """Activates the messages of jobs that no longer wait for other jobs or a signal, unless they
+    need a slot first. A job whose current phase is not "blocked" is still scheduled for later, so
+    only its age is restarted."""
+    now: int = yield GET_TIME
+    rows = yield Statement(RESTART_AGE, (now, now, now, json.dumps([*phase_by_seq])))
+    if expiry_times := [expires_at for (expires_at,) in rows if expires_at]:
+        yield WorkDue(TTL_EXPIRY_DUE, min(expiry_times))
+    due_seqs = [seq for seq, phase in phase_by_seq.items() if phase == "blocked"]
+    open_seqs = yield from set_phases_of_due_jobs(due_seqs)
+    if open_seqs:
+        activated = yield Statement(ACTIVATE, (json.dumps(open_seqs),))
+        claimable_by_queue = Counter(queue_id for queue_id, is_head in activated if is_head)
+        for queue_id, count in claimable_by_queue.items():
+            yield MessagesReady(queue_id, count)

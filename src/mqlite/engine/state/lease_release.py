@@ -1,0 +1,101 @@
+"""Releases leased messages: puts them back into their queue as if they had not been delivered.
+
+A leased message has the state "locked". A `Lease` is the pair of its sequence number (`seq`) and
+its lock token.
+
+The generators here yield SQL for the store to run; see `engine/steps.py`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final, Literal
+
+from mqlite.durations import MAX_MS
+from mqlite.engine.catalog import Queue
+from mqlite.engine.state import (
+    job_phases,
+    superseded,
+)
+from mqlite.engine.state.worker_leases import lease_is_live_sql
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    SCHEDULED_MESSAGE_DUE,
+    CountMessageEvent,
+    MessagesReady,
+    OperationSteps,
+    Statement,
+    WorkDue,
+)
+from mqlite.errors import InvalidArgument
+from mqlite.types.messages import Lease
+
+RELEASE: Final = Sql.write(f"""
+    UPDATE mqlite_messages
+       SET state = ?, lock_token = NULL, locked_until = 0,
+           delivery_count = max(delivery_count - 1, 0)
+     WHERE seq = ? AND lock_token = ? AND queue_id = ? AND state = 'locked' AND {lease_is_live_sql()}
+    RETURNING head, seq, job_id
+""")
+"""Parameters: the new state, the sequence number, the lock token, the queue id and the current
+time. The returned `head` is 1 unless an earlier message of its FIFO group blocks the message."""
+RELEASE_SEVERAL: Final = Sql.write(f"""
+    UPDATE mqlite_messages AS m
+       SET state = ?, lock_token = NULL, locked_until = 0,
+           delivery_count = max(m.delivery_count - 1, 0)
+      FROM json_each(?) AS lease
+     WHERE m.seq = json_extract(lease.value, '$[0]')
+       AND m.lock_token = json_extract(lease.value, '$[1]')
+       AND m.queue_id = ? AND m.state = 'locked' AND {lease_is_live_sql(row="m.")}
+    RETURNING head, seq, job_id
+""")
+"""The same for a JSON list of leases."""
+RELEASE_LATER: Final = Sql.write(f"""
+    UPDATE mqlite_messages
+       SET state = 'scheduled', visible_at = ?, sort_at = ?, lock_token = NULL, locked_until = 0,
+           delivery_count = max(delivery_count - 1, 0)
+     WHERE seq = ? AND lock_token = ? AND queue_id = ? AND state = 'locked' AND {lease_is_live_sql()}
+    RETURNING job_id
+""")
+"""Parameters: when the message becomes visible, its position in the queue (`sort_at`), the sequence
+number, the lock token, the queue id and the current time."""
+
+
+def release(
+    queue: Queue, leases: Sequence[Lease], now: int, state: Literal["active", "deferred"] = "active"
+) -> OperationSteps[int]:
+    """Puts leased messages back into `state` as if they had not been delivered. Returns how many of
+    the leases were live."""
+    if len(leases) == 1:
+        released = yield Statement(RELEASE, (state, *leases[0], queue.id, now))
+    else:
+        released = yield Statement(RELEASE_SEVERAL, (state, json.dumps(leases), queue.id, now))
+    if released:
+        yield CountMessageEvent("released", queue.id, len(released))
+    if job_seqs := [seq for _, seq, job_id in released if job_id]:
+        yield from job_phases.reset_after_release(job_seqs)
+        # A job gets no further attempt if a later job with its debounce key has replaced it.
+        yield from superseded.cancel_if_superseded(job_seqs)
+    claimable_count = sum([is_head for is_head, _, _ in released])
+    if claimable_count and state == "active":
+        yield MessagesReady(queue.id, claimable_count)
+    return len(released)
+
+
+def release_later(queue: Queue, lease: Lease, now: int, delay_ms: int) -> OperationSteps[int]:
+    """Like `release` for one message, which is scheduled to become visible after the delay."""
+    visible_at = now + delay_ms
+    if visible_at > MAX_MS:
+        raise InvalidArgument("after_ms ends beyond the largest time that can be stored")
+    seq, token = lease
+    released = yield Statement(
+        RELEASE_LATER, (visible_at, queue.sort_time_for(visible_at), seq, token, queue.id, now)
+    )
+    for (job_id,) in released:
+        if job_id:
+            yield from job_phases.reset_after_delayed_release(seq)
+            yield from superseded.cancel_if_superseded([seq])
+        yield CountMessageEvent("released", queue.id)
+        yield WorkDue(SCHEDULED_MESSAGE_DUE, visible_at)
+    return len(released)

@@ -1,0 +1,231 @@
+"""Reads who holds the slots of a concurrency or rate limit, and which jobs wait for one.
+
+Jobs with the same limit key share a number of *slots*, and a job needs one to run. A due job
+without a slot is *waiting*, and has the phase "limited". Waiting jobs are served by priority and
+then by age, which is the order of their sequence numbers (`seq`).
+
+The generators here yield SQL for the store to run; see `engine/steps.py`. In SQL, `|| ''` keeps the
+planner from choosing a worse index.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from mqlite.engine.statements import LockKeySpec, Sql
+from mqlite.engine.steps import (
+    GET_TIME,
+    ExecuteMany,
+    OperationSteps,
+    Row,
+    Statement,
+)
+from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE
+
+_WAITING_COLUMNS: Final = "seq, queue_id, priority, concurrency, rate, per_ms, missed"
+"""The columns of a `WaitingJob`."""
+_FROM_WAITING: Final = "FROM mqlite_jobs WHERE limit_key = ?1 AND phase = 'limited'"
+"""SQL for the waiting jobs of the key `?1`."""
+
+
+def _if_occupied_sql(column: str) -> str:
+    """Returns SQL for a column of a slot, or NULL if no job holds the slot. When an attempt ends,
+    its slot's `seq` is cleared, but the row stays for as long as it counts toward a rate limit."""
+    return f"CASE WHEN seq IS NOT NULL THEN {column} END"
+
+
+def _first_waiting_in_next_queue_sql(after_queue_id: str) -> str:
+    """Returns a query for the first waiting job in the next queue that has one, by queue id."""
+    return f"""
+    SELECT {_WAITING_COLUMNS} {_FROM_WAITING} AND queue_id > {after_queue_id} ORDER BY queue_id, priority DESC, seq LIMIT 1
+"""
+
+
+DELETE_EXPIRED_SLOTS: Final = Sql.with_advisory_lock(
+    """
+    DELETE FROM mqlite_slots WHERE limit_key IN (SELECT value FROM json_each(?)) AND free_at <= ?
+    """,
+    key=LockKeySpec((), json_list_index=0, kind="named"),
+)
+"""Locks some limit keys, and deletes their expired slots. Parameters: a JSON list of the keys,
+which are also the names of the locks, and the current time."""
+SELECT_USAGE: Final = Sql.no_lock(f"""
+    SELECT count(seq), count(*), min({_if_occupied_sql("priority")}),
+           min({_if_occupied_sql("queue_id")}), max({_if_occupied_sql("queue_id")})
+      FROM mqlite_slots WHERE limit_key = ?1
+""")
+"""Selects for a key: the number of slots that jobs hold, the number of all slots, and the holders'
+lowest priority, lowest queue id and highest queue id."""
+SELECT_NEXT_WAITING_JOB: Final = Sql.no_lock(f"""
+    SELECT {_WAITING_COLUMNS}, (SELECT queue_id {_FROM_WAITING} ORDER BY queue_id LIMIT 1),
+           (SELECT queue_id {_FROM_WAITING} ORDER BY queue_id DESC LIMIT 1)
+      {_FROM_WAITING} ORDER BY priority DESC, seq LIMIT 1
+""")
+"""Selects a key's first waiting job, followed by the lowest and highest queue id of all its waiting
+jobs."""
+SELECT_WAITING: Final = Sql.no_lock(
+    f"SELECT {_WAITING_COLUMNS} {_FROM_WAITING} ORDER BY priority DESC, seq LIMIT ?2"
+)
+"""Selects the first `?2` waiting jobs of a key."""
+SELECT_WAITING_IN_QUEUE: Final = Sql.no_lock(
+    f"SELECT {_WAITING_COLUMNS} {_FROM_WAITING} AND queue_id = ?2 ORDER BY priority DESC, seq LIMIT ?3"
+)
+"""Selects the first `?3` waiting jobs of a key in the queue `?2`."""
+SELECT_FIRST_WAITING_IN_LATER_QUEUES: Final = Sql.no_lock(
+    _first_waiting_in_next_queue_sql("?2"),
+    postgres=f"""
+    WITH RECURSIVE firsts AS (
+        ({_first_waiting_in_next_queue_sql("?2")})
+        UNION ALL
+        SELECT next.* FROM firsts, LATERAL ({_first_waiting_in_next_queue_sql("firsts.queue_id")}) AS next)
+    SELECT * FROM firsts
+    """,
+)
+"""Selects a key's first waiting job in the next queue after the id `?2`. On PostgreSQL it covers
+all further queues too. The SQLite text cannot, because Turso has no recursive queries."""
+SELECT_UNSTARTED: Final = Sql.no_lock("""
+    SELECT j.priority, -j.seq, j.queue_id, j.queue_name, s.kept_until,
+           (SELECT m.standby FROM mqlite_messages AS m WHERE m.seq = s.seq)
+      FROM mqlite_slots AS s CROSS JOIN mqlite_jobs AS j ON j.seq = s.seq
+     WHERE s.limit_key = ?1 AND s.free_at IS NULL AND s.attempts = (
+        SELECT m.delivery_count FROM mqlite_messages AS m
+         WHERE m.seq = s.seq AND m.state || '' = 'active')
+""")
+"""Selects a key's `UnstartedJob` rows. A new slot copies the message's delivery count to
+`attempts`. A claim increments that count, so the job has not started while the two are equal."""
+LOCK_DEFERRED_OR_ACTIVE: Final = Sql.skip_locked("""
+    SELECT seq, state, sort_at, delivery_count FROM mqlite_messages
+     WHERE seq IN (SELECT value FROM json_each(?)) AND state || '' IN ('deferred', 'active')
+""")
+"""Locks the messages of jobs that are about to gain or lose a slot. It skips those that another
+transaction has locked."""
+
+
+class WaitingJob(NamedTuple):
+    """A job that needs a slot."""
+
+    seq: int
+    queue_id: int
+    priority: int
+    concurrency: int
+    """How many jobs may run at a time; 0 means unlimited."""
+    rate: int
+    """How many attempts are allowed in `per_ms`; 0 means unlimited."""
+    per_ms: int
+    missed_claim: int
+    """1 if a worker tried to claim the job while it had no slot."""
+
+
+class UnstartedJob(NamedTuple):
+    """A job that has a slot but has not started, and so can still lose the slot."""
+
+    priority: int
+    negative_seq: int
+    """Negated, so that these tuples sort by lowest priority and then by newest."""
+    queue_id: int
+    queue_name: str
+    reserved_until_ms: int
+    """Until this time, the slot is reserved for the workers of the job's queue."""
+    has_standby_flag: int
+    """1 if a claim must first check whether another queue should get the slot; see `standbys`."""
+
+    @property
+    def seq(self) -> int:
+        return -self.negative_seq
+
+
+class LimitKeyState:
+    """The slots of one limit key, and the next job that waits for one."""
+
+    def __init__(self, name: str, usage_row: Row, next_waiting_row: Row) -> None:
+        """Takes a row of `SELECT_USAGE` and a row of `SELECT_NEXT_WAITING_JOB`."""
+        occupied_slots, all_slots, lowest_priority, *holder_queue_ids = usage_row
+        *job_columns, min_waiting_queue_id, max_waiting_queue_id = next_waiting_row
+        queue_ids = {*holder_queue_ids, min_waiting_queue_id, max_waiting_queue_id} - {None}
+        self.name = name
+        self.occupied_slots: int = occupied_slots
+        """The number of slots that jobs hold now."""
+        self.slots_in_rate_period: int = all_slots
+        """The number of slots that count toward a rate limit: those that jobs hold now, and those
+        whose attempts ended within the period."""
+        self.lowest_holder_priority: int | None = lowest_priority
+        """None if no job holds a slot."""
+        self.spans_queues = len(queue_ids) > 1
+        """Whether the key's slot holders and waiting jobs are in more than one queue."""
+        self.next_waiting_job: WaitingJob | None = WaitingJob(*job_columns)
+        """The next job to get a slot, or None once all waiting jobs got one or were skipped."""
+        self.skipped_seqs: set[int] = set()
+        """The jobs that this transaction leaves alone, because their messages are locked by another
+        transaction or no longer in the expected state."""
+
+    def free_slot_count(self, job: WaitingJob) -> int:
+        """Returns how many slots are free under the limit that this job was enqueued with. The
+        result is negative if more slots are in use than that limit allows."""
+        by_rate = job.rate - self.slots_in_rate_period if job.rate else MAX_CONCURRENCY_OR_RATE
+        return min((job.concurrency or MAX_CONCURRENCY_OR_RATE) - self.occupied_slots, by_rate)
+
+    def jobs_that_fit(self, jobs: Sequence[WaitingJob]) -> Sequence[WaitingJob]:
+        """Returns the longest prefix of `jobs` for which there are free slots."""
+        indexes_without_slot = (
+            index for index, job in enumerate(jobs) if self.free_slot_count(job) <= index
+        )
+        return jobs[: next(indexes_without_slot, len(jobs))]
+
+    def add_occupied(self, slots: int) -> None:
+        """Updates the counts after slots were given out or, if `slots` is negative, taken away."""
+        self.occupied_slots += slots
+        self.slots_in_rate_period += slots
+
+
+def select_each(sql: Sql, parameters: Sequence[Row]) -> OperationSteps[list[list[Row]]]:
+    """Runs a SELECT once for each set of parameters, and returns the rows of each. It yields them
+    as one tuple, so that the PostgreSQL store can merge them into one statement."""
+    return (yield tuple(Statement(sql, each) for each in parameters)) if parameters else []
+
+
+def lock_limit_keys(names: Sequence[str]) -> OperationSteps[list[LimitKeyState]]:
+    """Locks the keys, deletes their expired slots, and returns the state of each key that has a
+    waiting job."""
+    now: int = yield GET_TIME
+    yield ExecuteMany(DELETE_EXPIRED_SLOTS, [(json.dumps(names), now)])
+    row_lists = yield tuple(Statement(SELECT_NEXT_WAITING_JOB, (name,)) for name in names)
+    next_waiting_rows = {name: rows[0] for name, rows in zip(names, row_lists, strict=True) if rows}
+    usage_results = yield from select_each(SELECT_USAGE, [(name,) for name in next_waiting_rows])
+    return [
+        LimitKeyState(name, usage_row, next_waiting_row)
+        for (name, next_waiting_row), [usage_row] in zip(
+            next_waiting_rows.items(), usage_results, strict=True
+        )
+    ]
+
+
+def select_unstarted_jobs(
+    keys: Sequence[LimitKeyState],
+) -> OperationSteps[list[list[UnstartedJob]]]:
+    """Returns each key's unstarted jobs, in the order in which they lose their slots."""
+    row_lists = yield from select_each(SELECT_UNSTARTED, [(key.name,) for key in keys])
+    return [sorted(UnstartedJob(*row) for row in rows) for rows in row_lists]
+
+
+def select_first_waiting_per_queue(
+    keys: Sequence[LimitKeyState],
+) -> OperationSteps[list[tuple[LimitKeyState, WaitingJob]]]:
+    """Returns the first waiting job of each queue, for each key."""
+    first_jobs: list[tuple[LimitKeyState, WaitingJob]] = []
+    # For each key, the highest queue id read so far. A key drops out when it has no further queue.
+    last_queue_ids = dict.fromkeys(keys, 0)
+    while last_queue_ids:
+        row_lists = yield from select_each(
+            SELECT_FIRST_WAITING_IN_LATER_QUEUES,
+            [(key.name, queue_id) for key, queue_id in last_queue_ids.items()],
+        )
+        next_jobs = [
+            (key, WaitingJob(*row))
+            for key, rows in zip(last_queue_ids, row_lists, strict=True)
+            for row in rows
+        ]
+        first_jobs += next_jobs
+        last_queue_ids = {key: job.queue_id for key, job in next_jobs}
+    return first_jobs
