@@ -1,5 +1,5 @@
-"""An open queue's metrics.
+"""The metrics of an open database.
 
-An `Observation` is a snapshot of them, which is the same for every kind of caller. `schema` defines
-it, `decoding` parses it, and the meter classes in the other modules collect its data.
+An `Observation` is a snapshot of them. `schema` defines it, `decoding` parses it, and the other
+modules collect its data.
 """

@@ -38,15 +38,16 @@ def decode(text: bytes) -> Observation:
         raise ValueError(f"the observation is malformed: {problem}") from None
     _check_availability(observed)
     _check_labels(observed)
-    for field, histogram in _histograms(observed):
+    for field, histogram in _named_histograms(observed):
         _check_histogram(field, histogram)
     return observed
 
 
 def _check_availability(observed: Observation) -> None:
-    """Checks that each part of the observation has data if and only if it claims to be available.
-    The part `collection` says whether counting the queues' messages succeeded."""
+    """Checks that each part of the observation has data if and only if it claims to be
+    available."""
     collection, runtime, http = observed.collection, observed.runtime, observed.http
+    # `collection` is the outcome of counting the queues' messages.
     if collection.state == "available":
         _require(observed.queues is not None, "the collection is available and queues are null")
         _require(not collection.error_code, "the collection is available and has an error_code")
@@ -104,7 +105,7 @@ def _check_labels(observed: Observation) -> None:
         _require_complete("http.authentication", outcomes, AUTHENTICATION_OUTCOMES)
 
 
-def _histograms(observed: Observation) -> Iterable[tuple[str, Histogram]]:
+def _named_histograms(observed: Observation) -> Iterable[tuple[str, Histogram]]:
     """Yields every histogram, with a name for error messages. Also checks that each storage
     operation's count agrees with its histogram."""
     for operation in observed.storage.operations:

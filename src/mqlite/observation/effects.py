@@ -1,5 +1,5 @@
-"""Counts message events, such as "enqueued" and "completed", for each queue. The events are the
-effects of a transaction, and are counted after it has committed."""
+"""Counts message events, such as "enqueued" and "completed", for each queue's metrics. The store
+reports an event after its transaction has committed."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ _EVICTION_BATCH: Final = 100
 """How many deleted queues are evicted together, because each eviction scans the names of all
 queues."""
 
-_EventCounts = dict[str, int]
+_CountsByEvent = dict[str, int]
 """One queue's number of messages for each event."""
 
 
-class EventCount(Protocol):
-    """An `event` that happened to `number` messages of a queue."""
+class CommittedEvent(Protocol):
+    """An `event` that happened to `count` messages of a queue."""
 
     @property
     def event(self) -> str: ...
@@ -35,80 +35,116 @@ class EventCount(Protocol):
     def count(self) -> int: ...
 
 
+class _DeletedQueueCounts:
+    """Keeps the counts of deleted queues, so that a metric does not drop when its queue is deleted.
+    The lock of `MessageEventCounter` protects it."""
+
+    def __init__(self) -> None:
+        self.counts_by_name: dict[str, _CountsByEvent] = {}
+        """The counts by queue name, oldest deletion first."""
+        self.total: Counter[str] = Counter()
+        """The total for all deleted queues, including evicted ones."""
+        self.names_by_id: dict[int, str] = {}
+        """The names of recently deleted queues. An event that another process committed may be
+        noticed only after the queue's deletion, and is then counted under this name."""
+        self._evict_above = MAX_DELETED_QUEUES
+        """Eviction starts when `counts_by_name` has more entries than this."""
+
+    def add(
+        self,
+        name: str,
+        counts: _CountsByEvent,
+        counted_names: Mapping[int, str],
+        live_names: Mapping[int, str],
+    ) -> None:
+        """Adds a deleted queue's counts. An empty `name` means that the name is unknown.
+
+        If there are too many names, this evicts the oldest, except those in `counted_names` or
+        `live_names`. Those belong to recreated queues, whose metrics include the old counts.
+        """
+        self.total.update(counts)
+        if not name:
+            return
+        previous = self.counts_by_name.pop(name, dict.fromkeys(MESSAGE_EVENTS, 0))
+        self.counts_by_name[name] = {
+            event: previous[event] + count for event, count in counts.items()
+        }
+        if len(self.counts_by_name) > self._evict_above:
+            names_in_use = {*counted_names.values(), *live_names.values()}
+            evictable = (name for name in self.counts_by_name if name not in names_in_use)
+            eviction_count = len(self.counts_by_name) - MAX_DELETED_QUEUES + _EVICTION_BATCH
+            for oldest in list(islice(evictable, eviction_count)):
+                del self.counts_by_name[oldest]
+            # If names in use could not be evicted, raise the threshold, so that the next deletion
+            # does not repeat the scan.
+            self._evict_above = max(MAX_DELETED_QUEUES, len(self.counts_by_name) + _EVICTION_BATCH)
+
+
 class MessageEventCounter:
     """Counts committed events by queue. Thread-safe.
 
     The counts of a live (existing) queue are kept by id, and those of a deleted queue by name.
     """
 
-    def __init__(self, name_of: Callable[[int], str | None]) -> None:
-        """`name_of` returns a queue's name from a cache, or None if that would need a database
-        query."""
-        self._name_of = name_of
+    def __init__(self, get_cached_queue_name: Callable[[int], str | None]) -> None:
+        """`get_cached_queue_name` takes a queue's id, and returns None if the name is not
+        cached."""
+        self._get_cached_queue_name = get_cached_queue_name
         self._lock = new_lock()
         """Held while counts move from a live queue to the deleted ones, so that a snapshot does not
         count them twice."""
-        self._counts_by_queue: dict[int, _EventCounts] = {}
-        self._names: dict[int, str] = {}
+        self._counts_by_queue: dict[int, _CountsByEvent] = {}
+        self._names_by_id: dict[int, str] = {}
         """The names of the queues in `_counts_by_queue` by id, except those in `_unnamed_ids`."""
         self._unnamed_ids: set[int] = set()
         """The ids of queues that have counts but whose names are not known yet."""
         self._live_names: Mapping[int, str] = {}
         """The names of all live queues by id, as of the latest `snapshot`."""
-        self._deleted_counts_by_name: dict[str, _EventCounts] = {}
-        """The counts of deleted queues by name, oldest first. Keeping them prevents a metric from
-        dropping when its queue is deleted."""
-        self._deleted_total: Counter[str] = Counter()
-        """The total for all deleted queues, including evicted ones."""
-        self._evict_above = MAX_DELETED_QUEUES
-        """Eviction starts when more deleted queues than this are kept."""
-        self._deleted_names_by_id: dict[int, str] = {}
-        """The names of recently deleted queues by id. An event that another process committed may
-        be noticed only after the queue's deletion, and is then counted under this name."""
+        self._deleted = _DeletedQueueCounts()
         self._filter_failures: dict[FilterStage, int] = dict.fromkeys(FILTER_STAGES, 0)
 
-    def count_event(self, effect: EventCount) -> None:
+    def count_event(self, committed: CommittedEvent) -> None:
         """Adds one committed event to its queue's counts."""
         try:
-            self._counts_by_queue[effect.queue_id][effect.event] += effect.count
+            self._counts_by_queue[committed.queue_id][committed.event] += committed.count
         except KeyError:
-            self._count_without_counter(effect)
+            self._count_without_counter(committed)
 
     def record_queue_deleted(self, queue_id: int, name: str = "") -> None:
         """Records that a queue was deleted. Its counts are kept, under its name if that is given or
         known."""
         with self._lock:
-            name = self._names.pop(queue_id, name) or self._deleted_names_by_id.get(queue_id, "")
+            name = self._names_by_id.pop(queue_id, name) or self._deleted.names_by_id.get(
+                queue_id, ""
+            )
             self._unnamed_ids.discard(queue_id)
-            self._deleted_names_by_id[queue_id] = name
-            if len(self._deleted_names_by_id) > MAX_DELETED_QUEUES:
-                del self._deleted_names_by_id[next(iter(self._deleted_names_by_id))]
+            self._deleted.names_by_id[queue_id] = name
+            if len(self._deleted.names_by_id) > MAX_DELETED_QUEUES:
+                del self._deleted.names_by_id[next(iter(self._deleted.names_by_id))]
             counts = self._counts_by_queue.pop(queue_id, None)
             if counts is not None:
-                self._add_deleted(name, counts)
+                self._deleted.add(name, counts, self._names_by_id, self._live_names)
 
-    def snapshot(self, live: Mapping[int, str]) -> list[MessageEvents]:
-        """Returns the counts by queue name and event. `live` maps the ids of all live queues to
-        their names; each of them gets every event, even with a count of zero."""
-        totals: dict[str, _EventCounts] = {}
+    def snapshot(self, live_names: Mapping[int, str]) -> list[MessageEvents]:
+        """Returns the counts by queue name and event. `live_names` maps the ids of all live queues
+        to their names. Each of these queues gets every event, even with a count of zero."""
+        totals: dict[str, _CountsByEvent] = {}
         with self._lock:
-            self._live_names = live
-            # Take the missing names from `live`, and keep them. Another thread may call next with
-            # an outdated `live` that lacks these queues, and must still report their counts.
-            newly_named = self._unnamed_ids & live.keys()
-            self._names |= {queue_id: live[queue_id] for queue_id in newly_named}
+            self._live_names = live_names
+            # Keep the names that were missing. Another thread may call next with an outdated
+            # `live_names` that lacks these queues, and must still report their counts.
+            newly_named = self._unnamed_ids & live_names.keys()
+            self._names_by_id |= {queue_id: live_names[queue_id] for queue_id in newly_named}
             self._unnamed_ids -= newly_named
             # Only copy under the lock. Iterating over thousands of queues here would block the
             # thread that counts committed events.
-            counts_by_queue, names, deleted_counts = (
-                self._counts_by_queue.copy(),
-                self._names.copy(),
-                self._deleted_counts_by_name.copy(),
-            )
-        for queue_id, name in {**live, **names}.items():
-            _add(totals, name, counts_by_queue.get(queue_id, {}))
+            counts_by_queue = self._counts_by_queue.copy()
+            names = self._names_by_id.copy()
+            deleted_counts = self._deleted.counts_by_name.copy()
+        for queue_id, name in {**live_names, **names}.items():
+            _add_to_totals(totals, name, counts_by_queue.get(queue_id, {}))
         for name, counts in deleted_counts.items():
-            _add(totals, name, counts)
+            _add_to_totals(totals, name, counts)
         return [
             MessageEvents(queue=name, event=event, count=count)
             for name, counts in sorted(totals.items())
@@ -119,7 +155,7 @@ class MessageEventCounter:
         """Returns the counts by queue id. The counts of all deleted queues are added up under 0,
         which is no queue's id."""
         with self._lock:
-            return {0: self._deleted_total.copy(), **self._counts_by_queue}
+            return {0: self._deleted.total.copy(), **self._counts_by_queue}
 
     def counted_queue_ids(self) -> set[int]:
         """Returns the ids of the queues that have counts and are not known to be deleted."""
@@ -130,69 +166,36 @@ class MessageEventCounter:
         """Returns how many messages missed a subscription because its filter failed."""
         return [FilterFailures(stage=stage, count=n) for stage, n in self._filter_failures.items()]
 
-    def _count_without_counter(self, effect: EventCount) -> None:
+    def _count_without_counter(self, committed: CommittedEvent) -> None:
         """Counts an event that has no counter yet: a queue's first event, or a filter failure."""
-        stage = FILTER_EVENTS.get(effect.event)
+        stage = FILTER_EVENTS.get(committed.event)
         if stage is not None:
-            self._filter_failures[stage] += effect.count
-        elif effect.event in MESSAGE_EVENTS:
-            self._count_first_event(effect)
+            self._filter_failures[stage] += committed.count
+        elif committed.event in MESSAGE_EVENTS:
+            self._count_first_event(committed)
 
-    def _count_first_event(self, effect: EventCount) -> None:
+    def _count_first_event(self, committed: CommittedEvent) -> None:
         """Creates a queue's counters and counts the event. A deleted queue's event goes to the
         counts that are kept by name."""
         counts = dict.fromkeys(MESSAGE_EVENTS, 0)
         with self._lock:
-            deleted_name = self._deleted_names_by_id.get(effect.queue_id)
+            deleted_name = self._deleted.names_by_id.get(committed.queue_id)
             if deleted_name is not None:
-                self._add_deleted(deleted_name, counts | {effect.event: effect.count})
+                counts |= {committed.event: committed.count}
+                self._deleted.add(deleted_name, counts, self._names_by_id, self._live_names)
                 return
-            name = self._name_of(effect.queue_id)
+            name = self._get_cached_queue_name(committed.queue_id)
             if name is None:
-                self._unnamed_ids.add(effect.queue_id)
+                self._unnamed_ids.add(committed.queue_id)
             else:
-                self._names[effect.queue_id] = name
-            counts = self._counts_by_queue.setdefault(effect.queue_id, counts)
-        # If a signal interrupts this method, it is called again. So increment last, with no
-        # function call at which the signal could strike, to avoid counting the event twice.
-        counts[effect.event] += effect.count
-
-    def _add_deleted(self, name: str, counts: _EventCounts) -> None:
-        """Adds a deleted queue's counts to those kept by name, and evicts the oldest names if there
-        are too many. An empty `name` means that the name is unknown.
-
-        A name that a recreated queue uses is never evicted, because that queue's metrics include
-        the old counts and must not drop.
-        """
-        self._deleted_total.update(counts)
-        if not name:
-            return
-        previous = self._deleted_counts_by_name.pop(name, dict.fromkeys(MESSAGE_EVENTS, 0))
-        self._deleted_counts_by_name[name] = {
-            event: previous[event] + number for event, number in counts.items()
-        }
-        if len(self._deleted_counts_by_name) > self._evict_above:
-            names_in_use = {
-                *self._names.values(),
-                *self._live_names.values(),
-            }
-            evictable = (name for name in self._deleted_counts_by_name if name not in names_in_use)
-            # Evict down to `_EVICTION_BATCH` below the limit.
-            for oldest in list(
-                islice(
-                    evictable,
-                    len(self._deleted_counts_by_name) - MAX_DELETED_QUEUES + _EVICTION_BATCH,
-                )
-            ):
-                del self._deleted_counts_by_name[oldest]
-            # If names in use could not be evicted, raise the threshold, so that the next deletion
-            # does not repeat the scan.
-            self._evict_above = max(
-                MAX_DELETED_QUEUES, len(self._deleted_counts_by_name) + _EVICTION_BATCH
-            )
+                self._names_by_id[committed.queue_id] = name
+            counts = self._counts_by_queue.setdefault(committed.queue_id, counts)
+        # An interrupt such as Ctrl-C makes the store call this method again. The increment must
+        # therefore come last, or the event could be counted twice.
+        counts[committed.event] += committed.count
 
 
-def _add(totals: dict[str, _EventCounts], name: str, counts: _EventCounts) -> None:
+def _add_to_totals(totals: dict[str, _CountsByEvent], name: str, counts: _CountsByEvent) -> None:
     total = totals.setdefault(name, dict.fromkeys(MESSAGE_EVENTS, 0))
-    for event, number in counts.copy().items():
-        total[event] += number
+    for event, count in counts.copy().items():
+        total[event] += count

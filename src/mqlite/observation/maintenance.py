@@ -11,9 +11,9 @@ from time import perf_counter
 from typing import Any, Final, Protocol, TypeVar
 
 from mqlite.observation.faults import classify_error, make_error_detail
+from mqlite.observation.histogram import HistogramRecorder
 from mqlite.observation.reporting import FailureLog
 from mqlite.observation.schema import Diagnostics, ErrorDetail, MaintenanceTask, PassCounts
-from mqlite.observation.storage import DurationHistogram
 from mqlite.observation.vocabulary import MAINTENANCE_TASKS, STORAGE_BUCKET_BOUNDS_S, TaskOutcome
 
 KEPT_FAILURES: Final = 8
@@ -22,7 +22,7 @@ KEPT_FAILURES: Final = 8
 T = TypeVar("T")
 
 
-class Named(Protocol):
+class NamedOperation(Protocol):
     """A database operation, of which only the name is needed here."""
 
     @property
@@ -39,12 +39,12 @@ class TaskPass:
     def with_error_recording(self, run: Callable[[Any], T]) -> Callable[[Any], T]:
         """Wraps `run`, which runs an operation, so that its errors are recorded in this pass."""
 
-        def run_and_record(operation: Named) -> T:
+        def run_and_record(operation: NamedOperation) -> T:
             try:
                 return run(operation)
             except BaseException as error:
-                # A row that an application's open transaction has locked is not a failure,
-                # because the work is retried later.
+                # The operation met a row that the application's transaction has locked. That error
+                # is not recorded, because the work is retried later.
                 if getattr(error, "reason", "") != "open_transaction":
                     self.errors.append((operation.name, error))
                 raise
@@ -65,7 +65,7 @@ class _TaskStatistics:
         self.name = name
         self.enabled = False
         self.runs = PassCounts(success=0, error=0, interrupted=0)
-        self.durations = DurationHistogram(STORAGE_BUCKET_BOUNDS_S)
+        self.durations = HistogramRecorder(STORAGE_BUCKET_BOUNDS_S)
         self.outcome: TaskOutcome = "never"
         self.last_run_at = 0
         self.last_success_at = 0
@@ -103,7 +103,7 @@ class MaintenanceMeter:
         self._tasks = {name: _TaskStatistics(name) for name in MAINTENANCE_TASKS}
 
     def register_tasks(self, tasks: Iterable[str]) -> None:
-        """Registers the store's tasks."""
+        """Adds tasks beyond the standard `MAINTENANCE_TASKS`."""
         for name in tasks:
             self._tasks.setdefault(name, _TaskStatistics(name))
 
@@ -143,9 +143,11 @@ class MaintenanceMeter:
             return
         failed = False
         for operation_name, error in task_pass.errors:
-            fault = classify_error(error)
-            error_detail = make_error_detail(error, fault, operation_name, task.last_run_at)
-            if fault.interrupted:
+            classification = classify_error(error)
+            error_detail = make_error_detail(
+                error, classification, operation_name, task.last_run_at
+            )
+            if classification.interrupted:
                 self._log.log_interruption("maintenance.interrupted", error_detail, task=task.name)
             else:
                 failed = True

@@ -1,16 +1,19 @@
-"""The metrics of the buffer behind `publish(wait=False)`."""
+"""The metrics of the publish buffer. `publish(wait=False)` puts messages into that buffer, which
+writes (flushes) them to the database in batches."""
 
 from __future__ import annotations
 
 from time import monotonic
 from typing import Final, Literal
 
-from mqlite.observation.storage import DurationHistogram
+from mqlite.observation.histogram import HistogramRecorder
 from mqlite.observation.vocabulary import STORAGE_BUCKET_BOUNDS_S
 
 FlushResult = Literal["success", "retry", "failed"]
+"""How an attempt to write a batch ended. "retry" is a transient error, and "failed" a permanent
+one."""
 
-_SIZE_BOUNDS: Final = tuple(2**power for power in range(11))
+_BATCH_SIZE_BUCKET_BOUNDS: Final = tuple(2**power for power in range(11))
 
 
 class BufferMeter:
@@ -20,24 +23,25 @@ class BufferMeter:
     def __init__(self) -> None:
         self.message_counts = dict.fromkeys(("admitted", "persisted", "duplicate", "failed"), 0)
         self.flush_counts = dict.fromkeys(("success", "retry", "failed"), 0)
-        # `DurationHistogram` is a general histogram; this one counts messages per batch.
-        self.batch_sizes = DurationHistogram(_SIZE_BOUNDS)
-        self.flush_durations = DurationHistogram(STORAGE_BUCKET_BOUNDS_S)
+        self.batch_sizes = HistogramRecorder(_BATCH_SIZE_BUCKET_BOUNDS)
+        self.flush_durations = HistogramRecorder(STORAGE_BUCKET_BOUNDS_S)
         self.healthy = True
+        """False while the buffer retries a write. A permanent error leaves it true, because the
+        buffer drops the rejected messages and continues."""
         self.oldest_accepted_at_s: float | None = None
         """The monotonic time at which the oldest message of the current batch was accepted."""
 
     @property
     def lag_seconds(self) -> float:
-        oldest = self.oldest_accepted_at_s
-        return 0.0 if oldest is None else monotonic() - oldest
+        """The age of the oldest message that is being written, or 0 if there is none."""
+        accepted_at_s = self.oldest_accepted_at_s
+        return 0.0 if accepted_at_s is None else monotonic() - accepted_at_s
 
-    def record_flush(self, result: FlushResult, size: int, began: float) -> None:
-        """Counts one attempt to write a batch of `size` messages, which started at the monotonic
-        time `began`."""
+    def record_flush(self, result: FlushResult, message_count: int, started_at_s: float) -> None:
+        """Counts one attempt to write a batch. `started_at_s` is a monotonic time."""
         self.flush_counts[result] += 1
-        self.batch_sizes.add(size)
-        self.flush_durations.add(monotonic() - began)
+        self.batch_sizes.add(message_count)
+        self.flush_durations.add(monotonic() - started_at_s)
         self.healthy = result != "retry"
         if self.healthy:
             self.oldest_accepted_at_s = None

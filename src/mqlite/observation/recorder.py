@@ -1,4 +1,4 @@
-"""Bundles the meters of one open queue."""
+"""Bundles the objects that collect the metrics of one store (an open database)."""
 
 from __future__ import annotations
 
@@ -12,23 +12,22 @@ from mqlite.observation.storage import StorageMeter
 
 
 class StoreMeters:
-    """A store's meters for message events, storage operations and maintenance. They start at zero
-    when the store opens."""
+    """Counts and times a store's message events, storage operations and maintenance. All counts
+    start at zero when the store opens."""
 
     def __init__(
         self,
         now: Callable[[], int],
-        name_of: Callable[[int], str | None],
+        get_cached_queue_name: Callable[[int], str | None],
         logger: logging.Logger,
     ) -> None:
-        """`now` returns the store's time in epoch milliseconds. `name_of` returns a queue's name
-        from a cache, or None if that would need a database query. Failures are logged to
-        `logger`."""
-        log = FailureLog(logger)
+        """`now` returns the store's time in epoch milliseconds. `get_cached_queue_name` takes a
+        queue's id, and returns None if the name is not cached. Failures are logged to `logger`."""
+        failure_log = FailureLog(logger)
         self.started_at_ms = now()
         self.merge_other_processes: Callable[[], None] = lambda: None
-        """Adds other processes' counts to the meters. A store that shares its counters replaces
-        this."""
-        self.message_events = MessageEventCounter(name_of)
-        self.storage = StorageMeter(now, log)
-        self.maintenance = MaintenanceMeter(now, log)
+        """A hook that adds other processes' counts to this process's. It does nothing by default; a
+        store that shares its counts between processes replaces it."""
+        self.message_events = MessageEventCounter(get_cached_queue_name)
+        self.storage = StorageMeter(now, failure_log)
+        self.maintenance = MaintenanceMeter(now, failure_log)

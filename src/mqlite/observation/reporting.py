@@ -169,8 +169,8 @@ def _quoted_if_needed(value: str | int) -> str:
 
 
 def redact_secrets(text: str) -> str:
-    """Returns the text as one line of at most `MAX_ERROR_CHARS` characters, without anything that looks
-    like a secret.
+    """Returns the text as one line of at most `MAX_ERROR_CHARS` characters, without anything that
+    looks like a secret.
 
     Lone surrogates, which undecodable file names produce, are escaped, because they cannot be
     written to a file.

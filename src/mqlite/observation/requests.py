@@ -1,11 +1,12 @@
-"""Counts a broker's HTTP requests and authentication outcomes."""
+"""Counts a broker's HTTP requests and authentication outcomes. Requests are grouped by RPC, the API
+operation that they call."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
+from mqlite.observation.histogram import HistogramRecorder
 from mqlite.observation.schema import Authentication, HandlerDuration, Http, Requests
-from mqlite.observation.storage import DurationHistogram
 from mqlite.observation.vocabulary import (
     AUTHENTICATION_OUTCOMES,
     REQUEST_BUCKET_BOUNDS_S,
@@ -14,19 +15,19 @@ from mqlite.observation.vocabulary import (
 
 
 class _RpcStatistics:
-    """One operation's request counts and total seconds by response code, and a histogram of its
-    handler's duration."""
+    """One RPC's request counts and total seconds by response code, and a histogram of its handler's
+    duration."""
 
-    __slots__ = ("counts", "handler", "seconds")
+    __slots__ = ("counts", "handler_durations", "seconds")
 
     def __init__(self, codes: Iterable[str]) -> None:
         self.counts = dict.fromkeys(codes, 0)
         self.seconds = dict.fromkeys(self.counts, 0.0)
-        self.handler = DurationHistogram(REQUEST_BUCKET_BOUNDS_S)
+        self.handler_durations = HistogramRecorder(REQUEST_BUCKET_BOUNDS_S)
 
 
 class RequestMeter:
-    """Counts requests to known operations only, so that clients cannot create labels by inventing
+    """Counts requests to known RPCs only, so that clients cannot create metric labels by inventing
     paths.
 
     It has no lock, because only the broker's event loop uses it.
@@ -35,32 +36,32 @@ class RequestMeter:
     def __init__(
         self, rpcs: Iterable[str], codes: Iterable[str], optional_rpcs: Iterable[str] = ()
     ) -> None:
-        """`rpcs` are the operations' labels, and `codes` are all possible response codes.
+        """`rpcs` are the names of the RPCs, and `codes` are all possible response codes.
 
-        The operations in `optional_rpcs` appear only after their first request, so that an unused API adds
+        Those in `optional_rpcs` appear only after their first request, so that an unused API adds
         no time series.
         """
         self._codes = tuple(codes)
-        self._rpcs = {label: _RpcStatistics(self._codes) for label in sorted(rpcs)}
+        self._rpcs = {rpc_name: _RpcStatistics(self._codes) for rpc_name in sorted(rpcs)}
         self._optional_rpcs = frozenset(optional_rpcs)
         self._authentication: dict[AuthenticationOutcome, int] = dict.fromkeys(
             AUTHENTICATION_OUTCOMES, 0
         )
 
     def count_request(
-        self, label: str, code: str, seconds: float, handler_seconds: float | None
+        self, rpc_name: str, code: str, seconds: float, handler_seconds: float | None
     ) -> None:
-        """Counts a finished request, unless its label is unknown. `seconds` is its total duration,
+        """Counts a finished request, unless its RPC is unknown. `seconds` is its total duration,
         and `handler_seconds` the part after authentication, or None if authentication failed."""
-        rpc = self._rpcs.get(label)
+        rpc = self._rpcs.get(rpc_name)
         if rpc is None:
-            if label not in self._optional_rpcs:
+            if rpc_name not in self._optional_rpcs:
                 return
-            rpc = self._rpcs[label] = _RpcStatistics(self._codes)
+            rpc = self._rpcs[rpc_name] = _RpcStatistics(self._codes)
         rpc.counts[code] += 1
         rpc.seconds[code] += seconds
         if handler_seconds is not None:
-            rpc.handler.add(handler_seconds)
+            rpc.handler_durations.add(handler_seconds)
 
     def count_authentication(self, outcome: AuthenticationOutcome) -> None:
         """Counts the final outcome of a request's authentication."""
@@ -71,13 +72,13 @@ class RequestMeter:
         return Http(
             state="available",
             requests=[
-                Requests(rpc=label, code=code, count=count, duration_seconds=rpc.seconds[code])
-                for label, rpc in rpcs
+                Requests(rpc=rpc_name, code=code, count=count, duration_seconds=rpc.seconds[code])
+                for rpc_name, rpc in rpcs
                 for code, count in rpc.counts.items()
             ],
             handlers=[
-                HandlerDuration(rpc=label, duration_seconds=rpc.handler.snapshot())
-                for label, rpc in rpcs
+                HandlerDuration(rpc=rpc_name, duration_seconds=rpc.handler_durations.snapshot())
+                for rpc_name, rpc in rpcs
             ],
             authentication=[
                 Authentication(outcome=outcome, count=count)

@@ -1,8 +1,8 @@
 """The structure of an observation (a metrics snapshot), which is the same in process, over HTTP and
 on the command line.
 
-Field names match the JSON. Times are epoch milliseconds, durations are seconds, and sizes are
-bytes. Counters start at zero when the database is opened. An unavailable value is None, never zero.
+Field names match the JSON, and end in their unit. Points in time are epoch milliseconds. Counters
+start at zero when the database is opened. An unavailable value is None, never zero.
 
 `vocabulary` lists the label values. They are typed as `str`, because a newer broker may send
 others. Only the two `state` fields are closed sets, since they determine which other fields must be
@@ -20,20 +20,21 @@ from mqlite.observation.vocabulary import CollectionState, HttpState
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 Millis = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 Seconds = Annotated[float, msgspec.Meta(ge=0)]
+FractionalMillis = Annotated[float, msgspec.Meta(ge=0)]
 
 
-class Part(msgspec.Struct, omit_defaults=True):
+class ObservationPart(msgspec.Struct, omit_defaults=True):
     """The base class of all parts of an observation. A field without a default is required."""
 
 
-class Bucket(Part):
+class Bucket(ObservationPart):
     """A cumulative bucket: the number of durations of at most `le` seconds."""
 
     le: Seconds
     count: Count
 
 
-class Histogram(Part):
+class Histogram(ObservationPart):
     """Durations in ascending cumulative buckets. `count` includes those above the last bound, and
     `sum` is in seconds."""
 
@@ -42,22 +43,19 @@ class Histogram(Part):
     sum: Seconds
 
 
-class CollectionStatus(Part):
-    """The outcome of counting the queues' messages. `last_success_at_ms` is 0 before the first
-    success, and `error_code` is empty if the state is `available`."""
+class CollectionStatus(ObservationPart):
+    """The outcome of counting the queues' messages."""
 
     state: CollectionState
     last_success_at_ms: Millis
+    """0 before the first success."""
     duration_seconds: Seconds
     error_code: str
+    """Empty if the state is `available`."""
 
 
-class QueueGauges(Part):
-    """The message counts of one queue or subscription; `kind` says which it is.
-
-    `unexpected` counts rows in an unknown state, and `retained` is the total. The age is the time
-    since the oldest active or locked message was first enqueued, or 0 if there is none.
-    """
+class QueueGauges(ObservationPart):
+    """The message counts of one queue or subscription; `kind` says which it is."""
 
     queue: str
     kind: str
@@ -67,31 +65,33 @@ class QueueGauges(Part):
     scheduled: Count
     dead_lettered: Count
     unexpected: Count
+    """The rows in an unknown state."""
     retained: Count
+    """The total of all states."""
     oldest_message_age_seconds: Seconds
+    """The time since the oldest active or locked message was first enqueued, or 0 without one."""
 
 
-class Runtime(Part):
-    """The state of the database.
-
-    `ping_seconds` is None if a read failed. The sizes are None if there is no local file or it is
-    inaccessible. `file_in_place` is false once the file was deleted, moved or replaced.
-    `sends_refused` is true while the remaining disk space is reserved for consumers. The Go version
-    of mqlite lacks these two fields, `wal_size_bytes` and `free_pages`.
-    """
+class Runtime(ObservationPart):
+    """The state of the database. The sizes are None if there is no local file or it is
+    inaccessible."""
 
     schema_version: str
     read_available: bool
     ping_seconds: Seconds | None
+    """The duration of a test read, or None if it failed."""
     db_size_available: bool
     db_size_bytes: Count | None
+    # The Go version of mqlite lacks the following four fields.
     wal_size_bytes: Count | None
     free_pages: Count | None
     file_in_place: bool = True
+    """False once the file was deleted, moved or replaced."""
     sends_refused: bool = False
+    """True while the remaining disk space is reserved for consumers."""
 
 
-class MessageEvents(Part):
+class MessageEvents(ObservationPart):
     """The count of one message event in one queue; see `vocabulary.MESSAGE_EVENTS`."""
 
     queue: str
@@ -99,24 +99,23 @@ class MessageEvents(Part):
     count: Count
 
 
-class ErrorDetail(Part):
-    """A description of a failure, without any of the error's own text.
-
-    `step` is the operation that failed. Failures of the same kind have the same `fingerprint`.
-    `sqlite_code` is SQLite's name for the error, and `http_status` is a database server's response
-    status; each is None if it does not apply.
-    """
+class ErrorDetail(ObservationPart):
+    """A description of a failure, without any of the error's own text."""
 
     at_ms: Millis
     step: str
+    """The name of the operation that failed."""
     category: str
     explanation: str
     fingerprint: str
+    """A hash that is the same for failures of the same kind."""
     sqlite_code: str | None = None
+    """SQLite's name for the error, if it came from SQLite."""
     http_status: int | None = None
+    """The status of a database server's response, if there was one."""
 
 
-class StorageOperation(Part):
+class StorageOperation(ObservationPart):
     """The statistics of engine operations with the same kind and outcome. `last_error` describes
     the latest one, if they failed."""
 
@@ -129,7 +128,7 @@ class StorageOperation(Part):
     last_error: ErrorDetail | None = None
 
 
-class Pool(Part):
+class Pool(ObservationPart):
     """The database connections, and the waits for the writer connection."""
 
     max_open: Count
@@ -140,57 +139,57 @@ class Pool(Part):
     wait_duration_seconds: Seconds
 
 
-class Storage(Part):
+class Storage(ObservationPart):
     """The storage metrics. `operations` lists every possible outcome, even if its count is zero."""
 
     operations: list[StorageOperation]
     pool: Pool
 
 
-class PassCounts(Part):
-    """The number of a maintenance task's runs, by outcome."""
+class PassCounts(ObservationPart):
+    """How many passes (runs) of a maintenance task had each outcome."""
 
     success: Count
     error: Count
     interrupted: Count
 
 
-class Diagnostics(Part):
-    """The health of a maintenance task: its latest outcome, its consecutive failures, when it last
-    recovered from failures (0 for never), and its latest failed steps, oldest first."""
+class Diagnostics(ObservationPart):
+    """The health of a maintenance task."""
 
     outcome: str
+    """How the latest run ended."""
     last_run_at_ms: Millis
     consecutive_failures: Count
     recovered_at_ms: Millis
+    """When the task last succeeded after a failure, or 0 for never."""
     failures: Annotated[list[ErrorDetail], msgspec.Meta(max_length=8)]
+    """The latest failures, oldest first."""
 
 
-class MaintenanceTask(Part):
-    """The statistics of one maintenance task.
-
-    `enabled` says whether it runs automatically. `lag_seconds` is how long its earliest due work
-    has been waiting, or None if that is unknown or does not apply. The Go version of mqlite lacks
-    that field.
-    """
+class MaintenanceTask(ObservationPart):
+    """The statistics of one maintenance task."""
 
     task: str
     enabled: bool
+    """Whether the task runs automatically."""
     runs: PassCounts
     duration_seconds: Histogram
     last_success_at_ms: Millis
     lag_seconds: Seconds | None
+    """How long the earliest due work has been waiting, or None if that is unknown or does not
+    apply. The Go version of mqlite lacks this field."""
     diagnostics: Diagnostics | None = None
 
 
-class FilterFailures(Part):
+class FilterFailures(ObservationPart):
     """Messages that a subscription did not get because its filter failed."""
 
     stage: str
     count: Count
 
 
-class Requests(Part):
+class Requests(ObservationPart):
     """The requests to one operation that had the same response code (`ok`, or an error code). The
     duration is their total, including authentication."""
 
@@ -200,21 +199,21 @@ class Requests(Part):
     duration_seconds: Seconds
 
 
-class HandlerDuration(Part):
+class HandlerDuration(ObservationPart):
     """An operation's durations from authentication to the response, including long polls."""
 
     rpc: str
     duration_seconds: Histogram
 
 
-class Authentication(Part):
+class Authentication(ObservationPart):
     """The number of requests with one authentication outcome."""
 
     outcome: str
     count: Count
 
 
-class Http(Part):
+class Http(ObservationPart):
     """The broker's request metrics. Without a broker, `state` is `not_applicable` and the lists are
     empty."""
 
@@ -224,7 +223,7 @@ class Http(Part):
     authentication: list[Authentication]
 
 
-class Observation(Part):
+class Observation(ObservationPart):
     """A metrics snapshot. The queue gauges share one read and one time, `sampled_at_ms`; `queues`
     is None if that read failed. A read that takes over a second continues in a new database
     snapshot."""
@@ -233,6 +232,7 @@ class Observation(Part):
     started_at_ms: Millis
     backend: str
     version: str
+    # The access level of the client that requested the snapshot; see `vocabulary.AccessLevel`.
     access: str
     collection: CollectionStatus
     queue_count: Count
@@ -246,7 +246,7 @@ class Observation(Part):
     http: Http
 
 
-class Samples(Part):
+class Samples(ObservationPart):
     """A history of statistics in columns, oldest first, with one sample per `interval_ms` at the
     times in `at_ms`.
 
@@ -271,7 +271,7 @@ class Samples(Part):
     deferred: list[Count | None]
     dead_letters: list[Count | None]
     oldest_message_age_ms: list[Count | None]
-    write_ms: list[Seconds | None]
+    write_ms: list[FractionalMillis | None]
 
 
 NO_HTTP = Http(state="not_applicable", requests=[], handlers=[], authentication=[])

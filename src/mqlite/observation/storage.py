@@ -1,22 +1,23 @@
-"""Measures the outcomes and durations of the engine's operations.
+"""Measures the outcomes and durations of storage operations, each of which is one transaction or
+read.
 
-An operation is one transaction or read. A cell holds the statistics for one combination of kind
-(read, write or transaction), outcome and error code.
+The statistics form a table, with one cell for each combination of kind (read, write or
+transaction), outcome and error code.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Sequence
-from itertools import accumulate, product
+from itertools import product
 from time import perf_counter
 from types import TracebackType
 from typing import Any, Final, Protocol
 
 from mqlite.observation.faults import classify_error, make_error_detail
+from mqlite.observation.histogram import HistogramRecorder
 from mqlite.observation.reporting import FailureLog
-from mqlite.observation.schema import Bucket, ErrorDetail, Histogram, StorageOperation
+from mqlite.observation.schema import ErrorDetail, StorageOperation
 from mqlite.observation.vocabulary import (
     OPERATION_KINDS,
     STORAGE_BUCKET_BOUNDS_S,
@@ -31,9 +32,8 @@ _BUFFER_SIZE: Final = 1024
 taking a lock."""
 
 
-class Measurable(Protocol):
-    """The attributes of an engine operation that the meter needs. `read_only` is true if the operation
-    is read-only."""
+class MeasurableOperation(Protocol):
+    """The attributes of an operation that `StorageMeter` needs."""
 
     @property
     def name(self) -> str: ...
@@ -41,8 +41,8 @@ class Measurable(Protocol):
     def read_only(self) -> bool: ...
 
 
-class ResultReceiver(Protocol):
-    """A waiter: a future-like object that receives an operation's result."""
+class ResultWaiter(Protocol):
+    """A future-like object that waits for an operation's result."""
 
     @property
     def done(self) -> Callable[[], bool]: ...
@@ -58,7 +58,7 @@ class MeasuredBlock:
 
     __slots__ = ("_meter", "_operation", "_started")
 
-    def __init__(self, meter: StorageMeter, operation: Measurable) -> None:
+    def __init__(self, meter: StorageMeter, operation: MeasurableOperation) -> None:
         self._meter = meter
         self._operation = operation
 
@@ -67,7 +67,7 @@ class MeasuredBlock:
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        error_type: type[BaseException] | None,
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
@@ -84,7 +84,9 @@ class MeasuredWaiter:
 
     __slots__ = ("_measured", "_waiter", "done")
 
-    def __init__(self, meter: StorageMeter, operation: Measurable, waiter: ResultReceiver) -> None:
+    def __init__(
+        self, meter: StorageMeter, operation: MeasurableOperation, waiter: ResultWaiter
+    ) -> None:
         self._measured = MeasuredBlock(meter, operation)
         self._measured.__enter__()
         self._waiter = waiter
@@ -107,7 +109,7 @@ class _Cell:
 
     def __init__(self, number: int) -> None:
         self.number = number
-        self.durations = DurationHistogram(STORAGE_BUCKET_BOUNDS_S)
+        self.durations = HistogramRecorder(STORAGE_BUCKET_BOUNDS_S)
         self.retries = 0
         self.last_error: ErrorDetail | None = None
         self.buffered: deque[float] = deque()
@@ -127,7 +129,7 @@ class StorageMeter:
         self.on_measurement: Callable[[int, float], None] = lambda cell_number, seconds: None
         """A hook that is called with the cell number and the duration of every operation. It does
         nothing by default. A store replaces it to share the measurements with other processes,
-        which pass them to their own `add`."""
+        which pass them to `merge_from_process`."""
         self._now = now
         self._log = log
         self._lock = new_lock()
@@ -141,41 +143,43 @@ class StorageMeter:
         }
         self._success_cells = {kind: self._cells[kind, "ok", ""] for kind in OPERATION_KINDS}
 
-    def record_success(self, operation: OperationKind, started: float) -> None:
-        """Counts a successful operation. `operation` is only its kind, and `started` is the
-        `perf_counter` time at which it was requested."""
-        cell = self._success_cells[operation]
+    def record_success(self, kind: OperationKind, started: float) -> None:
+        """Counts a successful operation. `started` is the `perf_counter` time at which it was
+        requested."""
+        cell = self._success_cells[kind]
         buffered = cell.buffered
         seconds = perf_counter() - started
         buffered.append(seconds)
         self.on_measurement(cell.number, seconds)
         if len(buffered) >= _BUFFER_SIZE or self._pending_retries:
-            self._flush_and_assign_retries(operation, cell)
+            self._flush_and_assign_retries(kind, cell)
 
     def record_failure(
         self, operation: OperationKind, step: str, started: float, error: BaseException
     ) -> None:
-        """Like `record_success`, but counts and logs a failure. `step` is the operation's name."""
-        fault = classify_error(error)
-        error_detail = make_error_detail(error, fault, step, self._now())
-        cell = self._cells[operation, fault.outcome, fault.code]
+        """Like `record_success`, but counts and logs a failure."""
+        classification = classify_error(error)
+        error_detail = make_error_detail(error, classification, step, self._now())
+        cell = self._cells[operation, classification.outcome, classification.code]
         cell.last_error = error_detail
         seconds = perf_counter() - started
         cell.buffered.append(seconds)
         self.on_measurement(cell.number, seconds)
         self._flush_and_assign_retries(operation, cell)
-        if fault.interrupted:
+        if classification.interrupted:
             self._log.log_interruption("storage.interrupted", error_detail, operation=operation)
-        elif fault.outcome != "rejected":
+        elif classification.outcome != "rejected":
             self._log.log_failure("storage.failure", error_detail, error, operation=operation)
 
-    def merge_from_process(self, cell_number: int, buckets: Sequence[int], seconds: float) -> None:
+    def merge_from_process(
+        self, cell_number: int, bucket_counts: Sequence[int], seconds: float
+    ) -> None:
         """Adds another process's operations to a cell: their counts by bucket, and their total
         duration."""
         with self._lock:
             for cell in self._cells.values():
                 if cell.number == cell_number:
-                    cell.durations.merge(buckets, seconds)
+                    cell.durations.merge(bucket_counts, seconds)
 
     def record_retry(self) -> None:
         """Counts a retry after a transient error. It is attributed to the next write that finishes,
@@ -208,45 +212,9 @@ class StorageMeter:
                 for (kind, outcome, code), cell in self._cells.items()
             ]
 
-    def _flush_and_assign_retries(self, operation: OperationKind, cell: _Cell) -> None:
+    def _flush_and_assign_retries(self, kind: OperationKind, cell: _Cell) -> None:
         with self._lock:
             cell.flush_buffer()
-            if operation != "read":
+            if kind != "read":
                 cell.retries += self._pending_retries
                 self._pending_retries = 0
-
-
-class DurationHistogram:
-    """A histogram of durations. Only one thread at a time may add to it, but any thread may read
-    it."""
-
-    __slots__ = ("_bounds", "_counts", "_sum")
-
-    def __init__(self, bounds: Sequence[float]) -> None:
-        self._bounds = bounds
-        # One count for each bound (not cumulative), and a last one for longer durations.
-        self._counts = [0] * (len(bounds) + 1)
-        self._sum = 0.0
-
-    def add(self, seconds: float) -> None:
-        self._counts[bisect_left(self._bounds, seconds)] += 1
-        self._sum += seconds
-
-    def merge(self, buckets: Sequence[int], seconds: float) -> None:
-        self._counts = [own + added for own, added in zip(self._counts, buckets, strict=True)]
-        self._sum += seconds
-
-    @property
-    def count(self) -> int:
-        return sum(self._counts)
-
-    def snapshot(self) -> Histogram:
-        """Returns the current histogram. A duration that is added concurrently may be in the sum
-        but not yet in the buckets."""
-        counts = self._counts.copy()
-        *cumulative, total = accumulate(counts)
-        buckets = [
-            Bucket(le=bound, count=count)
-            for bound, count in zip(self._bounds, cumulative, strict=True)
-        ]
-        return Histogram(buckets=buckets, count=total, sum=self._sum if total else 0.0)

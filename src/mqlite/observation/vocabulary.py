@@ -13,9 +13,13 @@ AccessLevel = Literal["embedded", "manage", "monitor", "anonymous"]
 the database."""
 
 CollectionState = Literal["available", "unavailable"]
+"""Whether counting the queues' messages succeeded."""
 HttpState = Literal["available", "not_applicable"]
+"""Whether there are request metrics, which only a broker has."""
 OperationKind = Literal["read", "write", "transaction"]
 StorageOutcome = Literal["ok", "error", "rejected", "outcome_unknown"]
+"""How a storage operation ended. `rejected` means that it was invalid, or that the application
+rolled it back. `outcome_unknown` means that the response to its commit was lost."""
 ErrorCode = Literal[
     "canceled",
     "closed",
@@ -28,7 +32,9 @@ ErrorCode = Literal[
     "outcome_unknown",
     "other",
 ]
+"""The label under which the metrics count a failed storage operation."""
 FailureCategory = Literal[
+    # Only for a database server:
     "authentication",
     "rate_limit",
     "unavailable",
@@ -36,6 +42,7 @@ FailureCategory = Literal[
     "tls",
     "timeout",
     "protocol",
+    # For any database:
     "constraint",
     "schema",
     "storage",
@@ -45,11 +52,12 @@ FailureCategory = Literal[
     "application",
     "other",
 ]
-"""The categories of failure. The first seven apply only to a database server, never to a local
-file."""
+"""The likely cause of a failure. Logs and error details show it; nothing is counted by it."""
 
 TaskOutcome = Literal["never", "ok", "failed", "interrupted"]
+"""How the latest run of a maintenance task ended."""
 FilterStage = Literal["compile", "evaluate"]
+"""The stage at which a subscription's filter failed."""
 AuthenticationOutcome = Literal[
     "success",
     "missing",
@@ -70,9 +78,9 @@ MESSAGE_EVENTS: Final = (
     "completed",
     "receive_deleted",
     "abandoned",
-    "snoozed",
-    "released",
-    "restored",
+    "snoozed",  # postponed on purpose, without a failure
+    "released",  # unlocked without counting the delivery
+    "restored",  # put back after a receive-and-delete was undone
     "deferred",
     "rejected",
     "dead_lettered",
@@ -87,11 +95,8 @@ MESSAGE_EVENTS: Final = (
 )
 """The message events that are counted.
 
-Three of them ensure that every delivery has an outcome. The Go version of mqlite lacks these:
-
-- `snoozed`: postponed on purpose, without a failure.
-- `released`: unlocked without counting the delivery.
-- `restored`: put back after an undone receive-and-delete.
+The Go version of mqlite lacks `snoozed`, `released` and `restored`. They are counted here so that
+the numbers of deliveries and of their outcomes add up.
 """
 
 FILTER_EVENTS: Final[dict[str, FilterStage]] = {

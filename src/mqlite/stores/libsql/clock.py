@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from mqlite.clock import SystemClock
-from mqlite.stores.libsql.hrana import HranaClient, Query, QueryResult, Stream
+from mqlite.stores.libsql.hrana import HranaClient, Query, Stream
+from mqlite.stores.libsql.hrana_json import QueryResult
 
 SERVER_TIME_MS_SQL: Final = "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
 """SQL: epoch milliseconds."""
@@ -33,18 +34,18 @@ class LibsqlClock(SystemClock):
 
     @property
     def needs_measurement(self) -> bool:
-        """Whether the difference is unknown, or this machine's clock has jumped since it was measured."""
+        """Whether the difference is unknown, or was measured before this machine's clock jumped."""
         return abs(time.time() - time.monotonic() - self._wall_offset_s) > _JUMP_S
 
     def measure_offset(
-        self, server: HranaClient, deadline: float, queries: Sequence[Query] = ()
+        self, server: HranaClient, deadline: float, also_execute: Sequence[Query] = ()
     ) -> list[QueryResult]:
-        """Reads the server's time, and returns the results of `queries`, which share the round
-        trip. Raises the same errors as `Stream.execute`."""
+        """Reads the server's time. Runs the queries `also_execute` in the same round trip, and
+        returns their results. Raises the same errors as `Stream.execute`."""
         wall_offset_s = time.time() - time.monotonic()
         sent_at = super().now()
         time_result, *results = Stream(server).execute(
-            [_SELECT_TIME, *queries], deadline, close_stream=True
+            [_SELECT_TIME, *also_execute], deadline, close_stream=True
         )
         [(server_time,)] = time_result.rows()
         # The server read its clock at some point between the request and the response.

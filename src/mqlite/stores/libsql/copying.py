@@ -34,14 +34,14 @@ if TYPE_CHECKING:
 _TIMEOUT_S: Final = 30.0
 _MAX_PARAMETERS: Final = 30_000
 """The most parameters in one statement."""
-_FETCH_ROWS: Final = 2_000
-_FETCH_BYTES: Final = 4 * 1024 * 1024
+_MAX_PAGE_ROWS: Final = 2_000
+_MAX_PAGE_BYTES: Final = 4 * 1024 * 1024
 """The size of the values in one page of rows. It is well below the server's limit of 10 MB for a
 response, because base64 makes blobs a third larger."""
 
 
 class LibsqlCopyDatabase(SqliteCopyDatabase):
-    """One side of a copy (a `copying.CopyDatabase`) on a libSQL server. The server cannot be locked
+    """The source or target of a copy, on a libSQL server. Unlike a local file, it cannot be locked
     against other clients."""
 
     def __init__(self, location: LibsqlLocation, server: HranaClient) -> None:
@@ -79,15 +79,15 @@ class LibsqlCopyDatabase(SqliteCopyDatabase):
             ["64", *(f"coalesce({byte_length_sql(name)}, 0)" for name in sized_columns)]
         )
         [(widest_row_bytes,)] = self.execute(f"SELECT max({row_bytes_sql}) FROM {table.name}")
-        limit = min(_FETCH_ROWS, max(1, _FETCH_BYTES // (widest_row_bytes or 1)))
+        rows_per_page = min(_MAX_PAGE_ROWS, max(1, _MAX_PAGE_BYTES // (widest_row_bytes or 1)))
         while True:
             try:
-                page = self.execute(f"{table.select_after_sql(after)} LIMIT {limit}", after)
+                page = self.execute(f"{table.select_after_sql(after)} LIMIT {rows_per_page}", after)
             except sqlite3.Error as error:
-                if not is_response_or_row_too_large(error) or limit == 1:
+                if not is_response_or_row_too_large(error) or rows_per_page == 1:
                     raise
                 # The estimate was too low, as JSON needs six bytes for a control character.
-                limit //= 2
+                rows_per_page //= 2
                 continue
             if not page:
                 return
@@ -95,21 +95,15 @@ class LibsqlCopyDatabase(SqliteCopyDatabase):
             after = table.key_of(page[-1])
 
     def insert(self, table: CopiedTable, rows: Sequence[Row]) -> None:
-        into = f"INSERT INTO {table.name} ({', '.join(table.columns)}) VALUES "
-        values = f"({', '.join('?' * len(table.columns))})"
+        """Inserts the rows in one transaction and one request."""
+        insert_prefix = f"INSERT INTO {table.name} ({', '.join(table.columns)}) VALUES "
+        row_placeholders = f"({', '.join('?' * len(table.columns))})"
         rows_per_statement = _MAX_PARAMETERS // len(table.columns)
-        parts = [
-            rows[start : start + rows_per_statement]
-            for start in range(0, len(rows), rows_per_statement)
-        ]
-        queries = [
-            Query(
-                into + ", ".join([values] * len(part)),
-                [*chain.from_iterable(part)],
-                returns_rows=False,
-            )
-            for part in parts
-        ]
+        queries = []
+        for start in range(0, len(rows), rows_per_statement):
+            chunk = rows[start : start + rows_per_statement]
+            sql = insert_prefix + ", ".join([row_placeholders] * len(chunk))
+            queries.append(Query(sql, [*chain.from_iterable(chunk)], returns_rows=False))
         transaction = [
             Query("BEGIN IMMEDIATE", returns_rows=False),
             *queries,
@@ -131,7 +125,7 @@ def open_source(database: str) -> Iterator[LibsqlCopyDatabase]:
     """Opens an mqlite database as the source. Raises DatabaseLocked if a worker is running on
     it."""
     with _connected(database) as (location, server):
-        side = LibsqlCopyDatabase(location, server)
+        source = LibsqlCopyDatabase(location, server)
         deadline = monotonic() + _TIMEOUT_S
         applied_migrations = open_with_retries(
             lambda: schema.read_applied_migrations(server, location, deadline), deadline
@@ -143,7 +137,7 @@ def open_source(database: str) -> Iterator[LibsqlCopyDatabase]:
                 f"a worker is running on {location}: stop it, or wait {WORKER_DEAD_AFTER_MS // 1000} s "
                 "if it was killed"
             )
-        yield side
+        yield source
 
 
 @contextmanager
@@ -158,6 +152,7 @@ def open_target(database: str) -> Iterator[LibsqlCopyDatabase]:
 
 @contextmanager
 def _connected(database: str) -> Iterator[tuple[LibsqlLocation, HranaClient]]:
+    """Provides a client for the block, and translates database failures into mqlite's errors."""
     location = parse_location(database)
     with closing(HranaClient(location)) as server:
         try:

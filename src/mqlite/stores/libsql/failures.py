@@ -1,8 +1,7 @@
 """Decides which libSQL errors are retried, and translates the others into mqlite's errors.
 
 A statement that fails on the server raises the same `sqlite3` exception as it would on a local
-file. Failures of the HTTP request raise the classes defined here. *sqld* is libSQL's server
-program.
+file. Failures of the HTTP request raise the classes defined here. sqld is libSQL's server program.
 """
 
 from __future__ import annotations
@@ -19,10 +18,10 @@ from mqlite.stores.sqlite.failures import as_unavailable_error, is_busy
 
 T = TypeVar("T")
 
-_PAUSE_S: Final = 0.04
-"""The usual pause before a retry."""
-_RESTART_PAUSE_S: Final = 0.25
-"""The pause before a retry while the server may be restarting."""
+_RETRY_DELAY_S: Final = 0.04
+"""The usual delay before a retry."""
+_RESTART_RETRY_DELAY_S: Final = 0.25
+"""The delay before a retry while the server may be restarting."""
 _SQLITE_CODES: Final = {
     "TRANSACTION_TIMEOUT": sqlite3.SQLITE_BUSY,
     "TRANSACTION_BUSY": sqlite3.SQLITE_BUSY,
@@ -44,16 +43,14 @@ class ResponseLost(ServerFailure):
 
 
 class Refused(ServerFailure):
-    """The server or a proxy rejected the request without running its statements.
-
-    `in_open_transaction` is true if the request belonged to a transaction that an earlier request had left open.
-    The refusal may then only mean that the server has dropped that transaction.
-    """
+    """The server or a proxy rejected the request without running its statements."""
 
     def __init__(self, status: int, message: str, *, in_open_transaction: bool) -> None:
         super().__init__(message)
         self.status: int = status
         self.in_open_transaction = in_open_transaction
+        """Whether the request continued a transaction. The refusal may then only mean that the
+        server has dropped that transaction."""
 
 
 class NoDatabase(Refused):
@@ -86,36 +83,36 @@ def retry_delay_s(error: Exception) -> float | None:
     if isinstance(error, ResponseLost | CommitUnacknowledged) or (
         isinstance(error, sqlite3.Error) and is_busy(error)
     ):
-        return _PAUSE_S
+        return _RETRY_DELAY_S
     if isinstance(error, NoDatabase):
-        return _RESTART_PAUSE_S
+        return _RESTART_RETRY_DELAY_S
     if not isinstance(error, Refused) or error.status in _DENIED_STATUSES:
         return None
     # If the server has dropped an open transaction, the operation can start again. Status 429 is a
     # rate limit.
-    return _PAUSE_S if error.in_open_transaction or error.status == 429 else None
+    return _RETRY_DELAY_S if error.in_open_transaction or error.status == 429 else None
 
 
 def open_with_retries(
-    work: Callable[[], T], deadline: float, retried: Callable[[], None] = lambda: None
+    work: Callable[[], T], deadline: float, on_retry: Callable[[], None] = lambda: None
 ) -> T:
     """Like `call_with_retries`, for the first requests to a server.
 
-    At this point NoDatabase may mean that the address is wrong, so it is turned into
-    InvalidArgument. If the response came from sqld, the request is retried before that, because
-    sqld gives the same response while it restarts.
+    At this point NoDatabase may mean that the address is wrong, which raises InvalidArgument. sqld
+    gives the same response while it restarts, so the request is retried first.
     """
 
-    def pause(error: Exception) -> float | None:
-        # sqld calls a database a "Namespace" in its error messages.
-        from_other_server = isinstance(error, NoDatabase) and "Namespace" not in str(error)
-        return None if from_other_server else retry_delay_s(error)
+    def get_retry_delay_s(error: Exception) -> float | None:
+        # Only sqld's responses are worth a retry. It calls a database a "Namespace" in them.
+        if isinstance(error, NoDatabase) and "Namespace" not in str(error):
+            return None
+        return retry_delay_s(error)
 
     try:
-        return call_with_retries(work, deadline, retried, pause)
+        return call_with_retries(work, deadline, on_retry, get_retry_delay_s)
     except NoDatabase as error:
-        # Only status 404 suggests a wrong address. Even that does not if the missing database is
-        # `default`, because a running sqld always has that one.
+        # A wrong address gives 404 for a database other than `default`, which a running sqld
+        # always has.
         if error.status != 404 or "`default`" in str(error):
             raise
         raise InvalidArgument(
@@ -137,8 +134,8 @@ def is_row_too_large(error: BaseException) -> bool:
 def raise_translated(error: BaseException, *, is_application_sql: bool = False) -> NoReturn:
     """Raises the error in translated form, or unchanged if it is not a database failure.
 
-    A `sqlite3` error without a specific translation becomes Unavailable. If `is_application_sql` says that
-    the statement was the application's own, such an error is raised unchanged instead.
+    A `sqlite3` error without a specific translation becomes Unavailable, unless it came from the
+    application's own SQL.
     """
     translation = translate_error(error)
     if translation is None and isinstance(error, sqlite3.Error) and not is_application_sql:
@@ -181,9 +178,11 @@ def translate_error(error: BaseException) -> MqliteError | None:
     return Unavailable(f"the database server refuses the request ({error})", reason="storage")
 
 
-def unknown_outcome_error(error: ResponseLost, *, repeatable: bool) -> OutcomeUnknown:
-    """Returns the error for a commit whose response was lost."""
-    return (CommitUnacknowledged if repeatable else OutcomeUnknown)(
+def unknown_outcome_error(error: ResponseLost, *, is_safe_to_retry: bool) -> OutcomeUnknown:
+    """Returns the error for a commit whose response was lost. CommitUnacknowledged is the subclass
+    of OutcomeUnknown that the store retries."""
+    error_type = CommitUnacknowledged if is_safe_to_retry else OutcomeUnknown
+    return error_type(
         "the database's response was lost during the commit: the operation may have been "
         f"carried out ({error})"
     )

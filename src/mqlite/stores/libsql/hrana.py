@@ -1,20 +1,14 @@
 """A client for Hrana, libSQL's HTTP protocol. Each batch of statements takes one round trip.
 
-A transaction that spans several round trips uses one *stream*, which is a session on the server.
-Each response carries a *baton*: a single-use token that the next request must present to continue
-the stream.
-
-The body of an HTTP request is a list of *protocol requests*, here a batch, a "close", or both. The
-private structs mirror the JSON of the response: a `_Pipeline` has one `_Result` for each protocol
-request, and the `_Batch` inside it has a result or an error for each statement.
+A transaction that spans several round trips uses one stream, which is a session on the server. Each
+response carries a baton: a single-use token that the next request must present to continue the
+stream.
 """
 
 from __future__ import annotations
 
-import math
 import ssl
 import time
-from base64 import b64decode, b64encode
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
@@ -25,7 +19,6 @@ from urllib.parse import urlsplit
 import msgspec
 
 from mqlite import __version__
-from mqlite.engine.steps import Row
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.libsql.failures import (
@@ -34,6 +27,13 @@ from mqlite.stores.libsql.failures import (
     ResponseLost,
     Unreachable,
     statement_error,
+)
+from mqlite.stores.libsql.hrana_json import (
+    HranaError,
+    PipelineResponse,
+    QueryResult,
+    RequestOutcome,
+    encode_value,
 )
 from mqlite.stores.libsql.location import LibsqlLocation
 from mqlite.transport.http import (
@@ -45,13 +45,12 @@ from mqlite.transport.http import (
     Response,
     describe_network_error,
 )
-from mqlite.types.integers import MAX_INT64
 
 PATH: Final = "/v2/pipeline"
 RESPONSE_TIMEOUT_S: Final = 10.0
 """How long to wait for a response. A statement might first wait for another client's transaction.
 The server ends a transaction that blocks another after 5 s, so this must be longer than that."""
-_CONNECT_S: Final = 5.0
+_CONNECT_TIMEOUT_S: Final = 5.0
 _FIRST_PAUSE_S: Final = 0.04
 """The pause before the first retry of a request that did not reach the server. It then doubles."""
 _CLOSE_REQUEST: Final = {"type": "close"}
@@ -62,6 +61,7 @@ _SHUTDOWN_MESSAGE: Final = "Namespace store has shutdown"
 """What sqld, libSQL's server program, responds while it shuts down."""
 _MAX_PARAMETER_BYTES: Final = 5_000_000
 """sqld's size limit for one parameter of a statement."""
+_INVALID_RESPONSE: Final = "invalid libSQL response; check the database URL"
 _REDIRECT_HINT: Final = "; it redirects to another host, to which the token is not sent"
 
 
@@ -76,58 +76,9 @@ class Query(NamedTuple):
     """If set, a failure of the statement raises this exception instead of the `sqlite3` error."""
 
 
-class _Value(msgspec.Struct):
-    type: str
-    value: Any = None
-    base64: str = ""
-
-
-class _Column(msgspec.Struct):
-    name: str | None = None
-
-
-class QueryResult(msgspec.Struct):
-    """The result of a statement. `encoded` holds its rows in Hrana's form."""
-
-    encoded: list[list[_Value]] = msgspec.field(name="rows", default_factory=list)
-    cols: list[_Column] = []
-    affected_row_count: int = 0
-    last_insert_rowid: str | None = None
-
-    def rows(self) -> list[Row]:
-        return [tuple([_decode(value) for value in row]) for row in self.encoded]
-
-
-class _Error(msgspec.Struct):
-    message: str = ""
-    code: str | None = None
-    error: str = ""
-    """Used instead of `message` in errors from the server's HTTP layer."""
-
-
-class _Batch(msgspec.Struct):
-    step_results: list[QueryResult | None]
-    step_errors: list[_Error | None]
-
-
-class _Response(msgspec.Struct):
-    result: _Batch | None = None
-
-
-class _Result(msgspec.Struct):
-    response: _Response | None = None
-    error: _Error | None = None
-
-
-class _Pipeline(msgspec.Struct):
-    results: list[_Result]
-    baton: str | None = None
-    base_url: str | None = None
-
-
 _encode_json: Final = msgspec.json.Encoder().encode
-_pipeline_decoder: Final = msgspec.json.Decoder(_Pipeline)
-_error_decoder: Final = msgspec.json.Decoder(_Error)
+_pipeline_decoder: Final = msgspec.json.Decoder(PipelineResponse)
+_error_decoder: Final = msgspec.json.Decoder(HranaError)
 
 
 class HranaClient:
@@ -151,11 +102,10 @@ class HranaClient:
         if location.token:
             headers["Authorization"] = f"Bearer {location.token}"
         self._headers = headers
-        self._idle: defaultdict[str, IdleConnections] = defaultdict(IdleConnections)
-        """The idle connections, by base URL."""
+        self._idle_by_base_url: defaultdict[str, IdleConnections] = defaultdict(IdleConnections)
         self._lock = new_lock()
 
-    def post(self, base: str, body: bytes, deadline: float) -> Response:
+    def post(self, base_url: str, body: bytes, deadline: float) -> Response:
         """Sends a request and returns the response.
 
         A request that cannot have reached the server is retried until the deadline (monotonic
@@ -165,7 +115,7 @@ class HranaClient:
         pause = _FIRST_PAUSE_S
         while True:
             started = monotonic()
-            result = self._attempt(base, body)
+            result = self._attempt(base_url, body)
             if isinstance(result, Response):
                 self.round_trips += 1
                 self.last_round_trip_s = monotonic() - started
@@ -180,13 +130,12 @@ class HranaClient:
 
     @property
     def idle_connection_count(self) -> int:
-        """The number of idle connections."""
-        return sum(map(len, [*self._idle.values()]))
+        return sum(map(len, [*self._idle_by_base_url.values()]))
 
-    def _attempt(self, base: str, body: bytes) -> AttemptResult:
-        """Sends the request once. Returns the response, `RequestNotSent` if the request was not sent, or
-        another failure if its response was lost."""
-        connection = self._take_connection(base)
+    def _attempt(self, base_url: str, body: bytes) -> AttemptResult:
+        """Sends the request once. Returns the response, `RequestNotSent`, or another failure if the
+        response was lost."""
+        connection = self._take_connection(base_url)
         try:
             try:
                 if connection.sock is None:
@@ -207,23 +156,23 @@ class HranaClient:
         finally:
             with self._lock:
                 self.busy_connection_count -= 1
-                self._idle[base].put(connection)
+                self._idle_by_base_url[base_url].put(connection)
 
     @cached_property
     def _tls(self) -> ssl.SSLContext:
         return ssl.create_default_context()
 
-    def _take_connection(self, base: str) -> HttpClientConnection:
+    def _take_connection(self, base_url: str) -> HttpClientConnection:
         with self._lock:
             self.busy_connection_count += 1
-            if connection := self._idle[base].take():
+            if connection := self._idle_by_base_url[base_url].take():
                 return connection
-        tls = self._tls if urlsplit(base).scheme == "https" else None
-        return HttpClientConnection(Origin(base, self._headers, tls), _CONNECT_S)
+        tls = self._tls if urlsplit(base_url).scheme == "https" else None
+        return HttpClientConnection(Origin(base_url, self._headers, tls), _CONNECT_TIMEOUT_S)
 
     def close(self) -> None:
         with self._lock:
-            for idle in self._idle.values():
+            for idle in self._idle_by_base_url.values():
                 idle.close()
 
 
@@ -231,9 +180,9 @@ class Stream:
     """A sequence of batches that the server runs on one database connection. A batch stops at its
     first failing statement."""
 
-    def __init__(self, server: HranaClient) -> None:
-        self._server = server
-        self._base = server.location.base_url
+    def __init__(self, client: HranaClient) -> None:
+        self._client = client
+        self._base_url = client.location.base_url
         self._redirect_declined = False
         """Whether the server has asked to continue this stream at a URL that is not trusted with
         the authentication token. The stream then keeps its old URL."""
@@ -251,113 +200,106 @@ class Stream:
     ) -> list[QueryResult]:
         """Runs the statements as one batch, and returns their results.
 
-        If one fails, the server runs the SQL `on_error_sql`, and this raises the error as `sqlite3` would.
-        `last` closes the stream afterwards. Also raises Refused, and the errors of `HranaClient.post`.
+        If one fails, the server runs `on_error_sql`, and this raises the error as `sqlite3` would.
+        Also raises Refused, and the errors of `HranaClient.post`. The deadline limits only retries.
         """
-        steps: list[dict[str, Any]] = [{"stmt": _encode_statement(each)} for each in queries]
-        # Hrana calls a batch's statements "steps". Each runs only if the previous one succeeded.
-        for previous, step in enumerate(steps[1:]):
-            step["condition"] = {"type": "ok", "step": previous}
-        if on_error_sql:
-            last_did_not_succeed = {"type": "not", "cond": {"type": "ok", "step": len(queries) - 1}}
-            steps.append(
-                {
-                    "stmt": {"sql": on_error_sql, "want_rows": False},
-                    "condition": last_did_not_succeed,
-                }
-            )
-        batch = self._send(
-            [{"type": "batch", "batch": {"steps": steps}}], deadline, last=close_stream
-        )[0]
-        if batch.error is not None:
-            raise _statement_failure(batch.error, queries)
-        if batch.response is None or batch.response.result is None:
-            raise ResponseLost("invalid libSQL response; check the database URL")
-        outcome = batch.response.result
-        for query, error in zip(queries, outcome.step_errors, strict=False):
+        request = _encode_batch(queries, on_error_sql)
+        outcome = self._send([request], deadline, close_stream=close_stream)[0]
+        if outcome.error is not None:
+            raise _statement_failure(outcome.error, queries)
+        if outcome.response is None or outcome.response.result is None:
+            raise ResponseLost(_INVALID_RESPONSE)
+        batch = outcome.response.result
+        for query, error in zip(queries, batch.step_errors, strict=False):
             if error is not None:
                 raise (
                     query.error_on_failure()
                     if query.error_on_failure
                     else _statement_failure(error, [query])
                 )
-        results = [each for each in outcome.step_results[: len(queries)] if each is not None]
+        results = [each for each in batch.step_results[: len(queries)] if each is not None]
         if len(results) != len(queries):
-            raise ResponseLost("invalid libSQL response; check the database URL")
+            raise ResponseLost(_INVALID_RESPONSE)
         return results
 
     def close(self) -> None:
         """Closes the stream, which rolls back any open transaction. If this request is lost, the
         server rolls back after its idle timeout."""
         if self._baton is not None:
-            self._send([], monotonic(), last=True)
+            self._send([], monotonic(), close_stream=True)
 
     def _send(
-        self, requests: list[dict[str, Any]], deadline: float, *, last: bool
-    ) -> list[_Result]:
-        """Sends the protocol requests in one HTTP request, and returns their results. Keeps the
-        baton for the next call."""
-        # Without a baton, the server would start a new stream, outside our transaction. So refuse
-        # the request here. The status is a placeholder, since nothing is sent.
+        self, requests: list[dict[str, Any]], deadline: float, *, close_stream: bool
+    ) -> list[RequestOutcome]:
+        """Sends protocol requests (a batch, or none to only close the stream) in one HTTP request,
+        and returns their outcomes. Keeps the baton for the next call."""
         if self.is_open and self._baton is None:
-            raise Refused(200, "it has ended the transaction", in_open_transaction=True)
+            # The server has ended the stream. It would run a request without a baton outside our
+            # transaction, so refuse here. The status is a placeholder, since nothing is sent.
+            raise Refused(
+                status=200, message="it has ended the transaction", in_open_transaction=True
+            )
         baton = self._baton
         try:
             body = _encode_json(
-                {"baton": baton, "requests": [*requests, _CLOSE_REQUEST] if last else requests}
+                {
+                    "baton": baton,
+                    "requests": [*requests, _CLOSE_REQUEST] if close_stream else requests,
+                }
             )
         except UnicodeEncodeError:
             raise InvalidArgument("a text with a lone surrogate cannot be stored") from None
         self._baton = None  # a baton is valid for one request, whatever its outcome
-        response = self._server.post(self._base, body, deadline)
+        response = self._client.post(self._base_url, body, deadline)
         if response.status != 200:
-            refusal = _refusal(
+            status_error = _error_for_status(
                 response,
-                kept=baton is not None,
+                in_open_transaction=baton is not None,
                 hint=_REDIRECT_HINT if self._redirect_declined else "",
             )
-            if requests and isinstance(refusal, Refused):
+            if requests and isinstance(status_error, Refused):
                 # The transaction might still hold the database's write lock. Keep the baton after
                 # all, so that `close` can try to roll back.
                 self._baton = baton
-            raise refusal
+            raise status_error
         try:
             pipeline = _pipeline_decoder.decode(response.body)
         except (msgspec.DecodeError, RecursionError):
-            raise ResponseLost("invalid libSQL response; check the database URL") from None
+            raise ResponseLost(_INVALID_RESPONSE) from None
         if len(pipeline.results) < len(requests):
-            raise ResponseLost("invalid libSQL response; check the database URL")
-        self.is_open = not last
-        self._baton = None if last else pipeline.baton
+            raise ResponseLost(_INVALID_RESPONSE)
+        self.is_open = not close_stream
+        self._baton = None if close_stream else pipeline.baton
         if pipeline.base_url:
-            redirect_base = self._server.location.redirect_base_url(pipeline.base_url)
-            self._redirect_declined = redirect_base is None
-            self._base = redirect_base or self._base
+            redirect_url = self._client.location.redirect_base_url(pipeline.base_url)
+            self._redirect_declined = redirect_url is None
+            self._base_url = redirect_url or self._base_url
         return pipeline.results
 
 
-def _refusal(response: Response, *, kept: bool, hint: str) -> Exception:
-    """Returns the error for a status other than 200.
-
-    A proxy can return a 5xx status while the server still runs the request, so the outcome then
-    counts as unknown. `kept` is whether the request continued an open transaction, and `hint` is
-    appended to the message.
-    """
+def _error_for_status(response: Response, *, in_open_transaction: bool, hint: str) -> Exception:
+    """Returns the error for a status other than 200. `hint` is appended to a refusal's message."""
     try:
         error = _error_decoder.decode(response.body)
     except (msgspec.DecodeError, RecursionError):
-        error = _Error(_plain_text(response.body))
+        error = HranaError(_plain_text(response.body))
     if error.code and error.code.startswith("SQL"):
         return _statement_failure(error)
     status = f"HTTP status {response.status}"
     message_text = (error.message or error.error)[:_MAX_REASON_CHARS]
     if response.status == 404 or message_text == _SHUTDOWN_MESSAGE:
         return NoDatabase(
-            response.status, (message_text or status) + hint, in_open_transaction=kept
+            response.status,
+            (message_text or status) + hint,
+            in_open_transaction=in_open_transaction,
         )
+    # A proxy can return a 5xx status while the server still runs the request, so the outcome is
+    # unknown.
     if response.status >= 500 and error.code != _EXPIRED_CODE:
         return ResponseLost(f"{status}: {message_text}" if message_text else status)
-    return Refused(response.status, (message_text or status) + hint, in_open_transaction=kept)
+    return Refused(
+        response.status, (message_text or status) + hint, in_open_transaction=in_open_transaction
+    )
 
 
 def _plain_text(body: bytes) -> str:
@@ -366,7 +308,7 @@ def _plain_text(body: bytes) -> str:
     return text if text.isprintable() and not text.startswith(("<", "{", "[")) else ""
 
 
-def _statement_failure(error: _Error, queries: Sequence[Query] = ()) -> Exception:
+def _statement_failure(error: HranaError, queries: Sequence[Query] = ()) -> Exception:
     code = error.code or ""
     # sqld reports ARGS_INVALID both for an oversized parameter and for a missing one, so the
     # message and the parameters must tell them apart.
@@ -386,49 +328,26 @@ def _has_oversized_parameter(query: Query) -> bool:
     )
 
 
+def _encode_batch(queries: Sequence[Query], on_error_sql: str) -> dict[str, Any]:
+    """Returns the protocol request for a batch, whose statements Hrana calls "steps"."""
+    steps: list[dict[str, Any]] = [{"stmt": _encode_statement(each)} for each in queries]
+    # Each step runs only if the previous one succeeded.
+    for previous_index, step in enumerate(steps[1:]):
+        step["condition"] = {"type": "ok", "step": previous_index}
+    if on_error_sql:
+        last_did_not_succeed = {"type": "not", "cond": {"type": "ok", "step": len(queries) - 1}}
+        steps.append(
+            {"stmt": {"sql": on_error_sql, "want_rows": False}, "condition": last_did_not_succeed}
+        )
+    return {"type": "batch", "batch": {"steps": steps}}
+
+
 def _encode_statement(query: Query) -> dict[str, Any]:
     statement: dict[str, Any] = {"sql": query.sql, "want_rows": query.returns_rows}
     if isinstance(query.params, Mapping):
         statement["named_args"] = [
-            {"name": name, "value": _encode(value)} for name, value in query.params.items()
+            {"name": name, "value": encode_value(value)} for name, value in query.params.items()
         ]
     else:
-        statement["args"] = [_encode(value) for value in query.params]
+        statement["args"] = [encode_value(value) for value in query.params]
     return statement
-
-
-def _encode(value: Any) -> dict[str, Any]:
-    if value is None:
-        return {"type": "null"}
-    if isinstance(value, str):
-        # Convert a subclass of str to a plain str, because msgspec cannot encode it.
-        return {"type": "text", "value": str.__str__(value)}
-    if isinstance(value, int):
-        if not -MAX_INT64 - 1 <= value <= MAX_INT64:
-            raise InvalidArgument("an integer beyond 64 bits cannot be stored")
-        return {"type": "integer", "value": str(int(value))}
-    if isinstance(value, bytes | bytearray | memoryview):
-        return {"type": "blob", "base64": b64encode(bytes(value)).decode().rstrip("=")}
-    if isinstance(value, float):
-        if math.isnan(value):  # SQLite stores it as NULL
-            return {"type": "null"}
-        if math.isinf(value):
-            raise InvalidArgument("libSQL's protocol cannot send an infinite number")
-        return {"type": "float", "value": float(value)}
-    raise InvalidArgument(f"a value of type {type(value).__name__} cannot be stored")
-
-
-def _decode(value: _Value) -> Any:
-    if value.type == "text":
-        return value.value
-    if value.type == "integer":
-        return int(value.value)
-    if value.type == "blob":
-        return b64decode(value.base64 + "=" * (-len(value.base64) % 4))
-    if value.type == "float":
-        if value.value is None:  # sqld returns null for both infinities
-            raise InvalidArgument(
-                "libSQL's protocol cannot return an infinite number: cast it to TEXT"
-            )
-        return float(value.value)
-    return None

@@ -1,10 +1,10 @@
-"""A libSQL store's cache of queues and topics. In identifiers, "names" means this cache.
+"""A libSQL store's cache of the catalog, which is the set of queues and topics.
 
-Any process may change a queue or topic, which makes the caches of the others outdated. To detect
-that, the database holds a *catalog version*: a random string that every such change replaces. Each
-cache remembers the version that it was filled at. The server compares the two in the same round
-trip as the statements that rely on the cache. It also checks the number of the last migration, in
-case a newer mqlite has changed the schema.
+Any process may change the catalog, which makes the caches of the others outdated. To detect that,
+the database holds a catalog version: a random string that every change replaces. The server
+compares it with the cache's version in the same round trip as the statements that rely on the
+cache. It also checks the number of the last migration, in case a newer mqlite has changed the
+schema.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ malformed JSON, which stops the rest of its batch."""
 
 
 class OutdatedCatalogCache(Exception):
-    """The operation has relied on an outdated cache. Nothing was written, and it has to run again."""
+    """The operation has relied on an outdated cache. Nothing was written, and it must run again."""
 
 
 class VersionedCatalogCache(CatalogCache):
-    """The cached queues and topics of the catalog version `catalog_version`. Until a version has been read,
-    an empty cache with the version None is used."""
+    """The cached queues and topics of one catalog version. The version is None until one has been
+    read from the database."""
 
-    def __init__(self, catalog: str | None) -> None:
+    def __init__(self, catalog_version: str | None) -> None:
         super().__init__()
-        self.catalog_version = catalog
+        self.catalog_version = catalog_version
 
     def copy_with_new_version(self) -> VersionedCatalogCache:
         """Returns a copy under a new version, for a transaction that changes queues or topics."""
@@ -53,22 +53,22 @@ class LibsqlCatalogCache:
     """Holds the cache of the latest version that this process has seen."""
 
     def __init__(self) -> None:
-        self.latest = VersionedCatalogCache(None)
+        self.latest = VersionedCatalogCache(catalog_version=None)
 
-    def advance_to(self, catalog: str, migration: int) -> VersionedCatalogCache:
+    def advance_to(self, catalog_version: str, last_migration: int) -> VersionedCatalogCache:
         """Takes the result of `SELECT_VERSIONS`, and returns the cache for that catalog version. If
         the version is new, an empty cache replaces the latest one. Raises SchemaMismatch."""
-        if migration > load_migrations()[-1].version:
+        if last_migration > load_migrations()[-1].version:
             raise SchemaMismatch(
                 "a newer version of mqlite has migrated the database: upgrade this process"
             )
         cache = self.latest
-        if cache.catalog_version != catalog:
-            cache = self.latest = VersionedCatalogCache(catalog)
+        if cache.catalog_version != catalog_version:
+            cache = self.latest = VersionedCatalogCache(catalog_version)
         return cache
 
-    def forget(self) -> None:
-        self.latest = VersionedCatalogCache(None)
+    def clear(self) -> None:
+        self.latest = VersionedCatalogCache(catalog_version=None)
 
     def get_by_name(self, name: str) -> Queue | Topic | None:
         return self.latest.get_by_name(name)
@@ -76,7 +76,7 @@ class LibsqlCatalogCache:
     def get_queue_by_id(self, id_: int) -> Queue | None:
         return self.latest.get_queue_by_id(id_)
 
-    def remember(self, found: Queue | Topic) -> None:
+    def remember(self, entry: Queue | Topic) -> None:
         """Does nothing, because only a transaction knows which version an entry belongs to."""
 
     def invalidate(self, name: str) -> None:
@@ -89,37 +89,41 @@ class TransactionCatalogCache:
     def __init__(
         self, shared: LibsqlCatalogCache, *, read_only: bool, use_shared_cache: bool
     ) -> None:
-        """`read_only` means that the operation writes nothing. Unless `use_shared_cache` is set, the transaction
-        starts with an empty cache."""
+        """With `use_shared_cache=False`, the transaction starts with an empty cache."""
         self._shared = shared
         self._read_only = read_only
-        self._cache = shared.latest if use_shared_cache else VersionedCatalogCache(None)
-        # `_used_cache`: the transaction has read or added an entry, so it depends on the version.
-        # `_version_checked`: the server has confirmed or reported the version.
-        # `_changed_catalog`: the transaction has changed a queue or topic, so `_cache` is now a
-        # private copy with a new version.
-        self._used_cache = self._version_checked = self._changed_catalog = False
+        self._cache = (
+            shared.latest if use_shared_cache else VersionedCatalogCache(catalog_version=None)
+        )
+        self._used_cache = False
+        """Whether the transaction has read or added an entry, and so depends on the version."""
+        self._version_checked = False
+        """Whether the server has confirmed or reported the version."""
+        self._changed_catalog = False
+        """Whether the transaction has changed a queue or topic. `_cache` is then a private copy
+        with a new version."""
 
     def get_by_name(self, name: str) -> Queue | Topic | None:
-        found = self._cache.get_by_name(name)
-        self._used_cache |= found is not None
-        return found
+        entry = self._cache.get_by_name(name)
+        self._used_cache |= entry is not None
+        return entry
 
     def get_queue_by_id(self, id_: int) -> Queue | None:
-        found = self._cache.get_queue_by_id(id_)
-        self._used_cache |= found is not None
-        return found
+        entry = self._cache.get_queue_by_id(id_)
+        self._used_cache |= entry is not None
+        return entry
 
-    def remember(self, found: Queue | Topic) -> None:
+    def remember(self, entry: Queue | Topic) -> None:
         # A read-only operation keeps no transaction open, so the catalog version may have changed
         # before it read this entry. Such an entry is therefore not cached.
         if not self._read_only:
-            self._cache.remember(found)
+            self._cache.remember(entry)
             self._used_cache = True
 
     def invalidate(self, name: str) -> None:
         if not self._changed_catalog:
-            self._cache, self._changed_catalog = self._cache.copy_with_new_version(), True
+            self._cache = self._cache.copy_with_new_version()
+            self._changed_catalog = True
         self._cache.invalidate(name)
 
     def on_savepoint_rollback(self) -> None:
@@ -133,30 +137,32 @@ class TransactionCatalogCache:
         """Whether an entry was used, and the server has not confirmed the version yet."""
         return self._used_cache and not self._version_checked
 
-    def version_check_queries(self, *, begins: bool, commits: bool) -> list[Query]:
-        """Returns the query, if any, that must precede the next statements. Pass its result row to
-        `record_version_check`.
-
-        If an entry was used, the query verifies the cache's version. Otherwise, a writing
-        transaction that will continue reads the version, so that it can switch to the cache for
-        that version. `begins` and `commits` say whether the next request starts or ends the
-        transaction.
-        """
+    def version_check_queries(
+        self, *, begins_transaction: bool, ends_transaction: bool
+    ) -> list[Query]:
+        """Returns the query, if any, that must precede the statements of the next request. The
+        arguments describe that request. Pass the query's result row to `record_version_check`."""
         # An operation may commit and then begin a second transaction. The version can change in
         # between, so the earlier check no longer counts.
-        if begins and not self._read_only:
+        if begins_transaction and not self._read_only:
             self._version_checked = False
         if self.needs_version_check:
             versions = (self._cache.catalog_version, load_migrations()[-1].version)
             return [Query(_CHECK_VERSIONS, versions, error_on_failure=OutdatedCatalogCache)]
-        return [] if self._version_checked or self._read_only or commits else [SELECT_VERSIONS]
+        if self._version_checked:
+            return []
+        # No entry was used yet. A write that continues may use some later, so it reads the current
+        # version now, and then switches to the cache for that version.
+        is_continuing_write = not self._read_only and not ends_transaction
+        return [SELECT_VERSIONS] if is_continuing_write else []
 
     def record_version_check(self, row: Row) -> None:
         """Records the result of the query from `version_check_queries`. Raises SchemaMismatch."""
         # If no entry was used, the query was `SELECT_VERSIONS`, and the row has the versions.
         # Otherwise it was `_CHECK_VERSIONS`, whose success is all that matters.
         if not self._used_cache:
-            self._cache = self._shared.advance_to(*row)
+            catalog_version, last_migration = row
+            self._cache = self._shared.advance_to(catalog_version, last_migration)
         self._version_checked = True
 
     def queries_before_commit(self) -> list[Query]:

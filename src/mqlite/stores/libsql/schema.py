@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import sqlite3
+import time
 from collections.abc import Iterator
-from time import monotonic, sleep
+from time import monotonic
 from typing import Final
 
 from mqlite.engine.migrations import (
@@ -27,8 +28,8 @@ _SELECT_TABLES: Final = Query("SELECT name FROM sqlite_master WHERE type = 'tabl
 _WORKERS_MIGRATION: Final = 11
 """The migration that created the table of workers."""
 _SHARING_MIGRATION: Final = 13
-"""The migration since which several processes may share a database. An older mqlite assumes that it
-is the only user, so `migrate` refuses to apply this one while an older worker runs."""
+"""The migration that lets several processes share a database. An older mqlite assumes that it is
+the only user, so `migrate` refuses to apply this one while an older worker runs."""
 _SELECT_HEARTBEATS: Final = f"""
     SELECT worker_id, seen_at FROM mqlite_workers
      WHERE stopped = 0 AND abs(seen_at - {SERVER_TIME_MS_SQL}) < ?
@@ -36,7 +37,7 @@ _SELECT_HEARTBEATS: Final = f"""
 """Selects the workers whose last heartbeat is less than `?` milliseconds old."""
 HEARTBEAT_WAIT_S: Final = 7.0
 """Longer than the 5 seconds between two heartbeats of a worker."""
-_POLL_S: Final = 0.25
+_HEARTBEAT_POLL_S: Final = 0.25
 
 
 def migrate(
@@ -47,33 +48,32 @@ def migrate(
     *,
     allow_unfinished_copy: bool = False,
 ) -> tuple[Migration, ...]:
-    """Applies the missing migrations in one transaction, and returns them.
+    """Applies the pending migrations in one transaction, and returns them.
 
-    `allow_unfinished_copy` accepts the target of an interrupted `mqlite copy`, so that the copy can be
-    resumed. Raises SchemaMismatch, DatabaseLocked, and the errors of `Stream.execute`.
+    `allow_unfinished_copy` accepts the target of an interrupted `mqlite copy`, so that the copy can
+    be resumed. Raises SchemaMismatch, DatabaseLocked, and the errors of `Stream.execute`.
     """
 
-    def find_missing() -> tuple[Migration, ...]:
-        return pending_migrations(
-            read_applied_migrations(
-                server, location, deadline, allow_unfinished_copy=allow_unfinished_copy
-            ),
-            location,
+    def find_pending() -> tuple[Migration, ...]:
+        applied = read_applied_migrations(
+            server, location, deadline, allow_unfinished_copy=allow_unfinished_copy
         )
+        return pending_migrations(applied, location)
 
-    pending = find_missing()
+    pending = find_pending()
     if pending and pending[0].version <= _SHARING_MIGRATION:
-        started = monotonic()
-        worker_running = _worker_is_running(server, pending[0].version - 1, deadline)
-        # The wait for a heartbeat does not count against the deadline.
-        deadline += monotonic() - started
-        # The worker may run the current version, and have migrated the database during the wait.
-        pending = find_missing() if worker_running else pending
-        if worker_running and pending:
-            raise DatabaseLocked(
-                f"a worker of an older version of mqlite uses {location}, which must be upgraded: "
-                "stop all of that version's processes first"
-            )
+        applied_count = pending[0].version - 1
+        wait_started = monotonic()
+        worker_running = _worker_is_running(server, applied_count, deadline)
+        deadline += monotonic() - wait_started  # waiting for a heartbeat does not use up the time
+        if worker_running:
+            # A worker of the current version may have migrated the database during the wait.
+            pending = find_pending()
+            if pending:
+                raise DatabaseLocked(
+                    f"a worker of an older version of mqlite uses {location}, which must be "
+                    "upgraded: stop all of that version's processes first"
+                )
     while pending:
         try:
             Stream(server).execute(
@@ -85,7 +85,8 @@ def migrate(
             break
         except sqlite3.Error:
             # Another process may have applied some of the migrations first. If so, try the rest.
-            attempted, pending = pending, find_missing()
+            attempted = pending
+            pending = find_pending()
             if pending == attempted:
                 raise
     return pending
@@ -115,10 +116,10 @@ def read_applied_migrations(
     return []
 
 
-def read_recent_heartbeats(server: HranaClient, applied: int, deadline: float) -> set[Row]:
-    """Returns the latest heartbeat of each worker that may be alive. `applied` is the number of
-    migrations that the database has."""
-    if applied < _WORKERS_MIGRATION:
+def read_recent_heartbeats(server: HranaClient, applied_count: int, deadline: float) -> set[Row]:
+    """Returns the latest heartbeat of each worker that may be alive. `applied_count` is the number
+    of migrations that the database has."""
+    if applied_count < _WORKERS_MIGRATION:
         return set()
     [result] = Stream(server).execute(
         [Query(_SELECT_HEARTBEATS, (WORKER_DEAD_AFTER_MS,))], deadline, close_stream=True
@@ -126,16 +127,19 @@ def read_recent_heartbeats(server: HranaClient, applied: int, deadline: float) -
     return {tuple(row) for row in result.rows()}
 
 
-def _worker_is_running(server: HranaClient, applied: int, deadline: float) -> bool:
+def _worker_is_running(server: HranaClient, applied_count: int, deadline: float) -> bool:
     """Whether a worker is alive. A recent heartbeat does not prove that, because its process may
     have just stopped. So this waits for a new one."""
-    initial = latest = read_recent_heartbeats(server, applied, deadline)
+    initial_heartbeats = read_recent_heartbeats(server, applied_count, deadline)
+    heartbeats = initial_heartbeats
     give_up_at = monotonic() + HEARTBEAT_WAIT_S
-    # Both are sets. While `latest` is a subset of `initial`, no new heartbeat has arrived.
-    while latest and latest <= initial and monotonic() < give_up_at:
-        sleep(_POLL_S)
-        latest = read_recent_heartbeats(server, applied, deadline + HEARTBEAT_WAIT_S)
-    return not latest <= initial
+    while heartbeats and monotonic() < give_up_at:
+        time.sleep(_HEARTBEAT_POLL_S)  # not imported by name, so that gevent can replace it
+        heartbeats = read_recent_heartbeats(server, applied_count, deadline + HEARTBEAT_WAIT_S)
+        new_heartbeats = heartbeats - initial_heartbeats
+        if new_heartbeats:
+            return True
+    return False
 
 
 def _migration_queries(pending: tuple[Migration, ...], now: int) -> Iterator[Query]:

@@ -1,9 +1,9 @@
-"""Passes signals, such as the end of a job, to other processes.
+"""Passes signals to other processes. A signal wakes the threads and tasks that wait for an event,
+such as the end of a job.
 
-Each signal has a number, its *channel*, which starts at `WakeWaiters.FIRST`. One row of `mqlite_meta`
-holds a text of fixed-width fields: the total number of signals so far, followed by the channels of
-the latest signals, newest first. A transaction updates that row when it commits. So a poll reads
-one row, however many callers wait.
+Each signal has a number, its channel. One row of `mqlite_meta` holds a text of fixed-width fields:
+the total number of signals so far, followed by the channels of the latest signals, newest first. A
+transaction updates that row when it commits. So a poll reads one row, however many callers wait.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ MAX_KEPT_SIGNALS: Final = 256
 _COUNT_DIGITS: Final = 16
 """The width of the total number, which is decimal."""
 _CHANNEL_DIGITS: Final = 8
-"""The width of a channel, which is hexadecimal and relative to `WakeWaiters.FIRST`."""
+"""The width of a channel, which is hexadecimal and relative to the lowest, `WakeWaiters.FIRST`."""
 _STORED_COUNT: Final = f"CAST(substr(value, 1, {_COUNT_DIGITS}) AS INTEGER)"
 _ADD_SIGNALS: Final = f"""
     INSERT INTO mqlite_meta (key, value) VALUES ('signals', printf('%0{_COUNT_DIGITS}d', ?1) || ?2)
@@ -60,7 +60,8 @@ class SignalReader:
         """Returns the channels signaled since the last call. Returns None if some are no longer in
         the row, so that any channel may have been signaled."""
         count, text = rows[0] if rows else (0, "")
-        new_count, self._seen_count = count - self._seen_count, count
+        new_count = count - self._seen_count
+        self._seen_count = count
         if not 0 <= new_count <= MAX_KEPT_SIGNALS:
             return None
         starts = range(0, len(text), _CHANNEL_DIGITS)

@@ -1,4 +1,8 @@
-"""The store on a remote libSQL database, which any number of processes share."""
+"""The store on a remote libSQL database, which any number of processes share.
+
+Thread pools run each operation through a `LibsqlRunner`, and retry it after transient errors. A
+`Watcher` polls the server for what other processes have done.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +24,6 @@ from mqlite.stores.libsql import schema
 from mqlite.stores.libsql.clock import LibsqlClock
 from mqlite.stores.libsql.failures import (
     TRANSACTION_LOST_ERRORS,
-    is_response_or_row_too_large,
-    is_row_too_large,
     open_with_retries,
     raise_translated,
     retry_delay_s,
@@ -56,7 +58,7 @@ _MAX_BATCH_WAIT_S: Final = 0.005
 _MIN_PASS_PERIOD_MS: Final = 60_000
 """The shortest interval of a maintenance pass. It can be this long because the `Watcher` polls for
 due work, and a pass also runs as soon as its work is due."""
-_END_LEASES_S: Final = 1.0
+_END_LEASES_TIMEOUT_S: Final = 1.0
 """The timeout for ending one chunk of this store's leases when it closes."""
 _SELECT_SIZE: Final = Query(
     "SELECT page_count * page_size FROM pragma_page_count(), pragma_page_size()"
@@ -67,7 +69,7 @@ class LibsqlStore(RemoteStore):
     """The `Store` on a libSQL server. Each operation is a transaction of its own; the server runs
     one at a time."""
 
-    supports_visit = True  # a short-lived process can open it without running maintenance
+    supports_visit = True  # a short-lived process may open the store without running maintenance
     location: LibsqlLocation
     name_cache: LibsqlCatalogCache  # the cache of queues and topics
 
@@ -100,12 +102,12 @@ class LibsqlStore(RemoteStore):
         except Exception as error:
             self.server.close()
             raise_translated(error)
-        self._write_gate = SharedWriteLock()
+        self._write_lock = SharedWriteLock()
         """Makes this process's writes wait while the application holds a transaction open."""
-        self._lease_mark = os.urandom(4).hex()
-        """A random string, the *mark*, that this store puts into each of its lease tokens. `close`
-        finds the store's leases by it."""
-        self._has_claimed = False
+        self._lease_holder_id = os.urandom(4).hex()
+        """A random string that this store puts into each of its lease tokens, so that `close` can
+        find its leases."""
+        self._may_hold_leases = False
         self._watcher = Watcher(
             self.server,
             self._server_clock,
@@ -115,12 +117,13 @@ class LibsqlStore(RemoteStore):
             self._logger,
         )
         self._thread_pool = OperationPool(
-            self._run,
-            _WRITER_THREADS,
-            _SETTLEMENT_THREADS,
-            lambda: min(_BATCH_WAIT_FRACTION * self.server.last_round_trip_s, _MAX_BATCH_WAIT_S),
+            self._run, _WRITER_THREADS, _SETTLEMENT_THREADS, self._batch_wait_s
         )
-        self._read_pool = OperationPool(self._run, _READER_THREADS, 0)
+        """Runs the operations that write."""
+        self._read_pool = OperationPool(self._run, _READER_THREADS, extra_settlement_threads=0)
+
+    def _batch_wait_s(self) -> float:
+        return min(_BATCH_WAIT_FRACTION * self.server.last_round_trip_s, _MAX_BATCH_WAIT_S)
 
     def _migrate(self, deadline: float) -> Sequence[Migration]:
         applied = schema.migrate(self.server, self.location, self.clock.now(), deadline)
@@ -141,8 +144,9 @@ class LibsqlStore(RemoteStore):
         self._watcher.use_short_refresh_interval()
 
     def _pool_for(self, ticket: Ticket) -> OperationPool:
-        reads = ticket.operation is not None and ticket.operation.read_only
-        return self._read_pool if reads else self._thread_pool
+        """Returns the thread pool for a ticket, which is an operation that waits to be run."""
+        is_read = ticket.operation is not None and ticket.operation.read_only
+        return self._read_pool if is_read else self._thread_pool
 
     def _run(self, operation: Operation[T], deadline: float, waits_for_locks: bool) -> T:
         """Runs the operation in its own transaction, and retries it when that is safe.
@@ -151,24 +155,28 @@ class LibsqlStore(RemoteStore):
         def run() -> T:
             self._sync_clock(deadline)
             if operation.read_only:
-                return self._run_once(operation, deadline)
-            with self._write_gate.shared(deadline):
-                return self._run_once(operation, deadline)
+                return self._run_and_publish(operation, deadline)
+            with self._write_lock.shared(deadline):
+                return self._run_and_publish(operation, deadline)
 
         try:
             return call_with_retries(run, deadline, self._meter.record_retry, retry_delay_s)
         except Exception as error:
             raise_translated(error)
 
-    def _run_once(
-        self, operation: Operation[T], deadline: float, *, cached: bool = True, row_limit: int = 0
+    def _run_and_publish(
+        self,
+        operation: Operation[T],
+        deadline: float,
+        *,
+        use_catalog_cache: bool = True,
+        row_limit: int = 0,
     ) -> T:
         """Runs and commits the operation, and publishes its effects, such as wake-ups.
 
-        Two failures make it start again. If the cache of queues and topics was outdated, it runs
-        with `cached=False`, which reads them from the database. If a response was too large, it
-        runs with a smaller `row_limit`, the number of rows to claim or read at a time (0 means no
-        limit).
+        It starts again without the cache of queues and topics if that was outdated. If the
+        operation exceeded a size limit of the server, it starts again with a smaller `row_limit`:
+        the most rows to claim or read at a time, or 0 for no limit.
         """
         runner = LibsqlRunner(
             self.server,
@@ -177,8 +185,8 @@ class LibsqlStore(RemoteStore):
             deadline,
             self.deadlines.earliest,
             operation=operation,
-            get_holder_mark=self._mark_for_new_lease,
-            use_catalog_cache=cached,
+            get_lease_holder_id=self._holder_id_for_new_lease,
+            use_catalog_cache=use_catalog_cache,
             row_limit=row_limit,
         )
         try:
@@ -186,41 +194,44 @@ class LibsqlStore(RemoteStore):
         except BaseException as error:
             runner.abort()
             if isinstance(error, OutdatedCatalogCache):
-                self.name_cache.forget()
-                return self._run_once(operation, deadline, cached=False, row_limit=row_limit)
-            # An operation has a `size` if it adds data, as a send does.
-            if isinstance(error, OutcomeUnknown) and (
-                operation.estimated_bytes or operation.is_settlement
-            ):
-                # The commit might have succeeded, and made messages ready or scheduled them.
-                # Nothing announces those, so make maintenance and all waiters check the database.
-                self.deadlines.invalidate(self.clock.now())
-                self.waiters.wake_all_channels()
-            # Fewer rows make a response smaller, but they do not make a single row smaller. The
-            # exception is a claim: it may save all its messages in one row, for a retry to find.
-            fewer_rows_help = runner.max_rows_requested > 1 and (
-                runner.has_attempted_batch_claim or not is_row_too_large(error)
-            )
-            if is_response_or_row_too_large(error) and fewer_rows_help:
-                return self._run_once(
-                    operation, deadline, cached=cached, row_limit=runner.max_rows_requested // 2
+                self.name_cache.clear()
+                return self._run_and_publish(
+                    operation, deadline, use_catalog_cache=False, row_limit=row_limit
+                )
+            if isinstance(error, OutcomeUnknown):
+                self._wake_after_unknown_outcome(operation)
+            smaller_limit = runner.row_limiter.limit_for_retry(error)
+            if smaller_limit:
+                return self._run_and_publish(
+                    operation,
+                    deadline,
+                    use_catalog_cache=use_catalog_cache,
+                    row_limit=smaller_limit,
                 )
             raise
         self.publish_effects(runner.take_effects())
-        # Leases may have expired during the commit. A result that contains leases has a `check_leases_after_commit`
-        # method, which drops or reports the expired ones.
-        recheck = getattr(result, "check_leases_after_commit", None)
-        return result if recheck is None else recheck(self.clock.now())
+        # If the result contains leases, let it drop or report those that expired during the commit.
+        check_leases = getattr(result, "check_leases_after_commit", None)
+        return result if check_leases is None else check_leases(self.clock.now())
 
-    def _mark_for_new_lease(self) -> str:
-        """Returns `_lease_mark`, and records that `close` may have leases to end."""
-        self._has_claimed = True
-        return self._lease_mark
+    def _wake_after_unknown_outcome(self, operation: Operation[Any]) -> None:
+        """Makes maintenance and all waiters check the database. The commit may have succeeded, and
+        made messages ready or scheduled them, but no wake-up was published."""
+        adds_data = bool(operation.estimated_bytes)
+        if adds_data or operation.is_settlement:
+            self.deadlines.invalidate(self.clock.now())
+            self.waiters.wake_all_channels()
+
+    def _holder_id_for_new_lease(self) -> str:
+        """Returns the id for a new lease's token, and records that `close` may have leases to
+        end."""
+        self._may_hold_leases = True
+        return self._lease_holder_id
 
     def _begin(self) -> LibsqlTransaction:
         """Opens a transaction for the application, once this process's other writes have ended."""
         deadline = monotonic() + DEFAULT_LOCK_TIMEOUT_S
-        lock_handle = TransactionLockHandle(self._write_gate.lock)
+        lock_handle = TransactionLockHandle(self._write_lock.lock)
 
         def begin() -> LibsqlRunner:
             self._sync_clock(deadline)
@@ -229,7 +240,7 @@ class LibsqlStore(RemoteStore):
                 self.clock,
                 self.name_cache,
                 deadline,
-                get_holder_mark=self._mark_for_new_lease,
+                get_lease_holder_id=self._holder_id_for_new_lease,
             )
             try:
                 runner.begin_app_transaction()
@@ -239,7 +250,7 @@ class LibsqlStore(RemoteStore):
             return runner
 
         try:
-            self._write_gate.acquire_exclusive(lock_handle, deadline)
+            self._write_lock.acquire_exclusive(lock_handle, deadline)
             runner = call_with_retries(begin, deadline, self._meter.record_retry, retry_delay_s)
         except BaseException as error:
             lock_handle.undo_and_release()
@@ -247,13 +258,13 @@ class LibsqlStore(RemoteStore):
         return LibsqlTransaction(self, runner, lock_handle)
 
     def _create_maintenance(self, passes: Sequence[MaintenancePass]) -> Maintenance:
-        infrequent = [
+        infrequent_passes = [
             each._replace(interval_ms=max(each.interval_ms, _MIN_PASS_PERIOD_MS)) for each in passes
         ]
-        return super()._create_maintenance(infrequent)
+        return super()._create_maintenance(infrequent_passes)
 
     def join_transaction(self, connection: Any) -> NoReturn:
-        self.check_usable()  # raises if the store cannot be used now
+        self.check_usable()
         raise InvalidArgument(
             "a remote libSQL database cannot be joined: use mq.transaction(), whose execute runs"
             " statements of your own"
@@ -271,7 +282,9 @@ class LibsqlStore(RemoteStore):
     def probe(self) -> HealthProbe:
         started = perf_counter()
         try:
-            [size] = Stream(self.server).execute([_SELECT_SIZE], monotonic(), close_stream=True)
+            [size_result] = Stream(self.server).execute(
+                [_SELECT_SIZE], deadline=monotonic(), close_stream=True
+            )
         except (sqlite3.Error, *TRANSACTION_LOST_ERRORS) as error:
             self._meter.record_failure("read", "probe", started, translate_error(error) or error)
             return HealthProbe(
@@ -286,41 +299,42 @@ class LibsqlStore(RemoteStore):
         return HealthProbe(
             ping_s=perf_counter() - started,
             free_pages=None,
-            file_bytes=size.rows()[0][0],
+            file_bytes=size_result.rows()[0][0],
             log_bytes=None,
             is_at_original_location=True,
             sends_refused=False,
         )
 
     def pool_stats(self) -> Pool:
+        """Returns the metrics of the HTTP connections, and of the waits for the write lock."""
         idle, in_use = self.server.idle_connection_count, self.server.busy_connection_count
         return Pool(
             max_open=_WRITER_THREADS + _SETTLEMENT_THREADS + _READER_THREADS,
             open=idle + in_use,
             in_use=in_use,
             idle=idle,
-            waits=self._write_gate.wait_count,
-            wait_duration_seconds=self._write_gate.waited_s,
+            waits=self._write_lock.wait_count,
+            wait_duration_seconds=self._write_lock.waited_s,
         )
 
     def _drain(self, timeout: float) -> None:
+        """Finishes the queued operations, and ends this store's leases. Part of `close`."""
         self._thread_pool.close_and_wait(timeout)
         self._read_pool.close_and_wait(timeout)
-        # `keeps_leases_on_close` means that the leases must be left to expire normally.
-        if self._has_claimed and not self.keeps_leases_on_close:
+        if self._may_hold_leases and not self.keeps_leases_on_close:
             self._end_leases()
 
     def _end_leases(self) -> None:
         """Ends the leases of this store's own receivers. If that fails, they expire normally."""
-        recover = lease_expiry.recover(self._lease_mark)
+        end_chunk_of_leases = lease_expiry.recover(self._lease_holder_id)
         with suppress(MqliteError):
-            # Each run ends one chunk of leases, and returns their number.
-            while (
-                self._run(recover, monotonic() + _END_LEASES_S, waits_for_locks=False)
-                >= lease_expiry.CHUNK_ROWS
-            ):
-                pass
+            while True:
+                deadline = monotonic() + _END_LEASES_TIMEOUT_S
+                ended_count = self._run(end_chunk_of_leases, deadline, waits_for_locks=False)
+                if ended_count < lease_expiry.CHUNK_ROWS:
+                    return
 
     def _release(self) -> None:
+        """Stops polling, and closes the connections. Part of `close`."""
         self._watcher.stop()
         self.server.close()

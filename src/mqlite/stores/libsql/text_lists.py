@@ -21,7 +21,7 @@ _LIST_PARAMETER: Final = re.compile(r"json_each\(\?\)(?!\s+AS\b)")
 _MISREAD_TEXT: Final = re.compile(r'\\|"[-+.\deE ]+"')
 """Matches a JSON escape, or a text that looks like a number."""
 _NEEDS_ESCAPE: Final = re.compile(r'[\x00-\x1f"\\%]')
-_PART_CHARS: Final = 1_000_000
+_MAX_PARAMETER_CHARS: Final = 1_000_000
 """The most characters in one parameter. A character takes up to four bytes."""
 _MAX_NESTED_CALLS: Final = 12
 """The most nested calls of `replace`, because the stack of SQLite's parser is small."""
@@ -36,21 +36,27 @@ def rewrite_list_parameters(sql: str, params: Sequence[Any]) -> tuple[str, Seque
     for match in reversed([*_LIST_PARAMETER.finditer(sql)]):
         index = sql.count("?", 0, match.start())
         json_list = params[index]
-        if json_list.startswith('["') and (
-            len(json_list) > _PART_CHARS or _MISREAD_TEXT.search(json_list)
-        ):
-            subquery, parts = _select_texts(json.loads(json_list))
-        elif len(json_list) > _PART_CHARS and json_list[1].isdigit():
-            subquery, parts = _select_items("value", json_list[1:-1].split(","))
+        is_text_list = json_list.startswith('["')
+        is_too_long = len(json_list) > _MAX_PARAMETER_CHARS
+        if is_text_list and (is_too_long or _MISREAD_TEXT.search(json_list)):
+            subquery, list_parameters = _select_texts(json.loads(json_list))
+        elif is_too_long and _is_number_list(json_list):
+            numbers = json_list[1:-1].split(",")
+            subquery, list_parameters = _select_items("value", numbers)
         else:
             continue
         sql = f"{sql[: match.start()]}({subquery}) AS texts{sql[match.end() :]}"
-        params, rewritten = (*params[:index], *parts, *params[index + 1 :]), True
+        params = (*params[:index], *list_parameters, *params[index + 1 :])
+        rewritten = True
     if rewritten:
-        # In a correlated subquery, Turso finds the column `value` only by its full name. (`line` is
-        # a message's FIFO group.)
+        # Two statements in `engine/state/fifo.py` compare `line` (a message's FIFO group) with the
+        # list's `value` in a correlated subquery. There, Turso needs the column's full name.
         sql = sql.replace("line = value", "line = texts.value")
     return sql, params
+
+
+def _is_number_list(json_list: str) -> bool:
+    return json_list[1].isdigit()
 
 
 def _select_texts(texts: Sequence[str]) -> tuple[str, list[str]]:
@@ -62,7 +68,7 @@ def _select_texts(texts: Sequence[str]) -> tuple[str, list[str]]:
         return f"%{ord(match[0]):02x}"
 
     items = [f'"/{_NEEDS_ESCAPE.sub(escape, text)}"' for text in texts]
-    subquery, parts = _select_items("substr(value, 2)", items)
+    subquery, list_parameters = _select_items("substr(value, 2)", items)
     # Decode the percent sign last, or it could form a new escape with the following characters.
     decoding_order = sorted(escaped_codes, key=lambda code: code == ord("%"))
     for start in range(0, len(decoding_order), _MAX_NESTED_CALLS):
@@ -70,22 +76,21 @@ def _select_texts(texts: Sequence[str]) -> tuple[str, list[str]]:
         for code in decoding_order[start : start + _MAX_NESTED_CALLS]:
             value = f"replace({value}, '%{code:02x}', char({code}))"
         subquery = f"SELECT {value} AS value FROM ({subquery})"
-    return subquery, parts
+    return subquery, list_parameters
 
 
 def _select_items(expression: str, items: Sequence[str]) -> tuple[str, list[str]]:
     """Returns a query that yields `expression` for each of the JSON `items`, and its parameters."""
-    parts = [*_json_lists(items)]
-    return " UNION ALL ".join(
-        [f"SELECT {expression} AS value FROM json_each(?)"] * len(parts)
-    ), parts
+    list_parameters = [*_json_lists(items)]
+    select_one_list = f"SELECT {expression} AS value FROM json_each(?)"
+    return " UNION ALL ".join([select_one_list] * len(list_parameters)), list_parameters
 
 
 def _json_lists(items: Sequence[str]) -> Iterator[str]:
-    """Joins the JSON `items` into lists of about `_PART_CHARS` characters at most."""
+    """Joins the JSON `items` into lists of about `_MAX_PARAMETER_CHARS` characters at most."""
     start = size = 0
     for index, item in enumerate(items):
-        if size and size + len(item) > _PART_CHARS:
+        if size and size + len(item) > _MAX_PARAMETER_CHARS:
             yield f"[{','.join(items[start:index])}]"
             start, size = index, 0
         size += len(item) + 1

@@ -1,5 +1,5 @@
-"""Transactions that the application (the "caller") holds open with `mq.transaction()`. Each runs in
-a server session of its own."""
+"""Transactions that the application holds open with `mq.transaction()` on a libSQL server. They can
+mix mqlite's operations with the application's own SQL."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from typing import Final, NoReturn, TypeVar
 
 from mqlite.engine.steps import Effect, Operation, Row
 from mqlite.stores.libsql.failures import TRANSACTION_LOST_ERRORS, raise_translated
-from mqlite.stores.libsql.hrana import Query, QueryResult
+from mqlite.stores.libsql.hrana import Query
+from mqlite.stores.libsql.hrana_json import QueryResult
 from mqlite.stores.libsql.runner import LibsqlRunner
 from mqlite.stores.lock_handles import TransactionLockHandle
 from mqlite.stores.remote import RemoteStore
@@ -25,7 +26,7 @@ _RELEASE_SAVEPOINT: Final = Query("RELEASE mqlite_member", returns_rows=False)
 
 
 class LibsqlCursor:
-    """The result of a caller's statement, with the interface of a `sqlite3` cursor."""
+    """The result of the application's statement, with the interface of a `sqlite3` cursor."""
 
     def __init__(self, result: QueryResult) -> None:
         # As in the DB-API, each column has seven fields, of which only the name is known.
@@ -47,8 +48,8 @@ class LibsqlCursor:
 
 
 class LibsqlTransaction(BackendTransaction):
-    """A caller's transaction, which blocks all other writers. The server ends it if it stays idle.
-    Its statements cannot be canceled."""
+    """The application's transaction, which blocks all other writers. The server ends it if it stays
+    idle. Its statements cannot be canceled."""
 
     store: RemoteStore
 
@@ -71,8 +72,9 @@ class LibsqlTransaction(BackendTransaction):
         self._runner.set_deadline(monotonic() + DEFAULT_LOCK_TIMEOUT_S)
 
     def _run(self, operation: Operation[T]) -> T:
-        """Runs an operation in a savepoint. If it fails, its statements, effects and changes to the
-        name cache are undone."""
+        """Runs one of mqlite's operations in a savepoint. If it fails, this undoes its statements,
+        its effects (such as pending wake-ups), and its changes to the cache of queues and
+        topics."""
         runner = self._runner
         effects_before = len(runner.effects)
         runner.buffer(_SAVEPOINT)
@@ -81,8 +83,10 @@ class LibsqlTransaction(BackendTransaction):
             runner.buffer_or_flush(_RELEASE_SAVEPOINT)
         except BaseException as error:
             del runner.effects[effects_before:]
-            runner.names.on_savepoint_rollback()
-            runner.roll_back_to_savepoint(_SAVEPOINT, _ROLLBACK_TO_SAVEPOINT, _RELEASE_SAVEPOINT)
+            runner.catalog_cache.on_savepoint_rollback()
+            runner.roll_back_to_savepoint(
+                _SAVEPOINT, if_already_sent=(_ROLLBACK_TO_SAVEPOINT, _RELEASE_SAVEPOINT)
+            )
             self._raise_translated(error)
         return result
 
@@ -90,30 +94,30 @@ class LibsqlTransaction(BackendTransaction):
         self._check_open()
         # This refuses a statement that would end the transaction, and notes the use of savepoints.
         self._savepoints.inspect_statement(sql)
-        return self._run_callers_sql(sql, rows)
+        return self._run_application_sql(sql, rows)
 
     def _execute(self, sql: str, parameters: Parameters) -> LibsqlCursor:
-        return self._run_callers_sql(sql, [parameters])
+        return self._run_application_sql(sql, [parameters])
 
-    def _run_callers_sql(self, sql: str, rows: Iterable[Parameters]) -> LibsqlCursor:
-        """Runs the statement once for each row of parameters. The cursor has the rows of the last
+    def _run_application_sql(self, sql: str, parameter_sets: Iterable[Parameters]) -> LibsqlCursor:
+        """Runs the statement once for each set of parameters. The cursor has the rows of the last
         run, and the total number of changes."""
         # A rollback to a savepoint may undo changes of queues or topics that are already cached.
         if "rollback" in sql.lower():
-            self._runner.names.on_savepoint_rollback()
+            self._runner.catalog_cache.on_savepoint_rollback()
         try:
-            results = self._runner.execute([Query(sql, row) for row in rows])
+            results = self._runner.execute([Query(sql, each) for each in parameter_sets])
         except BaseException as error:
-            self._raise_translated(error, callers_sql=True)
-        last = results[-1] if results else QueryResult()
-        last.affected_row_count = sum(each.affected_row_count for each in results)
-        return LibsqlCursor(last)
+            self._raise_translated(error, is_application_sql=True)
+        last_result = results[-1] if results else QueryResult()
+        last_result.affected_row_count = sum(each.affected_row_count for each in results)
+        return LibsqlCursor(last_result)
 
-    def _commit(self, last: Operation[None] | None) -> Sequence[Effect]:
-        """Runs the final operation `last`, if there is one, and commits. Returns the effects to
+    def _commit(self, final_operation: Operation[None] | None) -> Sequence[Effect]:
+        """Runs the final operation, if there is one, and commits. Returns the effects to
         publish."""
-        if last is not None:
-            self._runner.run(last)
+        if final_operation is not None:
+            self._runner.run(final_operation)
         self._runner.finish()
         return self._runner.take_effects()
 
@@ -127,7 +131,9 @@ class LibsqlTransaction(BackendTransaction):
     def _rollback(self) -> None:
         self._runner.abort()
 
-    def _raise_translated(self, error: BaseException, *, callers_sql: bool = False) -> NoReturn:
+    def _raise_translated(
+        self, error: BaseException, *, is_application_sql: bool = False
+    ) -> NoReturn:
         """Raises the translated error. If the error has ended the transaction on the server, this
         first ends it on our side too. Otherwise the next statement would run outside a transaction,
         and commit immediately."""
@@ -135,4 +141,4 @@ class LibsqlTransaction(BackendTransaction):
             isinstance(error, sqlite3.Error) and self._runner.probe_transaction_ended()
         ):
             self.rollback()
-        raise_translated(error, is_application_sql=callers_sql)
+        raise_translated(error, is_application_sql=is_application_sql)

@@ -1,14 +1,9 @@
 """Polls the server for what other processes have done, because libSQL has no notifications.
 
-A poll reads the current state of the queues, so it also finds messages whose wake-up was lost
-through an outage or a crash. Turso bills by rows read. So while nothing is ready, a poll reads only
-a few rows, however many queues and messages there are.
-
-Threads and tasks wait on numbered *channels*. A channel below `WakeWaiters.FIRST` is a queue's id. Any
-other channel stands for a *signal*, such as the end of a job.
-
-At a longer interval, a poll also does a *refresh*: it reads the server's time, the version of the
-cached queues and topics, and the deadlines of maintenance work.
+Threads and tasks wait on numbered channels: either for a queue's messages, or for a signal such as
+the end of a job. A poll reads the current state of the queues, so it also finds messages whose
+wake-up was lost in an outage or a crash. While nothing is ready, a poll reads only a few rows,
+because Turso (the hosted service) bills by rows read.
 """
 
 from __future__ import annotations
@@ -21,10 +16,7 @@ from time import monotonic
 from typing import Final
 
 from mqlite.engine.maintenance import due_times
-from mqlite.engine.steps import (
-    Row,
-    WakeWaiters,
-)
+from mqlite.engine.steps import Row, WakeWaiters
 from mqlite.errors import MqliteError
 from mqlite.runtime.interrupts import InterruptibleEvent, InterruptSafeLogger
 from mqlite.runtime.threads import new_daemon_thread
@@ -32,6 +24,7 @@ from mqlite.stores.deadlines import MaintenanceDueTimes
 from mqlite.stores.libsql.clock import LibsqlClock
 from mqlite.stores.libsql.failures import TRANSACTION_LOST_ERRORS, translate_error
 from mqlite.stores.libsql.hrana import HranaClient, Query, Stream
+from mqlite.stores.libsql.hrana_json import QueryResult
 from mqlite.stores.libsql.name_cache import SELECT_VERSIONS, LibsqlCatalogCache
 from mqlite.stores.libsql.signals import SignalReader
 from mqlite.stores.waiters import Waiters
@@ -43,19 +36,20 @@ _PAUSE_FRACTION: Final = 0.25
 so polls slow down as the database stays idle. Activity is a new awaited channel, an awaited signal,
 or a queue that has become ready."""
 _REFRESH_S: Final = 1.0
-"""The refresh interval of a process that does more than send. It is also the pause after a failed
-poll."""
+"""How often a poll also refreshes the clock, the cache and the due times of maintenance."""
 _SENDER_REFRESH_S: Final = 10.0
 """The refresh interval of a process that has only sent so far."""
+_PAUSE_AFTER_FAILURE_S: Final = 1.0
 _STOP_TIMEOUT_S: Final = 1.0
 
 _IS_CLAIMABLE: Final = "state = 'active' AND head = 1"
 """The condition for a message that a receiver can take. `head = 1` excludes messages that wait
 behind an earlier one of their FIFO group."""
+_ANY_CLAIMABLE_IN_ID_RANGE: Final = f"""EXISTS (
+                SELECT 1 FROM mqlite_messages WHERE queue_id >= ? AND queue_id <= ? AND {_IS_CLAIMABLE})"""
 SELECT_READY_QUEUES: Final = f"""
     SELECT q.id FROM mqlite_queues AS q
-     WHERE q.id IN (SELECT value FROM json_each(CASE WHEN EXISTS (
-                SELECT 1 FROM mqlite_messages WHERE queue_id >= ? AND queue_id <= ? AND {_IS_CLAIMABLE})
+     WHERE q.id IN (SELECT value FROM json_each(CASE WHEN {_ANY_CLAIMABLE_IN_ID_RANGE}
             THEN ? ELSE '[]' END))
        AND q.paused = 0
        AND (SELECT m.seq FROM mqlite_messages AS m WHERE m.queue_id = q.id AND {_IS_CLAIMABLE}
@@ -66,43 +60,50 @@ SELECT_READY_QUEUES: Final = f"""
 """
 """Selects the awaited queues that have a claimable message, and are not paused.
 
-The parameters are the lowest id, the highest id, and all ids as JSON. The CASE first tests the
-whole range of ids for a claimable message. If there is none, it yields no ids, and no queue is read.
+The parameters are the lowest id, the highest id, and all ids as JSON. If no queue in that range has
+a claimable message, the CASE yields an empty list of ids, so that no queue is read.
 """
 SELECT_DEADLINES: Final = Query(f"SELECT {due_times.NEXT_DUE_COLUMNS}")
+"""Selects when each kind of maintenance work is next due."""
+
+
+def _is_queue_channel(channel: int) -> bool:
+    """Whether the channel is a queue's id, rather than the number of a signal."""
+    return channel < WakeWaiters.FIRST
 
 
 class Watcher:
-    """Wakes the threads and tasks that wait in this process. It also keeps the store's deadlines,
-    its clock, and its cache of queues and topics up to date."""
+    """Wakes the threads and tasks that wait in this process. At a longer interval, it also
+    refreshes the store's clock, its cache of queues and topics, and the due times of
+    maintenance."""
 
     def __init__(
         self,
         server: HranaClient,
         clock: LibsqlClock,
-        names: LibsqlCatalogCache,
+        catalog_cache: LibsqlCatalogCache,
         waiters: Waiters,
-        deadlines: MaintenanceDueTimes,
+        maintenance_due_times: MaintenanceDueTimes,
         logger: logging.Logger | InterruptSafeLogger,
     ) -> None:
         self._server = server
         self._clock = clock
-        self._names = names
+        self._catalog_cache = catalog_cache
         self._waiters = waiters
-        self._deadlines = deadlines
+        self._maintenance_due_times = maintenance_due_times
         self._logger = logger
-        self._signals = SignalReader()
+        self._signal_reader = SignalReader()
         self._catalog_version: str | None = None
-        self._awaited: set[int] = set()
+        self._awaited_channels: set[int] = set()
         """The channels that had waiters at the last poll."""
         self._ready_queues: set[int] = set()
         """The awaited queues that had a message at the last poll."""
-        self._refresh_every_s = _SENDER_REFRESH_S
+        self._refresh_interval_s = _SENDER_REFRESH_S
         # The monotonic times of the last poll, the last refresh, and the last activity.
-        self._polled_at = self._refreshed_at = self._last_activity = monotonic()
-        # `_failing` means that the last poll has failed. Only the first failure in a row is logged.
-        self._failing = self._stopped = False
-        self._wakeup = InterruptibleEvent()
+        self._polled_at = self._refreshed_at = self._last_activity_at = monotonic()
+        self._last_poll_failed = False
+        self._stopped = False
+        self._wake_poller = InterruptibleEvent()
         self._thread = new_daemon_thread(self._run, "mqlite-watcher")
 
     def start(self) -> None:
@@ -112,31 +113,32 @@ class Watcher:
     def use_short_refresh_interval(self) -> None:
         """Switches to the short refresh interval, because this process does more than send, and
         needs timely maintenance."""
-        if self._refresh_every_s != _REFRESH_S:
-            self._refresh_every_s = _REFRESH_S
-            self._wakeup.set()
+        if self._refresh_interval_s != _REFRESH_S:
+            self._refresh_interval_s = _REFRESH_S
+            self._wake_poller.set()
 
     def stop(self) -> None:
         self._stopped = True
-        self._wakeup.set()
+        self._wake_poller.set()
         if self._thread.ident is not None:
             self._thread.join(_STOP_TIMEOUT_S)
 
     def _on_wait(self, channel: int) -> None:
         """Wakes the polling thread when a caller begins to wait. Only a new channel counts as
         activity; a caller that resumes its wait does not."""
-        if channel not in self._awaited:
-            self._last_activity = monotonic()
-        self._wakeup.set()
+        if channel not in self._awaited_channels:
+            self._last_activity_at = monotonic()
+        self._wake_poller.set()
 
     def _run(self) -> None:
         try:
             while True:
-                self._wakeup.clear()
+                self._wake_poller.clear()
                 if self._stopped:
                     return
-                if (pause := self._next_poll_at() - monotonic()) > 0:
-                    self._wakeup.wait(pause)
+                pause = self._next_poll_at() - monotonic()
+                if pause > 0:
+                    self._wake_poller.wait(pause)
                 else:
                     self._try_poll()
         finally:
@@ -144,72 +146,81 @@ class Watcher:
             self._server.close()
 
     def _next_poll_at(self) -> float:
-        if self._failing:
-            return self._polled_at + _REFRESH_S
-        refresh_at = self._refreshed_at + self._refresh_every_s
+        if self._last_poll_failed:
+            return self._polled_at + _PAUSE_AFTER_FAILURE_S
+        refresh_at = self._refreshed_at + self._refresh_interval_s
         if not self._waiters.active_channels():
             return refresh_at
-        pause = min(
-            max((self._polled_at - self._last_activity) * _PAUSE_FRACTION, _MIN_PAUSE_S),
-            _MAX_PAUSE_S,
-        )
+        idle_s = self._polled_at - self._last_activity_at
+        pause = min(max(idle_s * _PAUSE_FRACTION, _MIN_PAUSE_S), _MAX_PAUSE_S)
         return min(self._polled_at + pause, refresh_at)
 
     def _try_poll(self) -> None:
         try:
             self._poll()
-            self._failing = False
+            self._last_poll_failed = False
         except (sqlite3.Error, MqliteError, *TRANSACTION_LOST_ERRORS) as error:
-            if not (self._failing or self._stopped):
+            # Log only the first of consecutive failures.
+            if not (self._last_poll_failed or self._stopped):
                 self._logger.warning(
                     "cannot poll the database; retrying: %s", translate_error(error) or error
                 )
-            self._failing = True
+            self._last_poll_failed = True
         self._polled_at = monotonic()
 
     def _poll(self) -> None:
         """Reads new signals and ready queues in one request, refreshes if that is due, and wakes
         the waiters."""
-        # `Waiters.active_channels` returns all awaited channels, including those of signals.
-        self._awaited = {*self._waiters.active_channels()}
-        queues = sorted(id_ for id_ in self._awaited if id_ < WakeWaiters.FIRST)
-        queries = [self._signals.query()]
-        if queues:
-            queries.append(Query(SELECT_READY_QUEUES, (queues[0], queues[-1], json.dumps(queues))))
-        # Both branches pass the current time as the deadline, so a failed request is not retried.
-        if monotonic() >= self._refreshed_at + self._refresh_every_s:
-            queries += [SELECT_VERSIONS, SELECT_DEADLINES]
-            *results, versions, earliest = self._clock.measure_offset(
-                self._server, monotonic(), queries
-            )
-            self._note_versions(*versions.rows()[0])
-            for due in due_times.due_work_from_row(earliest.rows()[0], self._clock.now()):
-                self._deadlines.record_due_time(due.kind, due.at)
-            self._refreshed_at = monotonic()
+        self._awaited_channels = {*self._waiters.active_channels()}
+        queue_ids = sorted(filter(_is_queue_channel, self._awaited_channels))
+        queries = [self._signal_reader.query()]
+        if queue_ids:
+            params = (queue_ids[0], queue_ids[-1], json.dumps(queue_ids))
+            queries.append(Query(SELECT_READY_QUEUES, params))
+        no_retries_deadline = monotonic()
+        if monotonic() >= self._refreshed_at + self._refresh_interval_s:
+            results = self._execute_with_refresh(queries, no_retries_deadline)
         else:
-            results = Stream(self._server).execute(queries, monotonic(), close_stream=True)
-        self._wake_signaled(results[0].rows())
-        self._wake_receivers({id_ for (id_,) in results[1].rows()} if queues else set())
+            results = Stream(self._server).execute(queries, no_retries_deadline, close_stream=True)
+        signal_result, *ready_results = results
+        self._wake_signaled(signal_result.rows())
+        self._wake_receivers({id_ for result in ready_results for (id_,) in result.rows()})
 
-    def _note_versions(self, catalog: str, migration: int) -> None:
+    def _execute_with_refresh(self, queries: Sequence[Query], deadline: float) -> list[QueryResult]:
+        """Returns the results of `queries`. The same request refreshes the clock, the cache of
+        queues and topics, and the due times of maintenance."""
+        *results, versions_result, due_times_result = self._clock.measure_offset(
+            self._server, deadline, also_execute=[*queries, SELECT_VERSIONS, SELECT_DEADLINES]
+        )
+        catalog_version, last_migration = versions_result.rows()[0]
+        self._apply_versions(catalog_version, last_migration)
+        for due in due_times.due_work_from_row(due_times_result.rows()[0], self._clock.now()):
+            self._maintenance_due_times.record_due_time(due.kind, due.at)
+        self._refreshed_at = monotonic()
+        return results
+
+    def _apply_versions(self, catalog_version: str, last_migration: int) -> None:
         """Drops the cached queues and topics if they have changed. Raises SchemaMismatch if a newer
         version has migrated the database."""
-        self._names.advance_to(catalog, migration)
-        if catalog != self._catalog_version:  # an awaited queue may have been paused or deleted
-            self._catalog_version = catalog
+        self._catalog_cache.advance_to(catalog_version, last_migration)
+        if catalog_version != self._catalog_version:
+            self._catalog_version = catalog_version
+            # An awaited queue may have been paused or deleted.
             self._waiters.wake_all_channels()
 
     def _wake_signaled(self, rows: Sequence[Row]) -> None:
-        # None means that some signals were missed, so all their waiters must check.
-        signaled = self._signals.read(rows)
+        signaled_channels = self._signal_reader.read(rows)
         for channel in self._waiters.active_channels():
-            if channel >= WakeWaiters.FIRST and (signaled is None or channel in signaled):
-                self._last_activity = monotonic()
+            if _is_queue_channel(channel):
+                continue
+            # None means that some signals were missed, so all their waiters must check.
+            if signaled_channels is None or channel in signaled_channels:
+                self._last_activity_at = monotonic()
                 self._waiters.wake_channel(channel)
 
-    def _wake_receivers(self, ready: set[int]) -> None:
-        if ready - self._ready_queues:
-            self._last_activity = monotonic()
-        self._ready_queues = ready
-        for queue_id in ready:
+    def _wake_receivers(self, ready_queue_ids: set[int]) -> None:
+        if ready_queue_ids - self._ready_queues:
+            self._last_activity_at = monotonic()
+        self._ready_queues = ready_queue_ids
+        for queue_id in ready_queue_ids:
             self._waiters.wake_one_receiver(queue_id)

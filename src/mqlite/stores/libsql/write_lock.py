@@ -14,7 +14,7 @@ from mqlite.stores.lock_handles import LockHandle
 
 
 class SharedWriteLock:
-    """Lets ordinary operations write concurrently, but gives a caller's open transaction
+    """Lets ordinary operations write concurrently, but gives the application's transaction
     (`mq.transaction()`) exclusive access.
 
     The server ends an open transaction if another writer is waiting for it. So the other writers of

@@ -1,0 +1,119 @@
+"""The JSON of Hrana, libSQL's HTTP protocol: the structure of a response, and SQL values.
+
+One HTTP request is a pipeline: a list of protocol requests, such as "run this batch of statements"
+and "close the session". The structs mirror the JSON of its response, from the innermost part out.
+"""
+
+from __future__ import annotations
+
+import math
+from base64 import b64decode, b64encode
+from typing import Any
+
+import msgspec
+
+from mqlite.engine.steps import Row
+from mqlite.errors import InvalidArgument
+from mqlite.types.integers import MAX_INT64
+
+
+class _EncodedValue(msgspec.Struct):
+    """An SQL value. A blob is in `base64`, and any other type in `value`."""
+
+    type: str
+    value: Any = None
+    base64: str = ""
+
+
+class _Column(msgspec.Struct):
+    name: str | None = None
+
+
+class QueryResult(msgspec.Struct):
+    """The result of one statement."""
+
+    encoded_rows: list[list[_EncodedValue]] = msgspec.field(name="rows", default_factory=list)
+    cols: list[_Column] = []
+    affected_row_count: int = 0
+    last_insert_rowid: str | None = None
+
+    def rows(self) -> list[Row]:
+        return [tuple([_decode_value(value) for value in row]) for row in self.encoded_rows]
+
+
+class HranaError(msgspec.Struct):
+    """The error of a statement, of a protocol request, or of the whole HTTP request."""
+
+    message: str = ""
+    code: str | None = None
+    error: str = ""
+    """Used instead of `message` in errors from the server's HTTP layer."""
+
+
+class _BatchResult(msgspec.Struct):
+    """Has an entry in both lists for each statement ("step") of a batch. Both entries are None for
+    a statement that did not run."""
+
+    step_results: list[QueryResult | None]
+    step_errors: list[HranaError | None]
+
+
+class _RequestResponse(msgspec.Struct):
+    """The response to a successful protocol request. Only a batch has a `result`."""
+
+    result: _BatchResult | None = None
+
+
+class RequestOutcome(msgspec.Struct):
+    """Either the response to one protocol request, or its error."""
+
+    response: _RequestResponse | None = None
+    error: HranaError | None = None
+
+
+class PipelineResponse(msgspec.Struct):
+    """The body of an HTTP response."""
+
+    results: list[RequestOutcome]
+    baton: str | None = None
+    """The token with which the next request continues the session, or None if that has ended."""
+    base_url: str | None = None
+    """Where the server wants the session's next request to go, if it has a preference."""
+
+
+def encode_value(value: Any) -> dict[str, Any]:
+    """Returns a statement's parameter in Hrana's form. Raises InvalidArgument."""
+    if value is None:
+        return {"type": "null"}
+    if isinstance(value, str):
+        # Convert a subclass of str to a plain str, because msgspec cannot encode it.
+        return {"type": "text", "value": str.__str__(value)}
+    if isinstance(value, int):
+        if not -MAX_INT64 - 1 <= value <= MAX_INT64:
+            raise InvalidArgument("an integer beyond 64 bits cannot be stored")
+        return {"type": "integer", "value": str(int(value))}
+    if isinstance(value, bytes | bytearray | memoryview):
+        return {"type": "blob", "base64": b64encode(bytes(value)).decode().rstrip("=")}
+    if isinstance(value, float):
+        if math.isnan(value):  # SQLite stores it as NULL
+            return {"type": "null"}
+        if math.isinf(value):
+            raise InvalidArgument("libSQL's protocol cannot send an infinite number")
+        return {"type": "float", "value": float(value)}
+    raise InvalidArgument(f"a value of type {type(value).__name__} cannot be stored")
+
+
+def _decode_value(value: _EncodedValue) -> Any:
+    if value.type == "text":
+        return value.value
+    if value.type == "integer":
+        return int(value.value)
+    if value.type == "blob":
+        return b64decode(value.base64 + "=" * (-len(value.base64) % 4))
+    if value.type == "float":
+        if value.value is None:  # sqld returns null for both infinities
+            raise InvalidArgument(
+                "libSQL's protocol cannot return an infinite number: cast it to TEXT"
+            )
+        return float(value.value)
+    return None

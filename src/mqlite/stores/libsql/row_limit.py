@@ -1,0 +1,91 @@
+"""Keeps an operation within a libSQL server's size limits for responses and rows.
+
+An operation first runs without a row limit. If it exceeds a size limit, the store runs it again
+with a row limit, and halves that limit after each further failure. Queries then fetch their rows in
+pages, and a claim (a statement that takes ready messages for a receiver) takes fewer messages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from mqlite.engine.messages import receive
+from mqlite.engine.sizes import MAX_READ_BATCH_BYTES
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import Row, Statement
+from mqlite.stores.libsql.failures import is_response_or_row_too_large, is_row_too_large
+from mqlite.stores.libsql.hrana import Query
+
+CLAIM_STATEMENTS: Final = frozenset(
+    {receive.LEASE_BATCH, receive.SELECT_BATCH_BYTES, receive.DELETE_BATCH}
+)
+"""The statements of a claim. Their last two parameters limit the number and total size of the
+messages."""
+_FIRST_PAGE_ROWS: Final = 512
+"""The page size after a query's response first turns out to be too large."""
+
+
+def can_be_paged(sql: Sql) -> bool:
+    """Whether the statement's result can be fetched in several smaller parts."""
+    return sql is receive.LEASE_BY_SEQ or sql.text.lstrip().startswith("SELECT")
+
+
+class RowLimiter:
+    """Applies the row limit to one attempt of an operation, and chooses the limit for the next."""
+
+    def __init__(self, limit: int) -> None:
+        self.limit = limit
+        """The most rows to claim or fetch at a time, or 0 for no limit."""
+        self.deleted_message_count = 0
+        """How many messages the operation has claimed by deleting them; the runner updates this.
+        The operation saves them all in one row, for a retried receive to find. That row must not
+        grow too large, so they count against the limit together."""
+        self._has_attempted_claim = False
+        self._next_limit = 0
+        """The limit to try if this attempt exceeds a size limit, or 0 if none would help."""
+
+    def limit_claim(self, claim: Statement) -> Query:
+        """Returns the claim as a query, with its number and size of messages capped."""
+        *other_params, max_messages, max_bytes = claim.params
+        if self.limit:
+            max_messages = min(max_messages, self.limit - self.deleted_message_count)
+        self._has_attempted_claim = True
+        self._next_limit = max(self._next_limit, max_messages // 2)
+        max_bytes = min(max_bytes, MAX_READ_BATCH_BYTES)
+        return Query(claim.sql.text, (*other_params, max_messages, max_bytes))
+
+    def record_pageable_query(self) -> None:
+        """Records that the operation runs a query that a retry could fetch in smaller pages."""
+        next_page_rows = self.limit // 2 if self.limit else _FIRST_PAGE_ROWS
+        self._next_limit = max(self._next_limit, next_page_rows)
+
+    def limit_for_retry(self, error: BaseException) -> int:
+        """Returns the row limit for another attempt, or 0 if fewer rows cannot avoid the error."""
+        if not is_response_or_row_too_large(error):
+            return 0
+        # Fewer rows shrink an oversized row only for a claim, which may save its messages in one.
+        if is_row_too_large(error) and not self._has_attempted_claim:
+            return 0
+        return self._next_limit
+
+    def fetch_in_pages(self, query: Query, fetch_rows: Callable[[Query], list[Row]]) -> list[Row]:
+        """Returns all rows of the query. `fetch_rows` must run every page in the same transaction,
+        so that the pages are consistent."""
+        rows: list[Row] = []
+        if query.sql == receive.LEASE_BY_SEQ.text:
+            # This UPDATE cannot take an OFFSET, so split its list of sequence numbers instead.
+            *lease_params, seqs_json = query.params
+            seqs = msgspec.json.decode(seqs_json)
+            for start in range(0, len(seqs), self.limit):
+                page_json = msgspec.json.encode(seqs[start : start + self.limit]).decode()
+                rows += fetch_rows(Query(query.sql, (*lease_params, page_json)))
+            return rows
+        while True:
+            sql = f"SELECT * FROM ({query.sql}) LIMIT {self.limit} OFFSET {len(rows)}"
+            page = fetch_rows(Query(sql, query.params))
+            rows += page
+            if len(page) < self.limit:
+                return rows
