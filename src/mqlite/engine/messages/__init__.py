@@ -5,22 +5,26 @@ from typing import TYPE_CHECKING
 from mqlite.runtime.lazy_imports import defer_submodules
 
 if not TYPE_CHECKING:
+    # These modules are imported on first use, so that a program that only sends starts faster.
     __getattr__ = defer_submodules(
         __name__,
         "batching",
         "browse",
+        "claim_sql",
         "claimed",
         "deadletters",
+        "deferred_receives",
         "deliveries",
-        "dependents",
         "delivery_status",
+        "dependents",
         "job_results",
         "publishing",
         "receive",
         "receive_attempts",
-        "undo_claims",
+        "redriving",
         "renew",
         "restoring",
         "settle",
         "settle_batch",
+        "undo_claims",
     )

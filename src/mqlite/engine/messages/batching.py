@@ -1,15 +1,10 @@
-"""Batches concurrent completions and claims on a remote store.
+"""Lets a store on a database server merge concurrent completions, or claims, into one operation.
 
-Each public function here returns an operation that has a `MergeSpec`. With it, the store can replace
-several similar operations by one, and still give each of them its own result. `MergeSpec` takes three
-arguments:
+Each public function returns an operation with a `MergeSpec`. The store collects the waiting
+operations whose `key` is equal, and passes their `item` values to `build_operation`. It runs the
+resulting operation instead, and gives each caller its own entry of the result.
 
-- a key, which must be equal for operations to be batched together;
-- an item, which holds this operation's arguments;
-- a function that builds the batched operation from all the items.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `create_steps()` runs another operation within the current transaction.
+`create_steps()` runs another operation within the current transaction; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -25,20 +20,20 @@ from mqlite.types.messages import Lease
 
 
 def mergeable_complete(queue_name: str, seq: int, token: str) -> Operation[None]:
-    """Like `settle.mergeable_complete`, but runs as a batch of one, for which a remote store usually needs
-    fewer round trips."""
-    single = _complete_one(queue_name, (seq, token))
+    """Like `settle.complete`, but can be merged. Even alone it runs as a batch of one, which
+    usually needs fewer round trips."""
+    lease = (seq, token)
+    single = _complete_one(queue_name, lease)
     single.name = "complete"
     single.merge_spec = MergeSpec(
-        ("complete", queue_name), (queue_name, (seq, token)), _merge_completions
+        key=("complete", queue_name), item=(queue_name, lease), build_operation=_merge_completions
     )
     return single
 
 
 def _merge_completions(items: Sequence[tuple[str, Lease]]) -> Operation[list[LockLost | None]]:
-    """Each item is a queue name, which is the same for all, and a lease: a claimed message's
-    sequence number and lock token."""
-    return _complete(items[0][0], [lease for _, lease in items])
+    queue_name, _ = items[0]  # the same in all items, because it is part of the key
+    return _complete(queue_name, [lease for _, lease in items])
 
 
 @operation(is_settlement=True)
@@ -58,47 +53,51 @@ def _complete(queue_name: str, leases: Sequence[Lease]) -> OperationSteps[list[L
 def mergeable_claim_one(
     queue_name: str, *, remote: bool, on_claimed: ClaimCallback | None = None
 ) -> Operation[ClaimedMessages]:
-    """Like `receive.claim` for one message, but can be batched with concurrent claims."""
-    single = receive.claim(queue_name, 1, remote=remote, on_claimed=on_claimed)
-    item = (queue_name, remote, on_claimed)
-    single.merge_spec = MergeSpec(("claim", queue_name, remote), item, _merge_claims)
+    """Like `receive.claim` for one message, but can be merged. `remote` means that the receiver is
+    an HTTP client."""
+    single = receive.claim(queue_name, limit=1, remote=remote, on_claimed=on_claimed)
+    single.merge_spec = MergeSpec(
+        key=("claim", queue_name, remote),
+        item=(queue_name, remote, on_claimed),
+        build_operation=_merge_claims,
+    )
     return single
 
 
 def _merge_claims(
     items: Sequence[tuple[str, bool, ClaimCallback | None]],
 ) -> Operation[MergedClaimResults]:
-    queue_name, remote, _ = items[0]
+    queue_name, remote, _ = items[0]  # the same in all items, because they are part of the key
     return _claim(queue_name, remote, [on_claimed for _, _, on_claimed in items])
 
 
 class MergedClaimResults(list[ClaimedMessages]):
-    """The result of a batched claim: one `ClaimedMessages` for each claim in the batch."""
+    """One result for each of the claims that were merged."""
 
     def check_leases_after_commit(self, now: int) -> MergedClaimResults:
-        """See `ClaimedMessages.check_leases_after_commit`."""
-        return MergedClaimResults(share.check_leases_after_commit(now) for share in self)
+        """Drops the messages whose leases have expired during a slow commit."""
+        return MergedClaimResults(result.check_leases_after_commit(now) for result in self)
 
 
 @operation()
 def _claim(
     queue_name: str, remote: bool, callbacks: Sequence[ClaimCallback | None]
 ) -> OperationSteps[MergedClaimResults]:
-    """Claims up to one message for each entry of `callbacks`, and passes each callback its share of
-    the result."""
-    claimed = yield from receive.claim(queue_name, len(callbacks), remote=remote).create_steps()
-    shares = MergedClaimResults(_share(claimed, index) for index in range(len(callbacks)))
-    for on_claimed, share in zip(callbacks, shares, strict=True):
+    """Claims up to one message for each merged claim. `callbacks` has the `on_claimed` of each."""
+    claim_count = len(callbacks)
+    claimed = yield from receive.claim(queue_name, claim_count, remote=remote).create_steps()
+    results = MergedClaimResults(_result_at(claimed, index) for index in range(claim_count))
+    for on_claimed, result in zip(callbacks, results, strict=True):
         if on_claimed is not None:
-            on_claimed(share)
-    return shares
+            on_claimed(result)
+    return results
 
 
-def _share(claimed: ClaimedMessages, index: int) -> ClaimedMessages:
+def _result_at(claimed: ClaimedMessages, index: int) -> ClaimedMessages:
     """Returns the message at index `index` as the result of a separate claim, which is empty if too
     few messages were claimed."""
-    share = ClaimedMessages(claimed[index : index + 1], queue_id=claimed.queue_id)
-    share.visible_at_by_seq = {
-        each.seq_number: claimed.visible_at_by_seq[each.seq_number] for each in share
+    result = ClaimedMessages(claimed[index : index + 1], queue_id=claimed.queue_id)
+    result.visible_at_by_seq = {
+        each.seq_number: claimed.visible_at_by_seq[each.seq_number] for each in result
     }
-    return share
+    return result

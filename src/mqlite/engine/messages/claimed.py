@@ -6,27 +6,23 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from mqlite.engine.messages.restoring import DeletedMessage
+from mqlite.engine.steps import CountMessageEvent, OperationSteps
 from mqlite.types.messages import Lease, MessageData
 
 
 class ClaimedMessages(list[MessageData]):
-    """The messages that a claim returns to a receiver.
-
-    - `queue_id`: the queue that they were claimed from.
-    - `has_more`: that queue has further claimable messages.
-    - `replayed`: this is the batch of an earlier receive with the same attempt id.
-    - `truncated`: the size limit ended the batch.
-    - `were_deferred`: the messages were deferred before the claim.
-    - `deleted_messages`: the data needed to restore the messages of a receive-and-delete.
-    - `batch_id`: identifies this batch in the record of the receive attempt.
-    - `visible_at_by_seq`: when each locked message became claimable, by sequence number.
-    """
+    """The messages that a claim returns, with the data that is needed to undo the claim."""
 
     has_more = False
+    """Whether the queue has further messages to claim."""
     replayed = False
+    """Whether this is a retry, which returns the batch of an earlier receive again."""
     truncated = False
+    """Whether the size limit of a response ended the batch."""
     were_deferred = False
+    """Whether the messages were deferred, and not active, before the claim."""
     batch_id = b""
+    """Distinguishes this batch from an earlier one that was recorded with the same `attempt_id`."""
 
     def __init__(
         self, messages: Iterable[MessageData] = (), *, queue_id: int = 0, attempt_id: str = ""
@@ -34,8 +30,11 @@ class ClaimedMessages(list[MessageData]):
         self.extend(messages)
         self.queue_id = queue_id
         self.attempt_id = attempt_id
+        """The id by which a retry of this receive is recognized, or "" if the client gave none."""
         self.deleted_messages: list[DeletedMessage] = []
+        """For receive-and-delete, the data that is needed to restore each message."""
         self.visible_at_by_seq: dict[int, int] = {}
+        """When each leased message became claimable, by sequence number."""
 
     def leases(self) -> list[Lease]:
         return [(message.seq_number, message.lock_token) for message in self]
@@ -49,7 +48,16 @@ class ClaimedMessages(list[MessageData]):
             if message.locked_until_ms > now:
                 message.lease_ms = message.locked_until_ms - now
             elif message.locked_until_ms:
-                message.lease_ms, any_expired = 0, True
+                message.lease_ms = 0
+                any_expired = True
         if any_expired:
-            self[:] = [m for m in self if not m.locked_until_ms or m.lease_ms]
+            self[:] = [each for each in self if each.lease_ms or not each.locked_until_ms]
         return self
+
+
+def count_deliveries(claimed: ClaimedMessages) -> OperationSteps[None]:
+    """Yields the engine steps that add these deliveries to the queue's metrics."""
+    yield CountMessageEvent("delivered", claimed.queue_id, len(claimed))
+    redelivered_count = sum([message.delivery_count > 1 for message in claimed])
+    if redelivered_count:
+        yield CountMessageEvent("redelivered", claimed.queue_id, redelivered_count)

@@ -1,16 +1,9 @@
-"""Claims, settles and lists deliveries by message id, for the `/v1` API.
+"""Claims, settles, cancels and redrives a subscription's deliveries, for the `/v1` API.
 
-A *delivery* is the copy of a published message in one subscription's *backing queue*, the queue
-that holds the subscription's messages. A delivery is *live* while it is in that queue. A completed
-or canceled one is *finished*, and may be retained in `mqlite_finished`.
+A delivery is the copy of a published message in the queue that backs a subscription. A claim leases
+it to a subscriber, who then refers to it by its message id and the lease's lock token.
 
-The API identifies a message by a UUID. If the message's own id is not a UUID, the API shows a
-*derived id*, which encodes the sequence number. `decode_row_uuid` decodes a derived id, and returns 0 for
-any other id.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `create_steps()` runs another operation within the current transaction. `is_settlement` marks
-an operation that ends or extends a lease, and `not_idempotent` one that is not safe to run twice.
+The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -20,14 +13,25 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-from mqlite.engine import columns
 from mqlite.engine.catalog import Queue, require_backing_queue, require_queue
 from mqlite.engine.content import ReserveMemory
-from mqlite.engine.ids import decode_row_uuid, encode_row_uuid, is_uuid
-from mqlite.engine.messages import browse, deadletters, receive, settle
+from mqlite.engine.ids import decode_row_uuid
+from mqlite.engine.messages import receive, redriving, settle
 from mqlite.engine.messages.claimed import ClaimedMessages
+from mqlite.engine.messages.delivery_lookup import (
+    HAS_UUID_LENGTH,
+    FoundDelivery,
+    api_message_id as api_message_id,  # MOVED
+    find_delivery_by_seq,
+    require_delivery,
+)
+from mqlite.engine.messages.views.delivery_listing import (  # MOVED
+    DeliveryListEntry as DeliveryListEntry,
+    list_deliveries as list_deliveries,
+    list_failures as list_failures,
+)
 from mqlite.engine.state import failure_history, fifo, removal, retries
-from mqlite.engine.state.fifo import MESSAGE_REF_COLUMNS, MessageRef
+from mqlite.engine.state.fifo import MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -41,46 +45,19 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import Finished, LockLost, MqliteError, NotFound, Paused
-from mqlite.types.messages import Failure, MessageData, OutMessage
 
 MAX_LEASE_MS: Final = 12 * 3600 * 1000
 DEFAULT_ERROR: Final = "delivery negatively acknowledged"
 """The error that is recorded if the subscriber gives none."""
 
-HAS_UUID_LENGTH: Final = "message_id <> '' AND length(message_id) = 36"
-"""The SQL condition that the id has the length of a UUID. Its first term lets the planner use the
-partial index of message ids."""
-MESSAGE_ID_CONDITION: Final = f"message_id = ? AND {HAS_UUID_LENGTH}"
-SELECT_LIVE: Final = Sql.for_update(f"""
-    SELECT seq, state, lock_token, {MESSAGE_REF_COLUMNS} FROM mqlite_messages
-     WHERE {MESSAGE_ID_CONDITION} AND queue_id = ? ORDER BY lock_token IS ? DESC, seq DESC LIMIT 1
-""")
-"""Locks a delivery by message id. Parameters: that id, the queue id and a token. If several
-messages have the id, it prefers the one with that token, and then the latest."""
-SELECT_LIVE_BY_SEQ: Final = Sql.for_update(f"""
-    SELECT seq, state, lock_token, {MESSAGE_REF_COLUMNS} FROM mqlite_messages WHERE seq = ? AND queue_id = ?
-""")
-SELECT_FINISHED: Final = Sql.no_lock(f"""
-    SELECT seq, outcome, lock_token FROM mqlite_finished
-     WHERE {MESSAGE_ID_CONDITION} AND queue_id = ? ORDER BY lock_token IS ? DESC, seq DESC LIMIT 1
-""")
-SELECT_FINISHED_BY_SEQ: Final = Sql.no_lock("""
-    SELECT seq, outcome, lock_token FROM mqlite_finished WHERE seq = ? AND queue_id = ?
-""")
-SELECT_SEQS_BY_ID: Final = Sql.no_lock(f"""
-    SELECT message_id, max(seq) FROM mqlite_messages
-     WHERE message_id IN (SELECT value FROM json_each(?)) AND {HAS_UUID_LENGTH}
-       AND queue_id = ? GROUP BY message_id
-""")
-"""Selects the highest sequence number for each of the given message ids."""
 SELECT_HELD: Final = Sql.for_update(f"""
     SELECT message_id, lock_token, {retries.FAILED_MESSAGE_COLUMNS} FROM mqlite_messages
      WHERE message_id IN (SELECT value FROM json_each(?)) AND {HAS_UUID_LENGTH}
        AND queue_id = ? AND state = 'locked' AND locked_until > ?
 """)
-"""Locks the messages with the given ids that have an unexpired lease. It does not compare their
-tokens. Parameters: the ids, the queue id and the current time."""
-EXTEND: Final = Sql.write(
+"""Locks the rows of the messages that have one of the given ids and an unexpired lease. Parameters:
+the ids, the queue id and the current time."""
+EXTEND_LEASE: Final = Sql.write(
     """
     UPDATE mqlite_messages SET locked_until = min(locked_until + ?, ?)
      WHERE seq = ? AND queue_id = ? AND state = 'locked' AND lock_token = ? AND locked_until > ?
@@ -88,74 +65,14 @@ EXTEND: Final = Sql.write(
     """,
     only_changes_leases=True,
 )
-"""Extends a lease. Parameters: the extension, the latest allowed deadline, the sequence number, the
-queue id, the token and the current time."""
-DEAD_LETTERED_AT_SQL: Final = "CASE WHEN state = 'dead_lettered' THEN dead_lettered_at ELSE 0 END"
-"""SQL for the time at which a message became a dead letter, or 0 if it is not one now."""
-WAITING_STATES: Final = ("active", "scheduled", "deferred")
-"""The states of a message that is neither leased nor a dead letter."""
-SELECT_LISTED: Final = Sql.no_lock(f"""
-    SELECT {columns.PEEK_COLUMNS}, coalesce(lock_token, ''), {DEAD_LETTERED_AT_SQL} FROM mqlite_messages
-     WHERE seq IN (SELECT value FROM json_each(?)) ORDER BY seq DESC
+"""Parameters: the extension, the latest allowed deadline, the sequence number, the queue id, the
+lock token and the current time."""
+SELECT_SEQS_BY_ID: Final = Sql.no_lock(f"""
+    SELECT message_id, max(seq) FROM mqlite_messages
+     WHERE message_id IN (SELECT value FROM json_each(?)) AND {HAS_UUID_LENGTH}
+       AND queue_id = ? GROUP BY message_id
 """)
-
-
-class FoundDelivery(NamedTuple):
-    """A delivery that was looked up. `ref` has its sequence number and its links to other rows. For
-    a finished delivery, `ref` is None and `state` is its outcome."""
-
-    seq: int
-    state: str
-    token: str | None
-    ref: MessageRef | None = None
-
-
-def api_message_id(message: MessageData | OutMessage, seq: int) -> str:
-    """Returns the id under which the API shows and finds a message."""
-    return message.message_id if is_uuid(message.message_id) else encode_row_uuid("message", seq)
-
-
-def _find(queue: Queue, message_id: str, token: str = "") -> OperationSteps[FoundDelivery]:
-    """Finds a message's delivery in this queue. Raises NotFound.
-
-    A plain send, unlike a publish, can give several messages the same id. Among those, this prefers
-    the one that has `token`, and otherwise takes the latest.
-    """
-    if seq := decode_row_uuid("message", message_id):
-        delivery = yield from _find_by_seq(queue, seq)
-    else:
-        delivery = yield from _find_by_id(queue, message_id, token)
-    if delivery is None:
-        raise NotFound(f"queue {queue.name!r} has no delivery of message {message_id!r}")
-    return delivery
-
-
-def _find_by_seq(queue: Queue, seq: int) -> OperationSteps[FoundDelivery | None]:
-    live = _live_from_rows((yield Statement(SELECT_LIVE_BY_SEQ, (seq, queue.id))))
-    return live or _finished_from_rows((yield Statement(SELECT_FINISHED_BY_SEQ, (seq, queue.id))))
-
-
-def _find_by_id(queue: Queue, message_id: str, token: str) -> OperationSteps[FoundDelivery | None]:
-    """Returns the live or finished delivery that has the token. If the token is empty or neither
-    has it, returns the live one, or else the finished one."""
-    live = _live_from_rows((yield Statement(SELECT_LIVE, (message_id, queue.id, token))))
-    if live and token in ("", live.token):
-        return live
-    finished = _finished_from_rows(
-        (yield Statement(SELECT_FINISHED, (message_id, queue.id, token)))
-    )
-    return finished if finished and finished.token == token else (live or finished)
-
-
-def _live_from_rows(rows: Sequence[Row]) -> FoundDelivery | None:
-    if not rows:
-        return None
-    seq, state, token, *ref = rows[0]
-    return FoundDelivery(seq, state, token, MessageRef(*ref))
-
-
-def _finished_from_rows(rows: Sequence[Row]) -> FoundDelivery | None:
-    return FoundDelivery(*rows[0]) if rows else None
+"""Selects the highest sequence number for each of the given message ids."""
 
 
 @operation(try_without_write_lock=True)
@@ -164,21 +81,21 @@ def claim(
     subscription: str,
     limit: int,
     lease_ms: int = 0,
-    reserve: ReserveMemory | None = None,
+    reserve_memory: ReserveMemory | None = None,
 ) -> OperationSteps[ClaimedMessages]:
-    """Claims deliveries for a subscriber. `reserve` is a callback that reserves memory for them, or
-    raises.
+    """Leases deliveries to a subscriber.
 
-    If the subscription or its topic is paused (`is_delivery_paused`), this raises Paused, so that the
-    subscriber does not wait. It also raises NotFound, and any error from `reserve`.
+    If the subscription or its topic is paused, this raises Paused, so that the subscriber does not
+    wait. It also raises NotFound, and any error from `reserve_memory`.
     """
     queue = yield from require_backing_queue(topic, subscription)
     if queue.is_delivery_paused:
         raise Paused(f"{subscription!r} is paused" if queue.paused else f"{topic!r} is paused")
-    claiming = receive.claim(
-        queue.name, limit, lease_ms=lease_ms, reserve_memory=reserve, remote=True
+    queue_claim = receive.claim(
+        queue.name, limit, lease_ms=lease_ms, reserve_memory=reserve_memory, remote=True
     )
-    return (yield from claiming.create_steps())
+    # `create_steps` runs that operation within this transaction.
+    return (yield from queue_claim.create_steps())
 
 
 @operation(is_settlement=True)
@@ -190,7 +107,7 @@ def acknowledge(topic: str, subscription: str, message_id: str, token: str) -> O
 
 
 def _acknowledge(queue: Queue, message_id: str, token: str) -> OperationSteps[None]:
-    delivery = yield from _find(queue, message_id, token)
+    delivery = yield from require_delivery(queue, message_id, token)
     # If this token has already completed the delivery, the call is a retry and does nothing.
     if delivery.state != "completed" or delivery.token != token:
         yield from settle.complete(queue.name, delivery.seq, token).create_steps()
@@ -211,13 +128,13 @@ def _fail(
     queue: Queue, message_id: str, token: str, delay_ms: int | None, error: str
 ) -> OperationSteps[int | None]:
     now: int = yield GET_TIME
-    row = yield from _lock_held(queue, message_id, token, now)
-    error_text = (yield from failure_history.truncate_to_fit_disk(error)) or DEFAULT_ERROR
-    [due] = yield from retries.retry_or_dead_letter(
-        queue, [row], now, delay_ms=delay_ms, visible_at=now, error=error_text
+    row = yield from _lock_leased_row(queue, message_id, token, now)
+    error_text = yield from failure_history.truncate_to_fit_disk(error)
+    [retry_at] = yield from retries.retry_or_dead_letter(
+        queue, [row], now, delay_ms=delay_ms, visible_at=now, error=error_text or DEFAULT_ERROR
     )
     yield CountMessageEvent("abandoned", queue.id)
-    return due
+    return retry_at
 
 
 @operation(is_settlement=True, not_idempotent=True)
@@ -229,28 +146,12 @@ def snooze(
     the result is None. Raises NotFound, LockLost."""
     queue = yield from require_backing_queue(topic, subscription)
     now: int = yield GET_TIME
-    row = yield from _lock_held(queue, message_id, token, now)
-    [due] = yield from retries.retry_or_dead_letter(
+    row = yield from _lock_leased_row(queue, message_id, token, now)
+    [retry_at] = yield from retries.retry_or_dead_letter(
         queue, [row], now, delay_ms=delay_ms, visible_at=now, snooze=True
     )
     yield CountMessageEvent("snoozed", queue.id)
-    return due
-
-
-def _lock_held(queue: Queue, message_id: str, token: str, now: int) -> OperationSteps[Row]:
-    """Locks the row of the message on which `token` has an unexpired lease, and returns its
-    `retries.FAILED_MESSAGE_COLUMNS`. Raises NotFound, LockLost."""
-    delivery = yield from _find(queue, message_id, token)
-    rows = yield Statement(settle.SELECT_LEASED, (delivery.seq, queue.id, token, now))
-    if not rows:
-        raise _lease_lost(message_id)
-    row: Row = rows[0]
-    return row
-
-
-def _lease_lost(message_id: str) -> LockLost:
-    # The API calls a lock token a "receipt".
-    return LockLost(f"the receipt does not hold a live lease on message {message_id!r}")
+    return retry_at
 
 
 @operation(is_settlement=True, not_idempotent=True)
@@ -260,18 +161,32 @@ def extend(
     """Extends a lease by `extension_ms`, or by the queue's lock duration if that is 0. Returns the
     new deadline, which is at most twelve hours from now. Raises NotFound, LockLost."""
     queue = yield from require_backing_queue(topic, subscription)
-    delivery = yield from _find(queue, message_id, token)
+    delivery = yield from require_delivery(queue, message_id, token)
     now: int = yield GET_TIME
-    extension = extension_ms or queue.config.lock_duration_ms
+    extension_ms = extension_ms or queue.config.lock_duration_ms
     latest_deadline = now + MAX_LEASE_MS
-    rows = yield FinalStatement(
-        Statement(EXTEND, (extension, latest_deadline, delivery.seq, queue.id, token, now))
-    )
+    parameters = (extension_ms, latest_deadline, delivery.seq, queue.id, token, now)
+    rows = yield FinalStatement(Statement(EXTEND_LEASE, parameters))
     if not rows:
-        raise _lease_lost(message_id)
-    until: int = rows[0][0]
-    yield WorkDue(LEASE_EXPIRY_DUE, until)
-    return until
+        raise _lease_lost_error(message_id)
+    deadline: int = rows[0][0]
+    yield WorkDue(LEASE_EXPIRY_DUE, deadline)
+    return deadline
+
+
+def _lock_leased_row(queue: Queue, message_id: str, token: str, now: int) -> OperationSteps[Row]:
+    """Locks the row of the message on which `token` has a valid lease, and returns its
+    `retries.FAILED_MESSAGE_COLUMNS`. Raises NotFound, LockLost."""
+    delivery = yield from require_delivery(queue, message_id, token)
+    rows: list[Row] = yield Statement(settle.SELECT_LEASED, (delivery.seq, queue.id, token, now))
+    if not rows:
+        raise _lease_lost_error(message_id)
+    return rows[0]
+
+
+def _lease_lost_error(message_id: str) -> LockLost:
+    # The API calls a lock token a "receipt".
+    return LockLost(f"the receipt does not hold a live lease on message {message_id!r}")
 
 
 class SettlementItem(NamedTuple):
@@ -291,33 +206,20 @@ def acknowledge_batch(
     NotFound if the subscription does not exist."""
     queue = yield from require_backing_queue(topic, subscription)
     now: int = yield GET_TIME
-    held = yield from _lock_all_held(queue, items, now)
-    if held:
-        refs = [fifo.message_ref_from_row(row) for row in held.values()]
+    leased_rows = yield from _lock_leased_rows(queue, items, now)
+    if leased_rows:
+        refs = [fifo.message_ref_from_row(row) for row in leased_rows.values()]
         yield from removal.finish_messages(queue, refs, "completed")
-        yield CountMessageEvent("completed", queue.id, len(held))
-    # The remaining items take the slow path, which recognizes retries and finds derived ids.
+        yield CountMessageEvent("completed", queue.id, len(leased_rows))
     results: list[MqliteError | None] = []
     for item in items:
         try:
-            if (item.message_id, item.token) not in held:
+            if (item.message_id, item.token) not in leased_rows:
                 yield from _acknowledge(queue, item.message_id, item.token)
             results.append(None)
-        except (NotFound, LockLost) as refusal:
-            results.append(refusal)
+        except (NotFound, LockLost) as error:
+            results.append(error)
     return results
-
-
-def _lock_all_held(
-    queue: Queue, items: Sequence[SettlementItem], now: int
-) -> OperationSteps[dict[Row, Row]]:
-    """Locks and returns the messages on which the items' tokens have an unexpired lease. The result
-    maps each pair of message id and token to the message's `retries.FAILED_MESSAGE_COLUMNS`. Items with a derived
-    id are not found."""
-    requested = {(item.message_id, item.token) for item in items}
-    ids = json.dumps([item.message_id for item in items])
-    rows = yield Statement(SELECT_HELD, (ids, queue.id, now))
-    return {row[:2]: row[2:] for row in rows if row[:2] in requested}
 
 
 @operation(is_settlement=True, not_idempotent=True)
@@ -328,34 +230,55 @@ def fail_batch(
     Raises NotFound if the subscription does not exist."""
     queue = yield from require_backing_queue(topic, subscription)
     now: int = yield GET_TIME
-    held = yield from _lock_all_held(queue, items, now)
-    results: list[int | MqliteError | None] = [None] * len(items)
-    # Items with the same delay and error are failed together. Items that `_lock_all_held` did not
-    # find are tried one by one.
-    by_options: dict[tuple[int | None, str], dict[int, Row]] = defaultdict(dict)
+    leased_rows = yield from _lock_leased_rows(queue, items, now)
+    # Items with the same delay and error are failed together. Each group maps the indexes of its
+    # items to their rows.
+    groups: dict[tuple[int | None, str], dict[int, Row]] = defaultdict(dict)
     unmatched_indexes: list[int] = []
     for index, item in enumerate(items):
-        row = held.pop((item.message_id, item.token), None)
+        row = leased_rows.pop((item.message_id, item.token), None)
         if row is None:
             unmatched_indexes.append(index)
         else:
-            error_text = (
-                yield from failure_history.truncate_to_fit_disk(item.error)
-            ) or DEFAULT_ERROR
-            by_options[item.delay_ms, error_text][index] = row
-    for (delay_ms, error_text), rows in by_options.items():
+            error_text = yield from failure_history.truncate_to_fit_disk(item.error)
+            groups[item.delay_ms, error_text or DEFAULT_ERROR][index] = row
+
+    results: list[int | MqliteError | None] = [None] * len(items)
+    for (delay_ms, error_text), row_by_index in groups.items():
+        rows = [*row_by_index.values()]
         retry_times = yield from retries.retry_or_dead_letter(
-            queue, [*rows.values()], now, delay_ms=delay_ms, visible_at=now, error=error_text
+            queue, rows, now, delay_ms=delay_ms, visible_at=now, error=error_text
         )
         yield CountMessageEvent("abandoned", queue.id, len(rows))
-        for index, retry_at in zip(rows, retry_times, strict=True):
+        for index, retry_at in zip(row_by_index, retry_times, strict=True):
             results[index] = retry_at
     for index in unmatched_indexes:
+        message_id, token, delay_ms, error_text = items[index]
         try:
-            results[index] = yield from _fail(queue, *items[index])
-        except (NotFound, LockLost) as refusal:
-            results[index] = refusal
+            results[index] = yield from _fail(queue, message_id, token, delay_ms, error_text)
+        except (NotFound, LockLost) as error:
+            results[index] = error
     return results
+
+
+def _lock_leased_rows(
+    queue: Queue, items: Sequence[SettlementItem], now: int
+) -> OperationSteps[dict[tuple[str, str], Row]]:
+    """Like `_lock_leased_row` for a batch, in one statement. Returns the rows by message id and
+    token.
+
+    It misses an item whose lease has ended, or whose id is a UUID that the API derived from the
+    sequence number. The calling code must handle those items one by one.
+    """
+    requested = {(item.message_id, item.token) for item in items}
+    message_ids = json.dumps([item.message_id for item in items])
+    rows = yield Statement(SELECT_HELD, (message_ids, queue.id, now))
+    leased_rows = {}
+    for row in rows:
+        id_and_token, message_columns = row[:2], row[2:]
+        if id_and_token in requested:
+            leased_rows[id_and_token] = message_columns
+    return leased_rows
 
 
 @operation()
@@ -365,13 +288,11 @@ def cancel(
     """Cancels an unfinished delivery, even a leased one. If a `token` is given, it must hold the
     lease. Canceling again has no effect. Raises NotFound, Finished, LockLost."""
     queue = yield from require_backing_queue(topic, subscription)
-    delivery = yield from _find(queue, message_id, token)
-    # Check the token only if the delivery can still be canceled. `_cancel_found` handles finished
-    # deliveries and dead letters.
-    if token and delivery.ref is not None and delivery.state != "dead_lettered":
+    delivery = yield from require_delivery(queue, message_id, token)
+    if token and not delivery.is_finished and delivery.state != "dead_lettered":
         now: int = yield GET_TIME
-        yield from _lock_held(queue, message_id, token, now)
-    yield from _cancel_found(queue, delivery, reason)
+        yield from _lock_leased_row(queue, message_id, token, now)  # raises for a wrong token
+    yield from _cancel(queue, delivery, reason)
 
 
 @operation()
@@ -379,91 +300,44 @@ def cancel_by_number(queue_name: str, seq: int, reason: str) -> OperationSteps[N
     """Like `cancel`, for a message of any queue, given by sequence number. Raises NotFound,
     Finished."""
     queue = yield from require_queue(queue_name)
-    delivery = yield from _find_by_seq(queue, seq)
+    delivery = yield from find_delivery_by_seq(queue, seq)
     if delivery is None:
         raise NotFound(f"queue {queue_name!r} has no message {seq}")
-    yield from _cancel_found(queue, delivery, reason)
+    yield from _cancel(queue, delivery, reason)
 
 
-def _cancel_found(queue: Queue, delivery: FoundDelivery, reason: str) -> OperationSteps[None]:
+def _cancel(queue: Queue, delivery: FoundDelivery, reason: str) -> OperationSteps[None]:
     if delivery.state == "canceled":
         return
+    # A delivery without a `ref` has left the queue.
     if delivery.ref is None or delivery.state == "dead_lettered":
         raise Finished(f"message {delivery.seq} of queue {queue.name!r} is {delivery.state}")
     yield from cancel_unfinished_message(queue, delivery.ref, reason)
 
 
 def cancel_unfinished_message(queue: Queue, ref: MessageRef, reason: str) -> OperationSteps[None]:
-    """Cancels a message that the calling code has found to be neither finished nor a dead letter."""
-    yield from removal.finish_messages(
-        queue, [ref], "canceled", (yield from failure_history.truncate_to_fit_disk(reason))
-    )
+    """Cancels a message that is known to be neither finished nor a dead letter."""
+    stored_reason = yield from failure_history.truncate_to_fit_disk(reason)
+    yield from removal.finish_messages(queue, [ref], "canceled", stored_reason)
     yield CountMessageEvent("canceled", queue.id)
-
-
-class DeliveryListEntry(NamedTuple):
-    """A delivery in a listing. `token` is empty unless it is leased."""
-
-    message: MessageData
-    token: str
-    dead_lettered_at: int
-
-
-@operation(read_only=True)
-def list_deliveries(
-    topic: str,
-    subscription: str,
-    *,
-    dead: bool,
-    before: int,
-    limit: int,
-    reserve: ReserveMemory | None = None,
-) -> OperationSteps[tuple[list[DeliveryListEntry], bool]]:
-    """Returns a page of deliveries, newest first, and whether more follow. It lists dead letters if
-    `dead` is set, and otherwise waiting and leased deliveries. Only sequence numbers below `before`
-    are listed.
-
-    A page ends at 32 MiB. Raises NotFound, and any error from `reserve`.
-    """
-    queue = yield from require_backing_queue(topic, subscription)
-    ranges = fifo.index_ranges(("dead_lettered",) if dead else (*WAITING_STATES, "locked"))
-    sources = [(range_name, "") for range_name in ranges]
-    seqs = yield from browse.find_seqs(queue, sources, before - 1, limit + 1, newest_first=True)
-    rows, count = yield from browse.read_page(SELECT_LISTED, seqs[:limit], reserve)
-    deliveries = [
-        DeliveryListEntry(columns.message_from_row(row), *row[columns.MESSAGE_COLUMN_COUNT :])
-        for row in rows
-    ]
-    return deliveries, count < len(seqs)
 
 
 @operation()
 def redrive(
     topic: str, subscription: str, message_ids: Iterable[str]
 ) -> OperationSteps[list[bool]]:
-    """Redrives dead letters, and returns for each id whether it was redriven. A repeated id is True
-    only the first time. Raises NotFound if the subscription does not exist."""
+    """Makes dead letters active again, and returns for each id whether it was redriven. A repeated
+    id is True only the first time. Raises NotFound if the subscription does not exist."""
     queue = yield from require_backing_queue(topic, subscription)
     ids = [*message_ids]
-    seq_by_id: dict[str, int] = dict(
-        (yield Statement(SELECT_SEQS_BY_ID, (json.dumps(ids), queue.id)))
-    )
-    # An unknown id gets the sequence number 0, which no message has.
+    rows = yield Statement(SELECT_SEQS_BY_ID, (json.dumps(ids), queue.id))
+    seq_by_id: dict[str, int] = dict(rows)
+    # An id either encodes the sequence number, or is the message's own id. An unknown id gets the
+    # number 0, which no message has.
     seqs = [decode_row_uuid("message", id_) or seq_by_id.get(id_, 0) for id_ in ids]
-    revived = yield from deadletters.redrive_messages(queue, set(seqs))
+    redriven_seqs = yield from redriving.redrive_messages(queue, set(seqs))
     results: list[bool] = []
     for seq in seqs:
-        results.append(seq in revived)
-        revived.discard(seq)
+        results.append(seq in redriven_seqs)
+        redriven_seqs.discard(seq)
     return results
-
-
-@operation(read_only=True)
-def list_failures(
-    topic: str, subscription: str, message_id: str, before: int, limit: int
-) -> OperationSteps[tuple[int, list[Failure]]]:
-    """Returns the backing queue's id, and the delivery's failures with ids below `before`, newest
-    first. Raises NotFound."""
-    queue = yield from require_backing_queue(topic, subscription)
-    delivery = yield from _find(queue, message_id)
-    return queue.id, (yield from failure_history.read_failures(delivery.seq, before, limit))

@@ -1,15 +1,10 @@
-"""Finds the steps that a job's failure canceled, so that a redrive can report them or a retry can
-restore them.
+"""Finds the dependents that a job's failure canceled, for a redrive or a retry of that job.
 
-A *step* is a job that was enqueued to run after other jobs, its *predecessors*; it is their
-*follower*. A *workflow* is a set of jobs that are connected in this way. A *redrive* makes a failed
-job's dead letter active again, but leaves the job's steps canceled. A *retry* also restores them.
-For that purpose, `state/canceled_steps.py` *keeps* the message of a canceled step in
-`mqlite_finished`, under the queue id 0.
+A dependent is a job that was enqueued to run after other jobs, its predecessors. Jobs that are
+connected in this way form a workflow. A *redrive* runs a failed job again, but leaves its
+dependents canceled. A *retry* also restores them, from the messages that the cancellation has kept.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. (Their type, `OperationSteps`, is unrelated to the jobs that are called steps.) In SQL,
-no-ops such as `+ 0` and `|| ''` keep the planner from choosing a worse index.
+The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -24,152 +19,197 @@ import msgspec
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement
 
-_CANCELED_BY_ANOTHER: Final = "it comes after job "
-"""How the error of a step begins if a predecessor's end canceled it."""
-_CANCELED_STEPS: Final = """
+# In this SQL, no-ops such as `+ 0` and `|| ''` keep the planner from choosing a worse index.
+
+_DEPENDENT_ERROR_PREFIX: Final = "it comes after job "
+"""How a job's error begins if it was canceled because of a predecessor."""
+_IS_CANCELED_IN_WORKFLOWS: Final = """
     j.workflow IN (SELECT value FROM json_each(?)) AND j.followed + j.step > 0
     AND j.phase || '' = 'canceled'
 """
 """The SQL condition that the job `j` is canceled and belongs to one of the given workflows.
-`followed + step > 0` means that the job has a follower or a predecessor. The index of workflows
-covers only such jobs, so the planner needs this term to use it."""
-_kept_column: Final = (
-    "(SELECT f.{} FROM mqlite_finished AS f WHERE f.seq = j.seq AND f.queue_id + 0 = 0)".format
-)
-"""Returns SQL for a column of the kept message of the job `j`, which is NULL if none is kept."""
+
+`followed` is positive if the job has a dependent, and `step` (its depth) if it has a predecessor.
+The index of workflows covers only such jobs, so the planner needs that sum to use the index.
+"""
+
+
+def _kept_message_sql(column: str) -> str:
+    """Returns SQL for a column of the kept message of the job `j`, or NULL if none is kept. Kept
+    messages are the rows of `mqlite_finished` with the reserved queue id 0."""
+    return (
+        f"(SELECT f.{column} FROM mqlite_finished AS f WHERE f.seq = j.seq AND f.queue_id + 0 = 0)"
+    )
+
 
 SELECT_WORKFLOWS: Final = Sql.no_lock("""
     SELECT workflow FROM mqlite_jobs AS j WHERE job_id IN (SELECT value FROM json_each(?)) AND (
         phase = 'canceled' OR (
             SELECT d.job_id FROM mqlite_dependencies AS d WHERE d.after_id = j.job_id LIMIT 1) IS NOT NULL)
 """)
-"""Selects the workflow of each given job that is canceled or has a follower."""
-SELECT_STEPS: Final = Sql.no_lock(f"""
+"""Selects the workflow of each given job that is canceled or has a dependent."""
+SELECT_CANCELED_DEPENDENTS: Final = Sql.no_lock(f"""
     SELECT j.step, j.seq, j.job_id, j.queue_id, j.if_failed, j.limit_key, j.former_key,
-           coalesce({_kept_column("group_id")}, ''), {_kept_column("redriven_after")}
+           coalesce({_kept_message_sql("group_id")}, ''), {_kept_message_sql("redriven_after")}
       FROM mqlite_jobs AS j
-     WHERE {_CANCELED_STEPS} AND ({_kept_column("seq")} IS NOT NULL
-            OR (j.attempts = 0 AND j.error LIKE '{_CANCELED_BY_ANOTHER}%'))
+     WHERE {_IS_CANCELED_IN_WORKFLOWS} AND ({_kept_message_sql("seq")} IS NOT NULL
+            OR (j.attempts = 0 AND j.error LIKE '{_DEPENDENT_ERROR_PREFIX}%'))
 """)
-"""Selects the canceled steps of these workflows, as the fields of `CanceledDependent`. It also finds the
-steps that version 0.2 canceled, whose messages were not kept."""
+"""Selects the fields of `CanceledDependent` for the given workflows. Version 0.2 kept no messages,
+so the dependents that it canceled are recognized by their error."""
 SELECT_PREDECESSORS: Final = Sql.no_lock(f"""
     SELECT j.job_id, d.after_id FROM mqlite_jobs AS j
-     CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id WHERE {_CANCELED_STEPS}
+     CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id WHERE {_IS_CANCELED_IN_WORKFLOWS}
 """)
-"""Selects a pair of ids for each canceled job of these workflows and each of its predecessors."""
+"""Selects the id of each canceled job of the given workflows, with that of each predecessor."""
 SELECT_REPLACED: Final = Sql.no_lock(f"""
     SELECT j.job_id FROM mqlite_jobs AS j WHERE j.seq IN (SELECT value FROM json_each(?)) AND (
         SELECT n.seq FROM mqlite_dependencies AS d
          CROSS JOIN mqlite_dependencies AS e ON e.after_id = d.after_id
          CROSS JOIN mqlite_jobs AS n ON n.job_id = e.job_id
-         WHERE d.job_id = j.job_id AND n.seq + 0 > {_kept_column("redriven_after")}
+         WHERE d.job_id = j.job_id AND n.seq + 0 > {_kept_message_sql("redriven_after")}
            AND n.queue_id + 0 = j.queue_id AND n.subject = j.subject AND n.if_failed = j.if_failed
          LIMIT 1) IS NOT NULL
 """)
-"""Selects each given step `j` that the application has replaced by a job `n`. That job was enqueued
-after the redrive, has the same queue and task, and shares a predecessor with `j`. `d` and `e` are
-the links from `j` and from `n` to that predecessor."""
+"""Selects the given dependents for which the application has enqueued a replacement.
+
+- `j` is the canceled dependent.
+- `n` is the new job. It was enqueued after the redrive, with the same queue and task as `j`.
+- `d` links `j` to a predecessor, and `e` links `n` to the same predecessor.
+"""
 MARK_LEFT_CANCELED: Final = Sql.write("""
     UPDATE mqlite_finished SET redriven_after = (SELECT max(seq) FROM mqlite_jobs WHERE seq > 0)
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id + 0 = 0
 """)
-"""Records that a redrive has left these steps canceled; see `CanceledDependent.last_seq_at_redrive`."""
+"""Sets `CanceledDependent.last_seq_at_redrive` for the given dependents."""
 
 
 class RestoreOutcome(NamedTuple):
-    """The ids of the canceled steps that a retry has restored, and of those that stay canceled."""
+    """The ids of the canceled dependents that were restored, and of those that stay canceled."""
 
     restored: list[str]
     still_canceled: list[str]
 
 
 class CanceledDependent(msgspec.Struct):
-    """A step that was canceled because a job before it did not complete."""
+    """A job that was canceled because a job before it did not complete."""
 
     depth: int
+    """Its level in the workflow, which is higher than that of its predecessors."""
     seq: int
     """The sequence number of its message, which is also the key of the job's row."""
     id: str
     queue_id: int
     is_failure_handler: int
-    """1 for a failure handler, which runs only if a predecessor failed."""
+    """1 if the job runs only when a predecessor fails, otherwise 0."""
     limit_key: str
+    """The key of its concurrency or rate limit."""
     former_key: str
-    """The unique key that the step held before it was canceled."""
+    """The unique key that the job held before it was canceled."""
     group_id: str
     last_seq_at_redrive: int | None
-    """One of:
-
-    - None: the step's message is not kept.
-    - 0: the message is kept, and no redrive has left the step canceled yet.
-    - Otherwise, the highest sequence number of any job when a redrive left the step canceled. A job
-      with a higher number was enqueued after that redrive.
-    """
+    """The highest sequence number of any job when a redrive left this one canceled. A job with a
+    higher number was enqueued after that redrive. The value is 0 before any redrive, and None if
+    the message is not kept."""
     predecessor_ids: list[str] = []
-    """The ids of its predecessors."""
     is_replaced: bool = False
-    """Whether the application has enqueued this step, or a step before it, again since that
-    redrive."""
+    """Whether the application has enqueued this job, or one before it, again since that redrive."""
 
     @property
     def message_is_kept(self) -> bool:
         return self.last_seq_at_redrive is not None
 
     @property
+    def was_left_canceled(self) -> bool:
+        """Whether an earlier redrive has left this job canceled."""
+        return bool(self.last_seq_at_redrive)
+
+    @property
     def leaves_work_undone(self) -> bool:
-        """Whether leaving this step canceled leaves work undone. That is not so for a failure
-        handler or a replaced step."""
+        """Whether work is lost if this job stays canceled."""
         return not (self.is_failure_handler or self.is_replaced)
 
 
-def find_canceled_dependents(ids: Collection[str]) -> OperationSteps[list[CanceledDependent]]:
-    """Returns the canceled steps among these jobs and their descendants, each after its
-    predecessors. It reads whole workflows, because one statement per level would make long chains
-    slow."""
-    rows = (yield Statement(SELECT_WORKFLOWS, (json.dumps([*ids]),))) if ids else []
-    if not rows:
+def find_canceled_dependents(job_ids: Collection[str]) -> OperationSteps[list[CanceledDependent]]:
+    """Returns the canceled dependents among these jobs and the jobs after them. Each comes after
+    its predecessors in the list."""
+    candidates = yield from _load_canceled_in_workflows(job_ids)
+    dependents = _reachable_from(job_ids, candidates)
+    yield from _detect_replacements(dependents, job_ids)
+    return dependents
+
+
+def _load_canceled_in_workflows(
+    job_ids: Collection[str],
+) -> OperationSteps[list[CanceledDependent]]:
+    """Reads all canceled dependents in the workflows of these jobs, sorted by depth. Reading only
+    the needed ones would take a statement for each level, which makes long chains slow."""
+    if not job_ids:
         return []
-    workflows = json.dumps([*{workflow for (workflow,) in rows}])
-    rows, links = yield (
-        Statement(SELECT_STEPS, (workflows,)),
+    workflow_rows = yield Statement(SELECT_WORKFLOWS, (json.dumps([*job_ids]),))
+    if not workflow_rows:
+        return []
+    workflows = json.dumps([*{workflow for (workflow,) in workflow_rows}])
+    dependent_rows, links = yield (
+        Statement(SELECT_CANCELED_DEPENDENTS, (workflows,)),
         Statement(SELECT_PREDECESSORS, (workflows,)),
     )
-    # A row begins with the step's depth, so sorting puts each step after its predecessors.
-    steps = {step.id: step for step in (CanceledDependent(*row) for row in sorted(rows))}
-    followers: dict[str, list[str]] = defaultdict(list)
-    for id_, predecessor in links:
-        if id_ in steps:
-            steps[id_].predecessor_ids.append(predecessor)
-            followers[predecessor].append(id_)
-    # Collect the given jobs, and all canceled steps that follow them directly or indirectly.
-    reached, pending = set(), [*ids]
-    while pending:
-        reached.add(id_ := pending.pop())
-        pending += followers.pop(id_, ())
-    descendants = [step for step in steps.values() if step.id in reached]
-    # A step counts as replaced if it, or a step before it, was enqueued again after a redrive.
-    if left_canceled := [
-        step.seq for step in descendants if step.last_seq_at_redrive and step.id not in ids
-    ]:
-        replaced = {
-            id_ for (id_,) in (yield Statement(SELECT_REPLACED, (json.dumps(left_canceled),)))
-        }
-        for step in descendants:
-            if step.id in replaced or not replaced.isdisjoint(step.predecessor_ids):
-                step.is_replaced = True
-                replaced.add(step.id)
-    return descendants
+    # Each row begins with the depth.
+    dependents = [CanceledDependent(*row) for row in sorted(dependent_rows)]
+    by_id = {dependent.id: dependent for dependent in dependents}
+    for job_id, predecessor_id in links:
+        if job_id in by_id:
+            by_id[job_id].predecessor_ids.append(predecessor_id)
+    return list(by_id.values())
+
+
+def _reachable_from(
+    job_ids: Collection[str], candidates: list[CanceledDependent]
+) -> list[CanceledDependent]:
+    """Returns the candidates that are among these jobs, or depend on them at any depth."""
+    dependent_ids_by_job: dict[str, list[str]] = defaultdict(list)
+    for candidate in candidates:
+        for predecessor_id in candidate.predecessor_ids:
+            dependent_ids_by_job[predecessor_id].append(candidate.id)
+    reached_ids = set()
+    pending_ids = [*job_ids]
+    while pending_ids:
+        job_id = pending_ids.pop()
+        reached_ids.add(job_id)
+        pending_ids += dependent_ids_by_job.pop(job_id, ())
+    return [candidate for candidate in candidates if candidate.id in reached_ids]
+
+
+def _detect_replacements(
+    dependents: list[CanceledDependent], requested_ids: Collection[str]
+) -> OperationSteps[None]:
+    """Sets `is_replaced` on each dependent that has a replacement, and on the dependents after it.
+    It does not look for replacements of the jobs that the request itself names."""
+    seqs = [
+        each.seq for each in dependents if each.was_left_canceled and each.id not in requested_ids
+    ]
+    if not seqs:
+        return
+    rows = yield Statement(SELECT_REPLACED, (json.dumps(seqs),))
+    replaced_ids = {job_id for (job_id,) in rows}
+    for dependent in dependents:
+        follows_replaced_job = not replaced_ids.isdisjoint(dependent.predecessor_ids)
+        if dependent.id in replaced_ids or follows_replaced_job:
+            dependent.is_replaced = True
+            replaced_ids.add(dependent.id)
 
 
 def mark_dependents_left_canceled(
-    ids: Collection[str], *, dry_run: bool = False
+    job_ids: Collection[str], *, dry_run: bool = False
 ) -> OperationSteps[RestoreOutcome]:
-    """Returns the steps that stay canceled when these jobs are redriven without their dependents.
-    Unless this is a dry run, it marks them, so that a later retry can detect whether the
-    application has enqueued replacements."""
-    steps = [step for step in (yield from find_canceled_dependents(ids)) if step.id not in ids]
-    unmarked = [step.seq for step in steps if step.last_seq_at_redrive == 0]
-    if unmarked and not dry_run:
-        yield ExecuteMany(MARK_LEFT_CANCELED, [(json.dumps(unmarked),)])
-    return RestoreOutcome([], [step.id for step in steps if step.leaves_work_undone])
+    """Returns the dependents that stay canceled when these jobs are redriven. Unless this is a dry
+    run, it marks them, so that a later retry can detect replacements that were enqueued since."""
+    found = yield from find_canceled_dependents(job_ids)
+    dependents = [each for each in found if each.id not in job_ids]
+    unmarked_seqs = [
+        each.seq for each in dependents if each.message_is_kept and not each.was_left_canceled
+    ]
+    if unmarked_seqs and not dry_run:
+        yield ExecuteMany(MARK_LEFT_CANCELED, [(json.dumps(unmarked_seqs),)])
+    still_canceled = [each.id for each in dependents if each.leaves_work_undone]
+    return RestoreOutcome(restored=[], still_canceled=still_canceled)

@@ -1,7 +1,9 @@
-"""Stores the results of jobs whose messages are being completed.
+"""Stores the return values of jobs whose messages are being completed.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
+A short result travels in a JSON parameter of the statement that ends the jobs. This module writes
+the long ones with a separate statement, and checks that the disk has space for them.
+
+The generator yields steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -16,10 +18,9 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, HasDiskSpace, OperationSteps, Statement
 from mqlite.errors import Unavailable
 
-_SHORT_RESULT_BYTES: Final = 256
-"""Results up to this size are written by `job_state.END_JOBS`, the statement that ends the jobs. That
-statement gets all results in one JSON parameter, which SQLite searches once for every job. Long
-results would make this slow."""
+_MAX_EMBEDDED_BYTES: Final = 256
+"""The size limit of a result in the JSON parameter. SQLite searches that parameter once for every
+job, so long results would make the statement slow."""
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 
 STORE_RESULT: Final = Sql.write("UPDATE mqlite_jobs SET result = ? WHERE seq = ? AND forget_at = 0")
@@ -33,32 +34,37 @@ them."""
 
 
 def can_embed_in_json(result: bytes) -> bool:
-    """Whether the result can be embedded in a JSON parameter. It must be ASCII, which PostgreSQL
-    can parse in every database encoding."""
-    return len(result) <= _SHORT_RESULT_BYTES and result.isascii()
+    """Whether the result counts as short. It must also be ASCII, which PostgreSQL can parse in
+    every database encoding."""
+    return len(result) <= _MAX_EMBEDDED_BYTES and result.isascii()
 
 
 def store_long_results(
     results: Sequence[tuple[bytes, MessageRef]],
 ) -> OperationSteps[dict[int, str]]:
-    """Stores the long results, and returns the short ones by sequence number. The calling code
-    passes the short ones to `job_state.end_jobs_and_update_followers`, which updates the jobs' rows anyway.
+    """Stores the long results. Returns the short ones by sequence number, for the calling code to
+    pass to the statement that ends the jobs.
 
     Raises Unavailable if the disk is nearly full, and the results need more space than deleting
     their messages frees. The last free space is reserved, so that consumers can still settle
     messages.
     """
-    rows = [(result, ref.seq) for result, ref in results if ref.job_id]
-    # Each settlement may store `MAX_BYTES_ON_FULL_DISK` even on a full disk, so only the excess needs space.
-    growth = sum(len(result) - MAX_BYTES_ON_FULL_DISK for result, _ in rows)
-    if growth > 0 and not (yield HasDiskSpace(growth)):
-        [(freed,)] = yield Statement(SELECT_FREED_BYTES, (json.dumps([seq for _, seq in rows]),))
-        if growth > freed:
+    results_and_seqs = [(result, ref.seq) for result, ref in results if ref.job_id]
+    # Each settlement may store a few bytes even on a full disk, so only the excess needs space.
+    needed_bytes = sum(len(result) - MAX_BYTES_ON_FULL_DISK for result, _ in results_and_seqs)
+    if needed_bytes > 0 and not (yield HasDiskSpace(needed_bytes)):
+        [(freed_bytes,)] = yield Statement(
+            SELECT_FREED_BYTES, (json.dumps([seq for _, seq in results_and_seqs]),)
+        )
+        if needed_bytes > freed_bytes:
             raise Unavailable(
                 "the disk is full; there is no space for a result that is larger than its message",
                 reason="disk_full",
             )
-    short_results = {seq: data.decode() for data, seq in rows if can_embed_in_json(data)}
-    if len(short_results) < len(rows):
-        yield ExecuteMany(STORE_RESULT, [row for row in rows if row[1] not in short_results])
+    short_results = {
+        seq: data.decode() for data, seq in results_and_seqs if can_embed_in_json(data)
+    }
+    if len(short_results) < len(results_and_seqs):
+        long_results = [(data, seq) for data, seq in results_and_seqs if seq not in short_results]
+        yield ExecuteMany(STORE_RESULT, long_results)
     return short_results

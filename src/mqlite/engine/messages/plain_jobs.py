@@ -1,13 +1,9 @@
 """A fast path that completes plain jobs, with a single statement on PostgreSQL.
 
-A job is *plain* if completing it affects only its own row and its message. So the job has no
-concurrency or rate limit, no other job waits for it, and it has never been suspended to wait for
-something. Its message has no FIFO group (`line`), separately stored body (`payload_id`) or earlier
-failure.
+A job is *plain* if completing it affects only its own row and its message. `settle_batch.py` tries
+this first, and completes all other jobs by its general path.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `FinalStatement` marks the final statement, so that the store can commit with it. In SQL,
-no-ops such as `+ 0` and `|| ''` keep the planner from choosing a worse index.
+The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -31,24 +27,36 @@ from mqlite.engine.steps import (
 from mqlite.types.activity import AttemptReport
 from mqlite.types.messages import Lease
 
-_PLAIN_JOB: Final = """
+# The SQL below forms one statement, `COMPLETE`. Its parameters are:
+#
+#   ?1  a JSON object with an entry for each lease: {seq: [lock token, result, attempt summary]}
+#   ?2  the queue id
+#   ?3  the current time
+#   ?4  1 if jobs that are set to keep their arguments may do so, or -1 if disk space is low
+#
+# No-ops such as `+ 0` and `|| ''` keep the planner from choosing a worse index.
+
+_IS_PLAIN_JOB: Final = """
     forget_at + 0 = 0 AND limit_key || '' = '' AND followed + awaited + parked_in = 0
 """
-"""The SQL condition that a job is unfinished (`forget_at` is 0) and plain. The sum is 0 only if no
-job is to run after this one (`followed`), no parent job waits for it (`awaited`), and it has never
-been suspended (`parked_in`)."""
-_PLAIN_MESSAGE: Final = f"""
+"""The SQL condition that a job is unfinished and plain. Each of these columns must be 0 or empty:
+
+- `forget_at`: when a finished job is to be deleted.
+- `limit_key`: the job's concurrency or rate limit.
+- `followed`: another job is to run after this one.
+- `awaited`: a parent job waits for it.
+- `parked_in`: it has been suspended to wait for something.
+"""
+_IS_PLAIN_MESSAGE: Final = f"""
     m.queue_id = ?2 AND m.state || '' = 'locked' AND {lease_is_live_sql("?3", "m.")}
     AND m.line IS NULL AND m.payload_id IS NULL AND m.failure_count = 0 AND m.dead_lettered_at = 0
 """
-"""The SQL condition that the message `m` is plain and has a live lease in the queue."""
-_PG_ENTRY_ELEMENT: Final = "((SELECT ?1::text::jsonb) -> seq::text ->> {})"
-"""PostgreSQL's SQL for one element of this row's entry in parameter `?1` of `COMPLETE`. Format it
-with 0 for the lock token, 1 for the result, or 2 for the timing."""
+"""The SQL condition that the message `m` has a valid lease in the queue, and has no FIFO group
+(`line`), separately stored body (`payload_id`) or earlier failure."""
 
 
-def _completion_assignments(result: str, timing: str) -> str:
-    """Returns the SET clause that completes a job, given SQL for its result and its timing."""
+def _set_completed_sql(*, result: str, attempt_summary: str) -> str:
+    """Returns the SET clause that completes a job. Both arguments are SQL expressions."""
     return job_state.end_job_set_clause(
         phase="'completed'",
         error="''",
@@ -57,35 +65,55 @@ def _completion_assignments(result: str, timing: str) -> str:
         not_completed="0",
         keep_flag="?4",
         result=result,
-        timing=timing,
+        timing=attempt_summary,
     )
 
+
+_SET_COMPLETED: Final = _set_completed_sql(
+    result="CAST(json_extract(lease.value, '$[1]') AS BLOB)",
+    attempt_summary="json_extract(lease.value, '$[2]')",
+)
+
+# On PostgreSQL, these read the three parts of the current row's entry in `?1`.
+_PG_TOKEN: Final = "((SELECT ?1::text::jsonb) -> seq::text ->> 0)"
+_PG_RESULT: Final = "((SELECT ?1::text::jsonb) -> seq::text ->> 1)"
+_PG_ATTEMPT_SUMMARY: Final = "((SELECT ?1::text::jsonb) -> seq::text ->> 2)"
+_PG_SET_COMPLETED: Final = _set_completed_sql(
+    result=f"convert_to({_PG_RESULT}, 'UTF8')", attempt_summary=_PG_ATTEMPT_SUMMARY
+)
+
+# PostgreSQL selects the jobs in three stages, each of which narrows the one before. It finds the
+# plain jobs, locks their messages, and then locks the jobs and checks them again. It skips rows
+# that another transaction has locked, which leaves those jobs to the general path.
+_PG_FIND_JOBS: Final = f"""
+                    SELECT seq FROM mqlite_jobs WHERE {_IS_PLAIN_JOB}
+                       AND seq = ANY (ARRAY(SELECT jsonb_object_keys(?1::text::jsonb)::bigint))"""
+_PG_LOCK_MESSAGES: Final = f"""
+                SELECT seq FROM mqlite_messages AS m
+                 WHERE m.lock_token = {_PG_TOKEN} AND {_IS_PLAIN_MESSAGE} AND seq = ANY (ARRAY({_PG_FIND_JOBS}))
+                   AND EXISTS (
+                    SELECT FROM mqlite_queues
+                     WHERE id = ?2 AND deleted_at IS NULL AND retain_completed_ms = 0)
+                   FOR UPDATE SKIP LOCKED"""
+_PG_LOCK_JOBS: Final = f"""
+            SELECT seq FROM mqlite_jobs WHERE {_IS_PLAIN_JOB} AND seq = ANY (ARRAY({_PG_LOCK_MESSAGES}))
+               FOR UPDATE SKIP LOCKED"""
 
 COMPLETE: Final = Sql.write(
     f"""
     UPDATE mqlite_jobs
-       SET {_completion_assignments("CAST(json_extract(lease.value, '$[1]') AS BLOB)", "json_extract(lease.value, '$[2]')")}
+       SET {_SET_COMPLETED}
       FROM json_each(?1) AS lease
-     WHERE mqlite_jobs.seq = CAST(lease.key AS INTEGER) AND {_PLAIN_JOB} AND EXISTS (
+     WHERE mqlite_jobs.seq = CAST(lease.key AS INTEGER) AND {_IS_PLAIN_JOB} AND EXISTS (
             SELECT 1 FROM mqlite_messages AS m
              WHERE m.seq = mqlite_jobs.seq AND m.lock_token = json_extract(lease.value, '$[0]')
-               AND {_PLAIN_MESSAGE})
+               AND {_IS_PLAIN_MESSAGE})
     RETURNING seq, job_id
     """,
     postgres=f"""
     WITH ended AS (
-        UPDATE mqlite_jobs SET {_completion_assignments(f"convert_to({_PG_ENTRY_ELEMENT.format(1)}, 'UTF8')", _PG_ENTRY_ELEMENT.format(2))}
-         WHERE seq = ANY (ARRAY(
-            SELECT seq FROM mqlite_jobs WHERE {_PLAIN_JOB} AND seq = ANY (ARRAY(
-                SELECT seq FROM mqlite_messages AS m
-                 WHERE m.lock_token = {_PG_ENTRY_ELEMENT.format(0)} AND {_PLAIN_MESSAGE} AND seq = ANY (ARRAY(
-                    SELECT seq FROM mqlite_jobs WHERE {_PLAIN_JOB}
-                       AND seq = ANY (ARRAY(SELECT jsonb_object_keys(?1::text::jsonb)::bigint))))
-                   AND EXISTS (
-                    SELECT FROM mqlite_queues
-                     WHERE id = ?2 AND deleted_at IS NULL AND retain_completed_ms = 0)
-                   FOR UPDATE SKIP LOCKED))
-               FOR UPDATE SKIP LOCKED))
+        UPDATE mqlite_jobs SET {_PG_SET_COMPLETED}
+         WHERE seq = ANY (ARRAY({_PG_LOCK_JOBS}))
         RETURNING seq, job_id),
     gone AS (
         DELETE FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT seq FROM ended))
@@ -96,18 +124,14 @@ COMPLETE: Final = Sql.write(
     SELECT seq, job_id FROM ended
     """,
 )
-"""Completes the plain jobs among the given leases, and returns their sequence numbers and ids.
+"""Completes the plain jobs among the given leases.
 
-- `?1`: a JSON object, `{seq: [lock token, result, timing]}`.
-- `?2`: the queue id.
-- `?3`: the current time.
-- `?4`: the result of `job_state.keep_arguments_match_value`.
-
-The PostgreSQL version also deletes the messages and writes the receipts, by which a retry of the
-same request is recognized. Its innermost query finds the plain jobs, the query around that locks
-their messages, and the next one locks the jobs and checks them again. It skips rows that another
-transaction has locked; `settle_batch` completes those jobs by the general path.
+The PostgreSQL version also deletes the messages (`gone`), and writes the receipts by which a retry
+of the same request is recognized (`noted`). On other stores, `complete` does both separately.
 """
+
+_TOKEN_INDEX: Final = 0
+"""The position of the lock token in an entry of `?1`."""
 
 
 def complete(
@@ -117,30 +141,32 @@ def complete(
     reports: Mapping[int, AttemptReport],
     now: int,
 ) -> OperationSteps[list[Lease]]:
-    """Completes the plain jobs that have no result or a short one, and returns their leases. A
-    lease is a message's sequence number and lock token; `reports` is keyed by sequence number."""
+    """Completes the plain jobs whose result is absent or short, and returns their leases.
+
+    `results` has the jobs' return values, and `reports` has the workers' reports on their attempts,
+    by sequence number.
+    """
     entries = {}
     for seq, token in leases:
-        result, report = results.get((seq, token)) or b"", reports.get(seq)
+        result = results.get((seq, token)) or b""
         if job_results.can_embed_in_json(result):
-            timing = report and failure_history.attempt_summary_values(report)
-            entries[seq] = token, result.decode() or None, timing
+            report = reports.get(seq)
+            attempt_summary = failure_history.attempt_summary_values(report) if report else None
+            entries[seq] = (token, result.decode() or None, attempt_summary)
     if not entries:
         return []
-    keep_flag = yield from job_state.keep_arguments_match_value(len(entries))
-    statement = Statement(COMPLETE, (json.dumps(entries), queue.id, now, keep_flag))
-    # `SUPPORTS_COMBINED_WRITES` is true if the store runs the PostgreSQL version, which does all the work.
-    single_statement = yield SUPPORTS_COMBINED_WRITES
-    rows = yield FinalStatement(statement) if single_statement else statement
-    completed = [(seq, entries[seq][0]) for seq, _ in rows]
-    if completed and not single_statement:
-        digests = [
-            (seq, receipts.digest(queue.id, seq, token, "completed")) for seq, token in completed
+    keep_arguments = yield from job_state.keep_arguments_match_value(len(entries))
+    statement = Statement(COMPLETE, (json.dumps(entries), queue.id, now, keep_arguments))
+    statement_does_all = yield SUPPORTS_COMBINED_WRITES  # true for the PostgreSQL version
+    rows = yield (FinalStatement(statement) if statement_does_all else statement)
+    completed = [(seq, entries[seq][_TOKEN_INDEX]) for seq, _ in rows]
+    if completed and not statement_does_all:
+        receipt_rows = [
+            receipts.insert_parameters(seq, receipts.digest(queue.id, seq, token, "completed"), now)
+            for seq, token in completed
         ]
-        yield ExecuteMany(
-            receipts.INSERT_RECEIPT, [receipts.insert_parameters(*each, now) for each in digests]
-        )
+        yield ExecuteMany(receipts.INSERT_RECEIPT, receipt_rows)
         yield removal.delete_rows_by_seq_step([seq for seq, _ in completed])
     for _, job_id in rows:
-        yield job_state.job_ended_signal(job_id)
+        yield job_state.job_ended_signal(job_id)  # wakes the callers that wait for the job
     return completed

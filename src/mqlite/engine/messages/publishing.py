@@ -2,99 +2,52 @@
 
 Each subscription that matches a message gets a *delivery*: a copy of the message, with the same id,
 in the subscription's queue. A message with an idempotency key is published only once, for as long
-as any of its deliveries is stored.
+as any of its deliveries is stored. Reusing the key with different content is a *conflict*.
 
-The *terms* of a publication are its idempotency key and the time that the publisher requested. They
-are stored with the body and properties in a *payload*, a separate row that the deliveries share. If
-there is a key, the payload also has a *fingerprint*: a digest that tells a repeat of the message
-from another message with the same key.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
+The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from functools import partial
-from hashlib import blake2b
-from operator import attrgetter
 from types import MappingProxyType
-from typing import Any, Final
-
-import msgspec
 
 from mqlite.durations import MAX_MS
 from mqlite.engine import content
-from mqlite.engine.catalog import Queue, Topic, queue_exists_sql, require_topic
-from mqlite.engine.content import ContentColumns, encode_properties
+from mqlite.engine.catalog import Queue, Topic, require_topic
 from mqlite.engine.ids import message_id_for_idempotency_key
 from mqlite.engine.messages import send
+from mqlite.engine.messages.insertion import SendTimes, insert_messages
+from mqlite.engine.messages.publish_payloads import (
+    COUNT_CONFLICT,
+    NO_PUBLISH_OPTIONS,
+    SELECT_EARLIER_PUBLICATION,
+    compute_fingerprint,
+    publish_options_of,
+    store_published_contents,
+)
 from mqlite.engine.messages.routing import Routes, compute_routes
 from mqlite.engine.sizes import check_fan_out, check_text
 from mqlite.engine.state import dedup
-from mqlite.engine.statements import LockKeySpec, Sql
 from mqlite.engine.steps import (
     GET_TIME,
     CountMessageEvent,
     GetQueueById,
-    Insert,
     Operation,
     OperationSteps,
-    Row,
     Statement,
 )
 from mqlite.errors import DedupConflict, InvalidArgument, NoSubscription
 from mqlite.runtime.uuids import new_uuid
-from mqlite.types.messages import TRACE_PROPERTIES, MessageData, OutMessage, Publication, Published
-
-_PAYLOAD_OF: Final = f"""
-      FROM {{table}} AS d CROSS JOIN mqlite_payloads AS p ON p.id = d.payload_id
-     WHERE d.message_id = ?1 AND d.message_id <> '' AND p.fingerprint IS NOT NULL
-       AND {queue_exists_sql("d")}
-"""
-SELECT_EARLIER_PUBLICATION: Final = Sql.with_advisory_lock(
-    f"""
-    SELECT p.id, p.fingerprint, p.scheduled_at {_PAYLOAD_OF.format(table="mqlite_messages")}
-    UNION ALL
-    SELECT p.id, p.fingerprint, p.scheduled_at {_PAYLOAD_OF.format(table="mqlite_finished")}
-     LIMIT 1
-    """,
-    key=LockKeySpec((0,)),
-)
-"""Locks a message id, and finds the payload that was published with it under an idempotency key. A
-consumer can forward the message under the same id with another payload, which has no fingerprint
-and is ignored."""
-COUNT_CONFLICT: Final = Sql.write("""
-    UPDATE mqlite_payloads SET conflicts = coalesce(conflicts, 0) + 1 WHERE id = ?
-""")
-INSERT_PAYLOADS_PREFIX: Final = Sql.write("""
-    INSERT INTO mqlite_payloads (
-        body, properties, idempotency_key, fingerprint, scheduled_at, conflicts
-    ) VALUES
-""")
-PAYLOAD_PLACEHOLDERS: Final = "(?, ?, ?, ?, ?, ?)"
-"""The placeholders of one row for `INSERT_PAYLOADS_PREFIX`."""
-PUBLISH_OPTIONS_JSON_SQL: Final = """
-    coalesce((
-        SELECT CAST(json_array(
-                   p.idempotency_key, hex(p.fingerprint), p.scheduled_at, p.conflicts) AS TEXT)
-          FROM mqlite_payloads AS p WHERE p.id = payload_id AND p.scheduled_at IS NOT NULL), '')
-"""
-"""SQL for a publication's key, fingerprint, time and conflict count as a JSON array, or '' if it
-has no terms. `restore_content` reads the array."""
-_terms_of: Final = attrgetter("idempotency_key", "delay_ms", "scheduled_at_ms")
-_NO_TERMS: Final = _terms_of(Publication())
-"""The result of `_terms_of` for a message with no idempotency key and no requested time."""
-_encoder: Final = msgspec.json.Encoder(order="deterministic")
+from mqlite.types.messages import Publication, Published
 
 
 class PublishResults(list[Published]):
-    """The result for each message. A message *conflicts* if its idempotency key was already used
-    with different content; `conflicts` maps the index of each such message to its error."""
+    """The result for each message."""
 
     conflicts: Mapping[int, DedupConflict] = MappingProxyType({})
+    """The error of each message that has a conflict, by its index."""
 
 
 def publish(
@@ -109,10 +62,9 @@ def publish(
     """Publishes to a topic in one transaction.
 
     - `routes`: the subscriptions that each message matches, if they were computed in advance.
-    - `all_or_none`: a conflict of idempotency keys fails the whole call, and not only its own
-      message.
+    - `all_or_none`: a conflict fails the whole call, and not only its own message.
     - `caller_waits`: if false, the publisher does not wait for the result, and so cannot be told of
-      a conflict. Without `all_or_none`, the conflict is then counted on the earlier publication.
+      a conflict. Without `all_or_none`, the conflict is then counted on the earlier message.
 
     Raises InvalidArgument, MessageTooLarge, NotFound, NoSubscription, GroupRequired, DedupConflict.
     """
@@ -151,53 +103,57 @@ def validate_and_assign_ids(
         raise NoSubscription(f"topic {topic.name!r} has no subscription that would get the message")
     if not topic.has_filters:
         check_fan_out(len(messages) * len(topic.subscriptions))
-    accepted: list[Published] = []
+    results: list[Published] = []
     for message in messages:
-        if message.idempotency_key:
-            check_text(message.idempotency_key, "idempotency_key")
+        key = message.idempotency_key
+        if key:
+            check_text(key, "idempotency_key")
         if not message.message_id:
-            key = message.idempotency_key
             message.message_id = (
                 message_id_for_idempotency_key(topic.uuid, key) if key else new_uuid(now)
             )
-        due = now if _terms_of(message) == _NO_TERMS else compute_visible_at(message, now)
-        accepted.append(Published(message.message_id, due, duplicate))
-    return accepted
+        has_options = publish_options_of(message) != NO_PUBLISH_OPTIONS
+        visible_at = compute_visible_at(message, now) if has_options else now
+        results.append(Published(message.message_id, visible_at, duplicate))
+    return results
 
 
 def _publish(
-    name: str,
+    topic_name: str,
     messages: Sequence[Publication],
     max_bytes: int | None,
     routes: Routes | None,
     all_or_none: bool,
     caller_waits: bool,
 ) -> OperationSteps[PublishResults]:
-    topic = yield from require_topic(name)
+    topic = yield from require_topic(topic_name)
     now: int = yield GET_TIME
     results = PublishResults(
         validate_and_assign_ids(topic, messages, max_bytes, now, duplicate=False)
     )
-    due_times = [each.scheduled_at_ms for each in results]
-    queues = yield from _fast_path_queues(topic, messages)
-    if queues:
-        contents = yield from content.store_contents(messages, [len(queues)] * len(messages))
-        for queue in queues:
-            yield from send.insert_messages(queue, messages, contents, send.SendTimes(now, now, 0))
+    visible_times = [each.scheduled_at_ms for each in results]
+
+    fast_path_queues = yield from _fast_path_queues(topic, messages)
+    if fast_path_queues:
+        copy_counts = [len(fast_path_queues)] * len(messages)
+        contents = yield from content.store_contents(messages, copy_counts)
+        times = SendTimes(now, visible_at=now, ttl_ms=0)
+        for queue in fast_path_queues:
+            yield from insert_messages(queue, messages, contents, times)
         return results
-    new_indexes = yield from _screen(messages, results, all_or_none, caller_waits)
+
+    new_indexes = yield from _check_idempotency_keys(messages, results, all_or_none, caller_waits)
     if new_indexes:
-        if routes is None or routes.topic != topic:
-            routes = compute_routes(topic, messages, now, due_times)
-        yield from _store(routes, messages, new_indexes, due_times, now)
+        if routes is None or routes.topic != topic:  # the topic may have changed since the routing
+            routes = compute_routes(topic, messages, now, visible_times)
+        yield from _insert_deliveries(routes, messages, new_indexes, visible_times, now)
     return results
 
 
 def _fast_path_queues(topic: Topic, messages: Sequence[Publication]) -> OperationSteps[list[Queue]]:
-    """Returns the backing queues if the fast path applies: no filter, terms or deduplication is
-    involved, so every subscription gets every message immediately. Otherwise returns an empty
-    list."""
-    if topic.has_filters or set(map(_terms_of, messages)) != {_NO_TERMS}:
+    """Returns the subscriptions' queues if each simply gets every message now. Returns an empty
+    list if a filter, idempotency key, requested time or deduplication window is involved."""
+    if topic.has_filters or set(map(publish_options_of, messages)) != {NO_PUBLISH_OPTIONS}:
         return []
     queues: list[Queue] = []
     for subscription in topic.subscriptions:
@@ -209,7 +165,7 @@ def _fast_path_queues(topic: Topic, messages: Sequence[Publication]) -> Operatio
     return queues
 
 
-def _screen(
+def _check_idempotency_keys(
     messages: Sequence[Publication], results: PublishResults, all_or_none: bool, caller_waits: bool
 ) -> OperationSteps[list[int]]:
     """Returns the indexes of the new messages, and records duplicates and conflicts in `results`.
@@ -219,141 +175,86 @@ def _screen(
     """
     new_indexes: list[int] = []
     conflicts: dict[int, DedupConflict] = {}
-    # For each message id, the fingerprint and due time of the first new message that has it.
-    first_in_call: dict[str, tuple[bytes, int]] = {}
+    # The fingerprint (a digest of the content) and time of each new message of this call, by id.
+    new_in_call: dict[str, tuple[bytes, int]] = {}
     for index, message in enumerate(messages):
         if not message.idempotency_key:
             new_indexes.append(index)
             continue
-        fingerprint = _fingerprint(message)
-        if message.message_id in first_in_call:
-            # An earlier message of this call has the same key.
-            earlier_fingerprint, scheduled_at = first_in_call[message.message_id]
-            if fingerprint != earlier_fingerprint and all_or_none:
-                raise InvalidArgument(
-                    f"messages[{index}].idempotency_key is also used by another message in this call"
-                )
+        fingerprint = compute_fingerprint(message)
+
+        # Look for an earlier message with this key, in this call or in the database. Equal keys
+        # give equal message ids.
+        is_repeated_in_call = message.message_id in new_in_call
+        if is_repeated_in_call:
+            earlier_fingerprint, earlier_visible_at = new_in_call[message.message_id]
         else:
-            stored = yield Statement(SELECT_EARLIER_PUBLICATION, (message.message_id,))
-            if not stored:
-                first_in_call[message.message_id] = fingerprint, results[index].scheduled_at_ms
+            rows = yield Statement(SELECT_EARLIER_PUBLICATION, (message.message_id,))
+            if not rows:
+                new_in_call[message.message_id] = fingerprint, results[index].scheduled_at_ms
                 new_indexes.append(index)
                 continue
-            payload_id, earlier_fingerprint, scheduled_at = stored[0]
-            if fingerprint != earlier_fingerprint:
-                if all_or_none:
-                    raise _conflict()
-                if not caller_waits:
-                    yield Statement(COUNT_CONFLICT, (payload_id,))
-        # The key was used before. The message is a duplicate if it is the same as the earlier one,
-        # and otherwise a conflict.
+            payload_id, earlier_fingerprint, earlier_visible_at = rows[0]
+
         if fingerprint == earlier_fingerprint:
-            results[index] = Published(message.message_id, scheduled_at, True)
+            results[index] = Published(message.message_id, earlier_visible_at, duplicate=True)
+        elif all_or_none and is_repeated_in_call:
+            raise InvalidArgument(
+                f"messages[{index}].idempotency_key is also used by another message in this call"
+            )
+        elif all_or_none:
+            raise _conflict_error()
         else:
-            conflicts[index] = _conflict()
+            if not caller_waits and not is_repeated_in_call:
+                yield Statement(COUNT_CONFLICT, (payload_id,))
+            conflicts[index] = _conflict_error()
     results.conflicts = conflicts
     return new_indexes
 
 
-def _conflict() -> DedupConflict:
+def _conflict_error() -> DedupConflict:
     return DedupConflict("the idempotency key was already used with another message")
 
 
-def _fingerprint(message: Publication) -> bytes:
-    """Returns the message's fingerprint. It ignores tracing properties, which differ between
-    retries."""
-    if not TRACE_PROPERTIES.isdisjoint(message.properties):
-        without_tracing = {k: v for k, v in message.properties.items() if k not in TRACE_PROPERTIES}
-        message = msgspec.structs.replace(message, properties=without_tracing)
-    return blake2b(_encoder.encode(message), digest_size=16).digest()
-
-
-def _store(
+def _insert_deliveries(
     routes: Routes,
     messages: Sequence[Publication],
     new_indexes: Sequence[int],
-    due_times: list[int],
+    visible_times: list[int],
     now: int,
 ) -> OperationSteps[None]:
-    """Inserts the deliveries of the new messages into the queues that `routes` selects, and reports
-    filter errors. `due_times` has the time at which each message becomes visible."""
-    new_set = set(new_indexes)
-    delivery_counts = dict.fromkeys(new_indexes, 0)
-    screened_by_queue: list[tuple[Queue, dedup.DedupResult]] = []
+    """Inserts the new messages into the queues that `routes` selects, and reports filter errors."""
     for failure in routes.failures:
-        yield failure
-        yield CountMessageEvent(
-            send.FILTER_FAILURE_EVENTS[failure.stage], failure.queue_id, failure.count
-        )
-    for subscription, accepted in routes.indexes_by_subscription:
+        yield failure  # the store logs the filter's error after the commit
+        event = send.FILTER_FAILURE_EVENTS[failure.stage]
+        yield CountMessageEvent(event, failure.queue_id, failure.count)
+
+    # Decide which messages each queue gets. A queue with a deduplication window can drop some.
+    new_index_set = set(new_indexes)
+    copy_counts = dict.fromkeys(new_indexes, 0)
+    dedup_results: list[tuple[Queue, dedup.DedupResult]] = []
+    for subscription, matching_indexes in routes.indexes_by_subscription:
         queue: Queue = yield GetQueueById(subscription.queue_id)
-        indexes = [index for index in accepted if index in new_set]
+        indexes = [index for index in matching_indexes if index in new_index_set]
         send.check_group_ids(queue, [messages[index] for index in indexes])
-        screened = yield from dedup.find_duplicates(queue, messages, indexes, now)
-        screened_by_queue.append((queue, screened))
-        for index in screened.new_indexes:
-            delivery_counts[index] += 1
-    contents = yield from _store_contents(messages, delivery_counts, due_times)
-    for queue, screened in screened_by_queue:
-        seqs: dict[int, int] = {}
-        # `send.insert_messages` takes one due time, so the messages are grouped by theirs.
-        by_time: dict[int, list[int]] = {}
-        for index in screened.new_indexes:
-            by_time.setdefault(due_times[index], []).append(index)
-        for at, same_time in by_time.items():
-            times = send.SendTimes(now, at, 0)
-            new_seqs = yield from send.insert_messages(
+        dedup_result = yield from dedup.find_duplicates(queue, messages, indexes, now)
+        dedup_results.append((queue, dedup_result))
+        for index in dedup_result.new_indexes:
+            copy_counts[index] += 1
+
+    content_by_index = yield from store_published_contents(messages, copy_counts, visible_times)
+    for queue, dedup_result in dedup_results:
+        # `insert_messages` takes one time for all its messages, so group them by time.
+        indexes_by_time: dict[int, list[int]] = {}
+        for index in dedup_result.new_indexes:
+            indexes_by_time.setdefault(visible_times[index], []).append(index)
+        seq_by_index: dict[int, int] = {}
+        for visible_at, indexes in indexes_by_time.items():
+            new_seqs = yield from insert_messages(
                 queue,
-                [messages[index] for index in same_time],
-                [contents[index] for index in same_time],
-                times,
+                [messages[index] for index in indexes],
+                [content_by_index[index] for index in indexes],
+                SendTimes(now, visible_at, ttl_ms=0),
             )
-            seqs.update(zip(same_time, new_seqs, strict=True))
-        yield from dedup.record_keys(queue, screened, seqs, now)
-
-
-def _store_contents(
-    messages: Sequence[Publication], delivery_counts: dict[int, int], due_times: list[int]
-) -> OperationSteps[dict[int, ContentColumns]]:
-    """Stores the content of the messages that have deliveries, and returns a `ContentColumns` for each by
-    its index. A message with terms always gets a payload row, because only that row can hold the
-    terms."""
-    delivered = [index for index, number in delivery_counts.items() if number]
-    without_terms = [index for index in delivered if _terms_of(messages[index]) == _NO_TERMS]
-    stored = yield from content.store_contents(
-        [messages[index] for index in without_terms],
-        [delivery_counts[index] for index in without_terms],
-    )
-    contents = dict(zip(without_terms, stored, strict=True))
-    if with_terms := [index for index in delivered if index not in contents]:
-        rows: list[Row] = []
-        for index in with_terms:
-            message, key = messages[index], messages[index].idempotency_key or None
-            rows.append(
-                _payload_row(message, key, key and _fingerprint(message), due_times[index], None)
-            )
-        ids: list[int] = yield Insert(INSERT_PAYLOADS_PREFIX, PAYLOAD_PLACEHOLDERS, rows)
-        # A `ContentColumns` is a payload id, properties and a body. The last two are empty here, because
-        # the payload holds them.
-        contents.update((index, (id_, "", b"")) for index, id_ in zip(with_terms, ids, strict=True))
-    return contents
-
-
-def _payload_row(message: OutMessage | MessageData, *terms: Any) -> Row:
-    """Returns a row for `INSERT_PAYLOADS_PREFIX`. `terms` has the remaining columns: the idempotency key,
-    the fingerprint, the due time and the number of conflicts."""
-    return (message.body, encode_properties(message.properties), *terms)
-
-
-def restore_content(message: MessageData, terms: str) -> OperationSteps[ContentColumns]:
-    """Stores the content of a deleted message that is being restored. `terms` is the JSON array
-    that `PUBLISH_OPTIONS_JSON_SQL` selected. If the message has an idempotency key and another delivery of it is still
-    stored, this returns that delivery's payload instead."""
-    key, fingerprint_hex, scheduled_at, conflicts = json.loads(terms)
-    fingerprint = bytes.fromhex(fingerprint_hex) if fingerprint_hex else None
-    earlier = yield Statement(SELECT_EARLIER_PUBLICATION, (message.message_id,))
-    if earlier and earlier[0][1] == fingerprint:
-        return earlier[0][0], "", b""
-    row = _payload_row(message, key, fingerprint, scheduled_at, conflicts)
-    [payload_id] = yield Insert(INSERT_PAYLOADS_PREFIX, PAYLOAD_PLACEHOLDERS, [row])
-    return payload_id, "", b""
+            seq_by_index.update(zip(indexes, new_seqs, strict=True))
+        yield from dedup.record_keys(queue, dedup_result, seq_by_index, now)

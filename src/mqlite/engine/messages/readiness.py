@@ -1,7 +1,6 @@
 """Finds out which of many queues have a message to claim, in one statement.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
+The generator yields steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -34,14 +33,14 @@ FIFO group. Parameters: the current time and the names."""
 
 
 class QueueState(NamedTuple):
-    """A queue and its next delivery. `next_delivery` identifies the delivery that a claim would get, as
-    "<sequence number>.<delivery count>". It is empty if there is none, or if the queue or its topic
-    is paused."""
+    """A queue and its next delivery."""
 
     id: int
     name: str
     max_delivery_count: int
     next_delivery: str
+    """Identifies the delivery that a claim would get, as "<sequence number>.<delivery count>". It
+    is empty if there is none, or if the queue or its topic is paused."""
 
 
 def check_queue_names(names: Sequence[str]) -> None:

@@ -1,12 +1,10 @@
-"""Idempotent receives: a retry with the same attempt id returns the first batch instead of claiming
-another.
+"""Makes receives idempotent: a retry with the same attempt id *replays* the first batch, instead of
+claiming another.
 
-Each batch is recorded as a `ReceiveAttempt`, which is encoded in the column `answer`. The record
-has the sequence numbers and lock tokens of the batch. For receive-and-delete it has the whole
-messages instead, because their rows no longer exist.
+The client chooses the attempt id. Each batch is recorded under it as a `ReceiveAttempt`, which is
+encoded in the column `answer`.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
+The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ from mqlite.engine.messages.claimed import ClaimedMessages
 from mqlite.engine.messages.restoring import DeletedMessage
 from mqlite.engine.names import possible_index_keys
 from mqlite.engine.statements import LockKeySpec, Sql
-from mqlite.engine.steps import OperationSteps, Statement
+from mqlite.engine.steps import OperationSteps, Row, Statement
 from mqlite.errors import InvalidArgument
 from mqlite.types.messages import Lease, MessageData, ReceiveMode
 
@@ -34,10 +32,11 @@ SELECT_ATTEMPT: Final = Sql.with_advisory_lock(
     SELECT mode, answer FROM mqlite_attempts
      WHERE queue_id = ? AND attempt_id = ? AND expires_at > ?
     """,
-    key=LockKeySpec((0, 1), kind="engine"),
+    key=LockKeySpec(parameter_indexes=(0, 1), kind="engine"),
 )
-"""Finds an unexpired record. On PostgreSQL it first takes a lock named after parameters 0 and 1,
-the queue id and attempt id, so that a retry waits for the first request."""
+"""Finds an unexpired record. On PostgreSQL it first takes an advisory lock on the queue id and
+attempt id, so that a retry waits for the first request. The kind "engine" marks a lock that only
+mqlite's own short transactions take."""
 SELECT_STILL_LOCKED: Final = Sql.no_lock(f"""
     SELECT {columns.CLAIM_COLUMNS} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'
@@ -57,17 +56,18 @@ DELETE_ATTEMPT: Final = Sql.write(
 
 
 class ReceiveAttempt(msgspec.Struct, array_like=True):
-    """The stored record of a batch: its leases, or the deleted messages of a receive-and-delete.
-
-    `id` distinguishes it from an earlier batch with the same attempt id. `repeated` is set once a
-    retry has returned the batch. After that, a lost first response no longer proves that the
-    receiver lacks the messages, so the claim is not undone automatically.
-    """
+    """The stored record of a batch."""
 
     id: bytes
+    """Distinguishes this batch from an earlier one with the same attempt id."""
     repeated: bool = False
+    """Whether a retry has replayed the batch. The receiver may then have the messages even if the
+    first response was lost, so the claim is no longer undone automatically."""
     locked: list[Lease] = []
+    """The sequence number and lock token of each leased message."""
     taken: list[DeletedMessage] = []
+    """The messages of a receive-and-delete. They are stored whole, because their rows no longer
+    exist."""
 
 
 _encode: Final = msgspec.msgpack.encode
@@ -78,16 +78,17 @@ def _decode(mode: ReceiveMode, encoded: bytes) -> ReceiveAttempt:
     try:
         return _decoder.decode(encoded)
     except msgspec.ValidationError:
-        # Up to migration 2, a record was a bare list. That format must stay readable, because the
+        # Old versions stored a bare list, without a batch id. That must stay readable, because the
         # restart for an upgrade is exactly when clients retry their receives.
         if mode == "receive_and_delete":
             messages = msgspec.msgpack.decode(encoded, type=list[MessageData])
-            # That format has no batch id and none of the four times in `DeletedMessage`.
-            return ReceiveAttempt(
-                b"", taken=[DeletedMessage(each, 0, 0, 0, 0) for each in messages]
-            )
+            deleted = [
+                DeletedMessage(each, sort_at=0, visible_at=0, ttl_ms=0, expires_at=0)
+                for each in messages
+            ]
+            return ReceiveAttempt(id=b"", taken=deleted)
         claims = msgspec.msgpack.decode(encoded)
-        return ReceiveAttempt(b"", locked=[(seq, token) for seq, token, *_ in claims])
+        return ReceiveAttempt(id=b"", locked=[(seq, token) for seq, token, *_ in claims])
 
 
 def replay_attempt(
@@ -96,16 +97,23 @@ def replay_attempt(
     """Fills `claimed` with the batch of an earlier receive with the same id. Returns False if there
     was none.
 
-    Messages that are no longer locked with the same token are left out. Raises InvalidArgument if
+    Messages that are no longer leased with the same token are left out. Raises InvalidArgument if
     the earlier receive used another mode.
     """
-    # A long attempt id may be stored in either of two forms, so try each.
+    # Old versions stored a long attempt id under another key, so try each.
     for key in possible_index_keys(attempt_id):
-        if rows := (yield Statement(SELECT_ATTEMPT, (queue.id, key, now))):
-            break
-    else:
-        return False
-    recorded_mode, encoded = rows[0]
+        rows = yield Statement(SELECT_ATTEMPT, (queue.id, key, now))
+        if rows:
+            yield from _replay_record(queue, claimed, key, rows[0], mode, now)
+            return True
+    return False
+
+
+def _replay_record(
+    queue: Queue, claimed: ClaimedMessages, key: str, record: Row, mode: ReceiveMode, now: int
+) -> OperationSteps[None]:
+    """Fills `claimed` from the record that is stored under `key`, and marks it as replayed."""
+    recorded_mode, encoded = record
     if recorded_mode != mode:
         raise InvalidArgument(
             f"attempt {claimed.attempt_id!r} was made in {recorded_mode} mode, not in {mode}"
@@ -117,7 +125,7 @@ def replay_attempt(
         yield Statement(UPDATE_ATTEMPT, (_encode(attempt), queue.id, key))
     if attempt.taken:
         claimed.extend(each.message for each in attempt.taken)
-        return True
+        return
     seqs = json.dumps([seq for seq, _ in attempt.locked])
     locked_rows = yield Statement(SELECT_STILL_LOCKED, (seqs, queue.id, now))
     by_lease = {
@@ -125,7 +133,6 @@ def replay_attempt(
         for message in map(columns.message_from_row, locked_rows)
     }
     claimed.extend(by_lease[lease] for lease in attempt.locked if lease in by_lease)
-    return True
 
 
 def record_attempt(
@@ -145,7 +152,10 @@ def record_attempt(
 def find_attempt(queue: Queue, attempt_id: str, now: int) -> OperationSteps[ReceiveAttempt | None]:
     """Returns the unexpired record of an attempt id, or None."""
     rows = yield Statement(SELECT_ATTEMPT, (queue.id, attempt_id, now))
-    return _decode(*rows[0]) if rows else None
+    if not rows:
+        return None
+    mode, encoded = rows[0]
+    return _decode(mode, encoded)
 
 
 def delete_attempt(queue: Queue, attempt_id: str) -> OperationSteps[None]:

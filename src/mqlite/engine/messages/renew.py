@@ -1,14 +1,9 @@
 """Renews the lease of one message, or those of a batch.
 
-Terms:
-- worker's lease: a lease whose token has a worker's mark (`is_worker_token`). It stays live after its
-  deadline, until it is reclaimed.
-- `Lease`: a claimed message's sequence number and lock token.
+A `Lease` is a claimed message's sequence number and lock token. It is *live*, and can be renewed,
+until its deadline. The lease of a job worker stays live after that, until maintenance reclaims it.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `FinalStatement` marks the final statement, so that the store can commit with it. After the
-commit, `WorkDue` sets a maintenance timer. In SQL, no-ops such as `|| ''` keep the planner from
-choosing a worse index.
+The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -43,11 +38,10 @@ RENEW: Final = Sql.write(
     """,
     only_changes_leases=True,
 )
-"""Extends one lease. Parameters: the new deadline, and then those of `HOLDS_LIVE_LEASE`, the condition that
-the lease is live: the sequence number, queue id, token and current time."""
+"""Extends one lease. Parameters: the new deadline, the sequence number, the queue id, the token and
+the current time. Because of `only_changes_leases`, its commit does not wait for the disk."""
 RENEW_DURABLY: Final = Sql.write(RENEW.text)
-"""Like `RENEW`, but its commit waits for the disk. `RENEW` does not wait, because it has
-`lease=True`."""
+"""The same, but its commit waits for the disk."""
 RENEW_BATCH: Final = Sql.write(
     f"""
     UPDATE mqlite_messages AS m SET locked_until = max(m.locked_until, ?)
@@ -80,10 +74,14 @@ RENEW_BATCH: Final = Sql.write(
 """Extends several leases, and returns each live lease with its deadline. Parameters: the new
 deadline, the leases as a JSON list, the queue id and the current time.
 
-On PostgreSQL, `held` has the live leases (`place` is the sequence number), and `free` has those
-whose rows no other transaction has locked. Only these are renewed; the others are returned with
-their current deadline. The statement does not wait, because a row may be locked by its handler's
-own transaction, which must not delay the other renewals.
+The PostgreSQL version never waits for a locked row. A handler's own transaction may have locked its
+message, and that must not delay the other renewals. So the statement works in three stages:
+
+1. `held` finds the live leases. `place` is the sequence number, and `until` the old deadline.
+2. `free` locks those whose rows no other transaction has locked.
+3. `renewed` extends only these. The others are returned with their old deadline.
+
+The no-ops `|| ''` and `IS TRUE` only keep the planner from choosing a worse plan.
 """
 SELECT_TOKENS: Final = Sql.no_lock("""
     SELECT seq, lock_token, locked_until FROM mqlite_messages
@@ -92,15 +90,32 @@ SELECT_TOKENS: Final = Sql.no_lock("""
 
 
 class Renewal(RenewResult, frozen=True):
-    """A renewed lease. The lease may expire during a slow commit, so `check_leases_after_commit` is called after the
-    commit."""
+    """The result of renewing one lease. The lease may expire during a slow commit, so the store
+    checks it again afterwards."""
 
     def check_leases_after_commit(self, now: int) -> Renewal:
-        """Returns the renewal with the lease's remaining time. Raises LockLost if it has
-        expired."""
-        if self.locked_until_ms <= now:
+        """Returns the result with the lease's remaining time. Raises LockLost if it has expired."""
+        deadline = self.locked_until_ms
+        if deadline <= now:
             raise lock_lost_error(self.seq_number)
-        return Renewal(self.seq_number, True, self.locked_until_ms, self.locked_until_ms - now)
+        return Renewal(self.seq_number, ok=True, locked_until_ms=deadline, lease_ms=deadline - now)
+
+
+class Renewals(list[RenewResult]):
+    """The results of renewing a batch, which the store also checks again after the commit."""
+
+    def check_leases_after_commit(self, now: int) -> Renewals:
+        """Returns the results with each lease's remaining time, and expired ones marked as lost."""
+        checked = Renewals()
+        for result in self:
+            seq, deadline = result.seq_number, result.locked_until_ms
+            if deadline > now:
+                checked.append(
+                    RenewResult(seq, ok=True, locked_until_ms=deadline, lease_ms=deadline - now)
+                )
+            else:
+                checked.append(RenewResult(seq, ok=False))
+        return checked
 
 
 @operation(is_settlement=True, is_quick=True)
@@ -111,27 +126,14 @@ def renew(queue_name: str, seq: int, token: str, durable: bool = False) -> Opera
     if not token:
         raise lock_lost_error(seq)
     now: int = yield GET_TIME
-    until = now + queue.config.lock_duration_ms
-    rows = yield FinalStatement(
-        Statement(RENEW_DURABLY if durable else RENEW, (until, seq, queue.id, token, now))
-    )
+    new_deadline = now + queue.config.lock_duration_ms
+    sql = RENEW_DURABLY if durable else RENEW
+    rows = yield FinalStatement(Statement(sql, (new_deadline, seq, queue.id, token, now)))
     if not rows:
         raise lock_lost_error(seq)
-    yield WorkDue(LEASE_EXPIRY_DUE, rows[0][0])
-    return Renewal(seq, True, rows[0][0])
-
-
-class Renewals(list[RenewResult]):
-    """The results of a batch renewal. After the commit, `check_leases_after_commit` marks the leases that have
-    expired in the meantime as lost."""
-
-    def check_leases_after_commit(self, now: int) -> Renewals:
-        return Renewals(
-            RenewResult(r.seq_number, True, r.locked_until_ms, r.locked_until_ms - now)
-            if r.locked_until_ms > now
-            else RenewResult(r.seq_number, False)
-            for r in self
-        )
+    [(stored_deadline,)] = rows
+    yield WorkDue(LEASE_EXPIRY_DUE, stored_deadline)
+    return Renewal(seq, ok=True, locked_until_ms=stored_deadline)
 
 
 @operation(is_settlement=True)
@@ -143,35 +145,49 @@ def renew_batch(queue_name: str, leases: Sequence[Lease]) -> OperationSteps[Rene
         raise InvalidArgument(
             f"messages must be at most {MAX_RENEW_BATCH} in one renewal, got {len(leases)}"
         )
-    with_token = [lease for lease in leases if lease[1]]
-    if not with_token:
-        return Renewals(RenewResult(seq, False) for seq, _ in leases)
+    leases_with_token = [(seq, token) for seq, token in leases if token]
+    if not leases_with_token:
+        return Renewals(RenewResult(seq, ok=False) for seq, _ in leases)
     queue = yield from require_queue(queue_name)
     now: int = yield GET_TIME
-    until = now + queue.config.lock_duration_ms
-    statement = Statement(RENEW_BATCH, (until, json.dumps(with_token), queue.id, now))
-    worker_leases = [lease for lease in with_token if is_worker_token(lease[1])]
-    rows = yield statement if worker_leases else FinalStatement(statement)
-    deadlines = {(row[0], row[1]): row[2] for row in rows}
+    new_deadline = now + queue.config.lock_duration_ms
+    statement = Statement(RENEW_BATCH, (new_deadline, json.dumps(leases_with_token), queue.id, now))
+    worker_leases = [(seq, token) for seq, token in leases_with_token if is_worker_token(token)]
+    # Workers' leases can need a further statement. Otherwise the store can commit with this one.
+    rows = yield (statement if worker_leases else FinalStatement(statement))
+    deadlines = {(seq, token): deadline for seq, token, deadline in rows}
     # A worker's lease that was not renewed may belong to a job that was canceled while running.
-    # That job counts toward its concurrency limit for as long as the worker tries to renew
-    # the lease, so extend the job's hold on its slot.
-    yield from job_limits.extend_limit_slots(
-        [each[0] for each in worker_leases if each not in deadlines], until
-    )
+    # That job must count toward its concurrency limit for as long as the worker still runs it.
+    lost_worker_seqs = [seq for seq, token in worker_leases if (seq, token) not in deadlines]
+    yield from job_limits.extend_limit_slots(lost_worker_seqs, new_deadline)
     if deadlines:
         yield WorkDue(LEASE_EXPIRY_DUE, min(deadlines.values()))
-    return Renewals(
-        RenewResult(lease[0], lease in deadlines, deadlines.get(lease, 0)) for lease in leases
-    )
+    return _results_for(leases, deadlines)
 
 
 @operation(read_only=True)
-def still_held(queue_name: str, leases: Sequence[Lease], until: int) -> OperationSteps[Renewals]:
-    """Reads which leases are still held, without renewing them. Workers use this instead of
-    `renew_batch` while the database is locked. The store has then postponed the expiry of workers'
-    leases to the time `until`, so each lease is reported to last at least that long."""
+def still_held(
+    queue_name: str, leases: Sequence[Lease], expiry_postponed_until: int
+) -> OperationSteps[Renewals]:
+    """Reads which leases are still held, without renewing them.
+
+    Workers use this while a locked database prevents renewals. The store lets no worker's lease
+    expire before `expiry_postponed_until`, so each is reported to last at least that long.
+    """
     queue = yield from require_queue(queue_name)
     rows = yield Statement(SELECT_TOKENS, (json.dumps([seq for seq, _ in leases]), queue.id))
-    held = {(seq, token): max(locked_until, until) for seq, token, locked_until in rows}
-    return Renewals(RenewResult(lease[0], lease in held, held.get(lease, 0)) for lease in leases)
+    deadlines = {
+        (seq, token): max(deadline, expiry_postponed_until) for seq, token, deadline in rows
+    }
+    return _results_for(leases, deadlines)
+
+
+def _results_for(leases: Sequence[Lease], deadlines: dict[Lease, int]) -> Renewals:
+    """Returns a result for each lease. A lease that is missing from `deadlines` is lost."""
+    results = Renewals()
+    for lease in leases:
+        seq, _ = lease
+        results.append(
+            RenewResult(seq, ok=lease in deadlines, locked_until_ms=deadlines.get(lease, 0))
+        )
+    return results

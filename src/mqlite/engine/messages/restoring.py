@@ -1,8 +1,10 @@
-"""Supports receive-and-delete: retains deleted messages in `mqlite_finished` if they have an
-idempotency key, and restores messages whose response never reached the receiver.
+"""Saves what is needed of the messages that a receive-and-delete removes, and restores them.
 
-The generators here yield SQL for the store to run; see `engine/steps.py`. After the commit, `MessagesReady`
-wakes receivers, `WorkDue` sets a maintenance timer and `CountMessageEvent` updates a metric.
+Each removed row becomes a `DeletedMessage`. If the response never reaches the receiver, `restore`
+inserts the row again. A message with an idempotency key also leaves a record in `mqlite_finished`,
+so that a repeated publish is still recognized.
+
+The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ import msgspec
 from mqlite.engine import columns, content
 from mqlite.engine.catalog import Queue
 from mqlite.engine.content import ContentColumns
-from mqlite.engine.messages import publishing
+from mqlite.engine.messages import publish_payloads
 from mqlite.engine.state import fifo, finished
 from mqlite.engine.state.fifo import MessageRef
 from mqlite.engine.statements import Sql
@@ -33,8 +35,8 @@ from mqlite.types.messages import MessageData
 
 
 class DeletedMessage(msgspec.Struct, array_like=True):
-    """A message that receive-and-delete removed, with the internal columns that are needed to
-    restore it."""
+    """A removed message, with the internal columns that are needed to restore it. It is stored in
+    the records of receive attempts, so the order of its fields must not change."""
 
     message: MessageData
     sort_at: int
@@ -46,15 +48,12 @@ class DeletedMessage(msgspec.Struct, array_like=True):
     idempotency key. Empty if it was given neither a key nor a delivery time."""
 
 
-_INTERNAL_COLUMNS: Final = DeletedMessage.__struct_fields__[1:-1]
-"""The fields of `DeletedMessage` between `message` and `terms`, each of which is a column."""
-
+_INTERNAL_COLUMNS: Final = ("sort_at", "visible_at", "ttl_ms", "expires_at")
 DELETED_MESSAGE_COLUMNS: Final = ", ".join(
-    (columns.CLAIM_COLUMNS, *_INTERNAL_COLUMNS, publishing.PUBLISH_OPTIONS_JSON_SQL)
+    (columns.CLAIM_COLUMNS, *_INTERNAL_COLUMNS, publish_payloads.PUBLISH_OPTIONS_JSON_SQL)
 )
-"""The columns that are read from a message as it is deleted."""
+"""SQL for the fields of a `DeletedMessage`, in their order."""
 DELETED_MESSAGE_COLUMN_COUNT: Final = columns.MESSAGE_COLUMN_COUNT + len(_INTERNAL_COLUMNS) + 1
-"""The number of columns in `DELETED_MESSAGE_COLUMNS`."""
 
 RESTORE: Final = Sql.write(f"""
     INSERT INTO mqlite_messages (
@@ -71,35 +70,41 @@ INSERT_FINISHED: Final = Sql.write(f"""
 
 
 def deleted_message_from_row(row: Row) -> DeletedMessage:
-    """Decodes a row that begins with `DELETED_MESSAGE_COLUMNS`, and adds this delivery to the message's count."""
+    """Decodes a row that begins with `DELETED_MESSAGE_COLUMNS`, and counts this delivery."""
     message = columns.message_from_row(row)
     message.delivery_count += 1
-    return DeletedMessage(
-        message, *row[columns.MESSAGE_COLUMN_COUNT : DELETED_MESSAGE_COLUMN_COUNT]
-    )
+    other_fields = row[columns.MESSAGE_COLUMN_COUNT : DELETED_MESSAGE_COLUMN_COUNT]
+    return DeletedMessage(message, *other_fields)
 
 
 def retain_idempotency_keys(
     queue: Queue, messages: Sequence[DeletedMessage], refs: Sequence[MessageRef], now: int
 ) -> OperationSteps[None]:
-    """Retains the messages that have an idempotency key, so that a repeated publish is still
-    recognized. The key is stored with the body in a separate *payload* row, so call this before the
-    payloads are deleted. `refs` has each message's sequence number and payload id."""
-    rows = [
-        (
-            ref.seq,
-            queue.id,
-            now,
-            taken.message.delivery_count,
-            taken.message.failure_count,
-            taken.message.enqueued_at_ms,
-            taken.visible_at,
-            # The properties and body are left empty, because the payload row holds them.
-            *columns.sender_column_values(taken.message, (ref.payload_id, "", b"")),
+    """Records the messages that have an idempotency key as finished.
+
+    The key is stored with the body in a separate payload row, whose id is in the message's `refs`
+    entry. The record keeps that row in use, so call this before unused payloads are deleted.
+    """
+    rows = []
+    for deleted, ref in zip(messages, refs, strict=True):
+        idempotency_key = json.loads(deleted.terms)[0] if deleted.terms else None
+        if not idempotency_key:
+            continue
+        message = deleted.message
+        # The properties and body are left empty, because the payload row holds them.
+        content_columns = (ref.payload_id, "", b"")
+        rows.append(
+            (
+                ref.seq,
+                queue.id,
+                now,
+                message.delivery_count,
+                message.failure_count,
+                message.enqueued_at_ms,
+                deleted.visible_at,
+                *columns.sender_column_values(message, content_columns),
+            )
         )
-        for taken, ref in zip(messages, refs, strict=True)
-        if taken.terms and json.loads(taken.terms)[0]
-    ]
     if rows:
         yield ExecuteMany(INSERT_FINISHED, rows)
 
@@ -109,45 +114,52 @@ def restore(queue: Queue, messages: Sequence[DeletedMessage]) -> OperationSteps[
     their sequence numbers and sort positions. A later message of the same FIFO group may already be
     in flight."""
     contents = yield from _restore_contents(messages)
-    # The `line` column names a message's FIFO group, and is None outside any group.
-    lines = [queue.fifo_group_of(taken.message.group_id) for taken in messages]
+    fifo_groups = [queue.fifo_group_of(deleted.message.group_id) for deleted in messages]
     rows = [
         (
-            taken.message.seq_number,
+            deleted.message.seq_number,
             queue.id,
-            line,
-            line is None,  # `head`: claimable at once; for groups, `correct_heads` decides below
-            taken.message.delivery_count - 1,
-            taken.message.failure_count,
-            taken.message.enqueued_at_ms,
-            *msgspec.structs.astuple(taken)[1:-1],  # the values of `_INTERNAL_COLUMNS`
-            *columns.sender_column_values(taken.message, stored_content),
+            fifo_group,  # the column `line`
+            fifo_group is None,  # the column `head`: whether the message can be claimed
+            deleted.message.delivery_count - 1,
+            deleted.message.failure_count,
+            deleted.message.enqueued_at_ms,
+            deleted.sort_at,
+            deleted.visible_at,
+            deleted.ttl_ms,
+            deleted.expires_at,
+            *columns.sender_column_values(deleted.message, content_columns),
         )
-        for taken, line, stored_content in zip(messages, lines, contents, strict=True)
+        for deleted, fifo_group, content_columns in zip(
+            messages, fifo_groups, contents, strict=True
+        )
     ]
     yield ExecuteMany(RESTORE, rows)
-    # Delete the copies that `retain_idempotency_keys` retained.
-    if retained := [(taken.message.seq_number,) for taken in messages if taken.terms]:
-        yield ExecuteMany(finished.DELETE, retained)
+    # Delete any records that `retain_idempotency_keys` wrote.
+    if retained_seqs := [(deleted.message.seq_number,) for deleted in messages if deleted.terms]:
+        yield ExecuteMany(finished.DELETE, retained_seqs)
     yield CountMessageEvent("restored", queue.id, len(messages))
-    if deadlines := [taken.expires_at for taken in messages if taken.expires_at]:
-        yield WorkDue(TTL_EXPIRY_DUE, min(deadlines))
-    if ungrouped := lines.count(None):
-        yield MessagesReady(queue.id, ungrouped)
-    yield from fifo.correct_heads(queue.id, {line for line in lines if line is not None})
+    if expiry_times := [deleted.expires_at for deleted in messages if deleted.expires_at]:
+        yield WorkDue(TTL_EXPIRY_DUE, min(expiry_times))
+    if ungrouped_count := fifo_groups.count(None):
+        yield MessagesReady(queue.id, ungrouped_count)
+    # Make the first message of each FIFO group claimable.
+    yield from fifo.correct_heads(queue.id, {group for group in fifo_groups if group is not None})
     return len(messages)
 
 
 def _restore_contents(messages: Sequence[DeletedMessage]) -> OperationSteps[list[ContentColumns]]:
     """Stores the messages' bodies and properties again, and returns their content columns."""
     stored = yield from content.store_contents(
-        [taken.message for taken in messages if not taken.terms]
+        [deleted.message for deleted in messages if not deleted.terms]
     )
-    contents_without_terms = iter(stored)
+    contents_without_options = iter(stored)
     contents: list[ContentColumns] = []
-    for taken in messages:
-        if taken.terms:
-            contents.append((yield from publishing.restore_content(taken.message, taken.terms)))
+    for deleted in messages:
+        if deleted.terms:  # a message with publish options always has a payload row
+            contents.append(
+                (yield from publish_payloads.restore_payload(deleted.message, deleted.terms))
+            )
         else:
-            contents.append(next(contents_without_terms))
+            contents.append(next(contents_without_options))
     return contents

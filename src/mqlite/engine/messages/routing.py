@@ -1,7 +1,7 @@
-"""Selects the subscriptions of a topic that receive a message.
+"""Runs a topic's filters, to select the subscriptions that receive each message.
 
-A `Budget` limits the work and time that the filters may use. Each match is a *delivery*, and
-`check_fan_out` limits their number.
+A `Budget` limits the work and time that the filters may use. Each match creates a copy of the
+message, and `check_fan_out` limits the number of these copies.
 """
 
 from __future__ import annotations
@@ -26,23 +26,21 @@ if TYPE_CHECKING:
     from mqlite.expr import Budget
 
 # The limits of `route_if_cheap`.
-_QUICK_WORK: Final = 2_000
-_QUICK_SECONDS: Final = 0.01
-_QUICK_EVALUATIONS: Final = 512
-_QUICK_BYTES: Final = 64 * 1024
+_CHEAP_WORK_UNITS: Final = 2_000
+_CHEAP_SECONDS: Final = 0.01
+_CHEAP_EVALUATIONS: Final = 512
+_CHEAP_BODY_BYTES: Final = 64 * 1024
 
 
 class Routes(msgspec.Struct, frozen=True):
-    """The result of running a topic's filters on a batch.
-
-    `indexes_by_subscription` pairs each subscription that matches any message with the indexes of those messages.
-    `failures` has the filters' errors. Routes are computed before the write lock is taken, and are
-    used only if the topic has not changed since.
-    """
+    """The result of running a topic's filters on a batch. Routes are computed before the write lock
+    is taken, and are used only if the topic has not changed since."""
 
     topic: Topic
     indexes_by_subscription: tuple[tuple[Subscription, tuple[int, ...]], ...]
+    """Pairs each subscription that matches any message with the indexes of those messages."""
     failures: tuple[FilterFailed, ...] = ()
+    """The errors that the filters raised."""
 
 
 def compute_routes(
@@ -61,65 +59,73 @@ def compute_routes(
         return Routes(topic, tuple((subscription, all_indexes) for subscription in subscriptions))
     if budget is None:
         budget = build_filter_budget(messages, len(filters))
-    # A position identifies a subscription within the topic, and an index identifies a message
-    # within the batch. `failure_counts` is keyed by position, error text and stage.
-    indexes_by_position: dict[int, list[int]] = {}
+    # Both are keyed by the subscription's index. Failures are also keyed by error text and stage.
+    matched_messages: dict[int, list[int]] = {}
     failure_counts: dict[tuple[int, str, FilterFailureStage], int] = {}
-    deliveries = 0
-    for index, message in enumerate(messages):
-        filter_input = build_filter_input(message, enqueued_at, visible_at[index])
-        for position, matches in enumerate(filters):
+    copy_count = 0
+    for message_index, message in enumerate(messages):
+        filter_input = build_filter_input(message, enqueued_at, visible_at[message_index])
+        for subscription_index, filter_matches in enumerate(filters):
             try:
-                if matches(filter_input, budget):
-                    indexes_by_position.setdefault(position, []).append(index)
-                    deliveries += 1
+                if filter_matches(filter_input, budget):
+                    matched_messages.setdefault(subscription_index, []).append(message_index)
+                    copy_count += 1
             except Exception as error:
                 stage: FilterFailureStage = (
                     "compile" if isinstance(error, FilterCompileError) else "evaluate"
                 )
-                failure = position, loggable_error_text(error, subscriptions[position].expr), stage
-                failure_counts[failure] = failure_counts.get(failure, 0) + 1
-        check_fan_out(deliveries)
-    accepted = [
-        (subscriptions[position], tuple(indexes_by_position[position]))
-        for position in sorted(indexes_by_position)
+                error_text = loggable_error_text(error, subscriptions[subscription_index].expr)
+                failure_key = (subscription_index, error_text, stage)
+                failure_counts[failure_key] = failure_counts.get(failure_key, 0) + 1
+        check_fan_out(copy_count)
+    indexes_by_subscription = [
+        (subscriptions[subscription_index], tuple(matched_messages[subscription_index]))
+        for subscription_index in sorted(matched_messages)
     ]
     failures = [
-        _unrouted(subscriptions[position], error, number, stage)
-        for (position, error, stage), number in sorted(failure_counts.items())
+        _filter_failure(subscriptions[subscription_index], error, count, stage)
+        for (subscription_index, error, stage), count in sorted(failure_counts.items())
     ]
-    return Routes(topic, tuple(accepted), tuple(failures))
+    return Routes(topic, tuple(indexes_by_subscription), tuple(failures))
 
 
 def merge_routes(parts: Sequence[Routes]) -> Routes:
     """Combines the routes of single messages to one topic into the routes of a batch."""
-    by_name: dict[str, tuple[Subscription, list[int]]] = {}
+    subscriptions: dict[str, Subscription] = {}
+    indexes_by_name: dict[str, list[int]] = {}
     for index, part in enumerate(parts):
         for subscription, _ in part.indexes_by_subscription:
-            by_name.setdefault(subscription.name, (subscription, []))[1].append(index)
-    accepted = tuple((matched, tuple(indexes)) for _, (matched, indexes) in sorted(by_name.items()))
-    return Routes(parts[0].topic, accepted, tuple(f for part in parts for f in part.failures))
+            if subscription.name not in subscriptions:
+                subscriptions[subscription.name] = subscription
+                indexes_by_name[subscription.name] = []
+            indexes_by_name[subscription.name].append(index)
+    indexes_by_subscription = tuple(
+        (subscriptions[name], tuple(indexes_by_name[name])) for name in sorted(subscriptions)
+    )
+    failures = tuple(failure for part in parts for failure in part.failures)
+    return Routes(parts[0].topic, indexes_by_subscription, failures)
 
 
-def _unrouted(
-    subscription: Subscription, error: str, number: int, stage: FilterFailureStage
+def _filter_failure(
+    subscription: Subscription, error: str, message_count: int, stage: FilterFailureStage
 ) -> FilterFailed:
     name, expr = subscription.name, subscription.expr
-    return FilterFailed(subscription.queue_id, name, expr, error, number, stage)
+    return FilterFailed(subscription.queue_id, name, expr, error, message_count, stage)
 
 
 def route_if_cheap(
     topic: Topic, messages: Sequence[OutMessage], enqueued_at: int, visible_at: Sequence[int]
 ) -> Routes | None:
-    """Like `compute_routes`, but returns None instead if that would take more than a few milliseconds."""
+    """Like `compute_routes`, but returns None if that would take more than a few milliseconds."""
     if (
-        len(messages) * len(topic.subscriptions) > _QUICK_EVALUATIONS
-        or sum(len(message.body) for message in messages) > _QUICK_BYTES
+        len(messages) * len(topic.subscriptions) > _CHEAP_EVALUATIONS
+        or sum(len(message.body) for message in messages) > _CHEAP_BODY_BYTES
     ):
         return None
     from mqlite.expr import Budget
 
-    budget = Budget(_QUICK_WORK, _QUICK_SECONDS)
+    budget = Budget(_CHEAP_WORK_UNITS, _CHEAP_SECONDS)
     routes = compute_routes(topic, messages, enqueued_at, visible_at, budget)
-    # A negative `work` means that the filters ran out of budget, so some matches may be missing.
-    return routes if budget.work >= 0 else None
+    # A filter that runs out of budget does not match, so the routes would then be incomplete.
+    budget_is_used_up = budget.work < 0
+    return None if budget_is_used_up else routes

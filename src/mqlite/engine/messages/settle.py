@@ -1,15 +1,13 @@
-"""Completes, abandons, releases, rejects or defers one message, which is identified by its sequence
-number, `seq`.
+"""Settles one leased message: completes, abandons, releases, rejects or defers it.
 
-Each of these *settlements* needs the message's current lock token and a live lease, which `HOLDS_LIVE_LEASE`
-checks. A lease is live until just before its deadline, as in Go mqlite. A worker's lease stays live
-after that, until maintenance reclaims it.
+The receiver names the message by its sequence number, `seq`, and proves its lease with the lock
+token. The lease is *live* until just before its deadline. That of a job worker stays live after the
+deadline, until maintenance reclaims it.
 
 Each settlement also writes a *receipt*, which holds a digest of the request. A retry of the request
 has no lease, but it finds the receipt and so succeeds again.
 
-The generators here yield SQL for the store to run; see `engine/steps.py`. After the commit, `CountMessageEvent`
-updates a metric.
+The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -53,16 +51,17 @@ lock token and current time."""
 IS_SIMPLE_MESSAGE: Final = """
     line IS NULL AND payload_id IS NULL AND failure_count = 0 AND dead_lettered_at = 0 AND job_id = ''
 """
-"""The SQL condition that a message has no FIFO group, separately stored body, failure history or
-job. `dead_lettered_at` is checked because requeuing a dead letter resets `failure_count` but keeps
-the history."""
+"""The SQL condition that a message has no FIFO group (`line`), separately stored body
+(`payload_id`), failure history or job. `dead_lettered_at` is checked because a redrive resets
+`failure_count` but keeps the history."""
 COMPLETE: Final = Sql.write(
     f"DELETE FROM mqlite_messages WHERE {HOLDS_LIVE_LEASE} AND {IS_SIMPLE_MESSAGE}"
 )
-"""The fast path: a `IS_SIMPLE_MESSAGE` message is completed by deleting its row."""
+"""Completes a simple message, which needs no cleanup of other rows."""
 SELECT_LEASED: Final = Sql.for_update(
     f"SELECT {retries.FAILED_MESSAGE_COLUMNS} FROM mqlite_messages WHERE {HOLDS_LIVE_LEASE}"
 )
+"""Locks the row of a message with a live lease."""
 DEFER: Final = Sql.write("""
     UPDATE mqlite_messages SET state = 'deferred', lock_token = NULL, locked_until = 0
      WHERE seq = ?
@@ -77,26 +76,23 @@ def complete(
     queue = yield from resolve_settlement_queue(queue_name, seq, token)
     now: int = yield GET_TIME
     request_digest = receipts.digest(queue.id, seq, token, "completed")
-    queue_retains = queue.config.retain_completed_ms
-    # Unless the message or a result must be kept, try the fast path, `COMPLETE`. If that is not
-    # tried or deletes no row (the message is not simple, or the lease is gone), take the general
-    # path below.
-    if (
-        queue_retains
-        or result
-        or not (yield ExecuteAndCount(COMPLETE, (seq, queue.id, token, now)))
-    ):
+    # Unless the message or a result must be kept, first try to simply delete the row.
+    completed_by_delete = False
+    if not queue.config.retain_completed_ms and not result:
+        deleted_count = yield ExecuteAndCount(COMPLETE, (seq, queue.id, token, now))
+        completed_by_delete = deleted_count != 0
+    if not completed_by_delete:
         rows: list[Row] = yield Statement(SELECT_LEASED, (seq, queue.id, token, now))
         if not rows:
-            if not receipts.is_completed(
-                (yield from receipts.load([seq], now)), queue.id, seq, token
-            ):
-                raise lock_lost_error(seq)
-            return
+            stored_receipts = yield from receipts.load([seq], now)
+            if receipts.is_completed(stored_receipts, queue.id, seq, token):
+                return  # a retry of a request that has succeeded
+            raise lock_lost_error(seq)
         ref = fifo.message_ref_from_row(rows[0])
-        short_results = (
-            (yield from job_results.store_long_results([(result, ref)])) if result else None
-        )
+        short_results = None
+        if result:
+            # A long result is stored now. A short one is returned, and stored as the job ends.
+            short_results = yield from job_results.store_long_results([(result, ref)])
         yield from removal.finish_messages(
             queue,
             [ref],
@@ -133,6 +129,7 @@ def abandon(
     row = yield from lock_leased_row(queue, seq, token, now, request_digest)
     if row is None:
         return False
+    stored_error = yield from failure_history.truncate_to_fit_disk(error)
     [retry_at] = yield from retries.retry_or_dead_letter(
         queue,
         [row],
@@ -140,7 +137,7 @@ def abandon(
         delay_ms=delay_ms if delay_ms > 0 else None,
         visible_at=now,
         snooze=snooze,
-        error=(yield from failure_history.truncate_to_fit_disk(error)),
+        error=stored_error,
         report=report,
     )
     yield CountMessageEvent(outcome, queue.id)
@@ -185,19 +182,16 @@ def reject(
         return
     reason = yield from failure_history.truncate_to_fit_disk(reason, MAX_TEXT_BYTES)
     description = yield from failure_history.truncate_to_fit_disk(description, MAX_TEXT_BYTES)
+    ref = fifo.message_ref_from_row(row)
     if report is not None:
         error = failure_history.truncate_for_storage(
             f"{reason}: {description}" if description else reason
         )
-        # `row[fifo.REF_WIDTH]` is the delivery count.
-        failed = [(fifo.message_ref_from_row(row), row[fifo.MESSAGE_REF_COLUMN_COUNT])]
+        delivery_count = row[fifo.MESSAGE_REF_COLUMN_COUNT]
+        failed = [(ref, delivery_count)]
         yield from failure_history.record_failures(failed, now, error, report, rejected=True)
     yield from removal.dead_letter(
-        queue.id,
-        [fifo.message_ref_from_row(row)],
-        reason,
-        description=description or None,
-        at_ms=now,
+        queue.id, [ref], reason, description=description or None, at_ms=now
     )
     yield CountMessageEvent("rejected", queue.id)
     yield receipts.final_insert_statement(seq, request_digest, now)
@@ -215,7 +209,7 @@ def defer(queue_name: str, seq: int, token: str) -> OperationSteps[None]:
         return
     yield ExecuteMany(DEFER, [(seq,)])
     if fifo.message_ref_from_row(row).job_id:
-        # Cancel the job if a later job has replaced it.
+        # Cancel the job if a later job with the same debounce key has replaced it.
         yield from superseded.cancel_if_superseded([seq])
     yield CountMessageEvent("deferred", queue.id)
     yield receipts.final_insert_statement(seq, request_digest, now)
@@ -238,8 +232,8 @@ def resolve_settlement_queue(queue_name: str, seq: int, token: str) -> Operation
 def lock_leased_row(
     queue: Queue, seq: int, token: str, now: int, request_digest: bytes
 ) -> OperationSteps[Row | None]:
-    """Locks and returns the leased message's row. Returns None if the same request has already
-    settled it, and otherwise raises LockLost."""
+    """Locks and returns the row of a message with a live lease. Without such a lease, it returns
+    None if the same request has already settled the message, and otherwise raises LockLost."""
     rows: list[Row] = yield Statement(SELECT_LEASED, (seq, queue.id, token, now))
     if rows:
         return rows[0]

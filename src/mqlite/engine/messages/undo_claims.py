@@ -5,8 +5,7 @@ Leased messages are released, and the messages of a receive-and-delete are inser
 may have an *attempt id*, which the client chooses. A retry with the same id *replays* the first
 batch, and the receiver may then have got the messages after all.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
+The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -51,10 +50,8 @@ def make_undo_operation(claimed: ClaimedMessages) -> Operation[int] | None:
     if claimed.attempt_id:
         return undo_attempt(claimed.queue_id, claimed.attempt_id, claimed.batch_id)
     if claimed.deleted_messages:
-        # The random token only identifies this undo, for its receipt.
-        restore = put_back(
-            claimed.queue_id, claimed.deleted_messages, lease_expiry.new_lease_token("")
-        )
+        undo_id = lease_expiry.new_lease_token("")  # serves only as a random id
+        restore = put_back(claimed.queue_id, claimed.deleted_messages, undo_id)
         restore.estimated_bytes = sum(map(size_of, claimed))
         return restore
     return give_back(claimed.queue_id, claimed.leases(), deferred=claimed.were_deferred)
@@ -62,52 +59,61 @@ def make_undo_operation(claimed: ClaimedMessages) -> Operation[int] | None:
 
 @operation(is_settlement=True)
 def give_back(
-    queue_id: int, held: Sequence[Lease], *, deferred: bool = False
+    queue_id: int, leases: Sequence[Lease], *, deferred: bool = False
 ) -> OperationSteps[int]:
-    """Releases the leases of an undelivered claim."""
+    """Undoes a claim that leased its messages, and returns how many leases it released. With
+    `deferred`, the messages become deferred again instead of active."""
     queue: Queue | None = yield GetQueueById(queue_id)
     if queue is None:
         return 0
     now: int = yield GET_TIME
-    return (yield from lease_expiry.release(queue, held, now, "deferred" if deferred else "active"))
+    return (
+        yield from lease_expiry.release(queue, leases, now, "deferred" if deferred else "active")
+    )
 
 
 @operation(is_settlement=True)
-def put_back(queue_id: int, taken: Sequence[DeletedMessage], token: str) -> OperationSteps[int]:
-    """Restores the messages of an undelivered receive-and-delete, and returns how many.
+def put_back(
+    queue_id: int, messages: Sequence[DeletedMessage], undo_id: str
+) -> OperationSteps[int]:
+    """Undoes a claim that deleted its messages, and returns how many it inserted again.
 
-    If a message still exists, the claim was interrupted before its commit, so the message is
-    skipped. This operation may be retried after another receiver has taken the restored messages,
-    and must not restore them again. So it writes a receipt for `token`, and does nothing if it
-    finds that receipt.
+    This operation may be retried after another receiver has taken the restored messages, and must
+    not restore them twice. So it writes a receipt, a row that records `undo_id` as done, and does
+    nothing if it finds that receipt.
     """
     queue: Queue | None = yield GetQueueById(queue_id)
     if queue is None:
         return 0
     now: int = yield GET_TIME
-    seq = taken[0].message.seq_number
-    request_digest = receipts.digest(queue_id, seq, token, "put back")
-    if (yield from receipts.exists(seq, request_digest, now)):
+    first_seq = messages[0].message.seq_number
+    request_digest = receipts.digest(queue_id, first_seq, undo_id, "put back")
+    if (yield from receipts.exists(first_seq, request_digest, now)):
         return 0
-    seqs = json.dumps([each.message.seq_number for each in taken])
-    existing = {seq for (seq,) in (yield Statement(SELECT_EXISTING, (seqs,)))}
-    deleted = [each for each in taken if each.message.seq_number not in existing]
-    restored = (yield from restoring.restore(queue, deleted)) if deleted else 0
-    yield receipts.final_insert_statement(seq, request_digest, now)
+    seqs = json.dumps([each.message.seq_number for each in messages])
+    # If a message still exists, the claim was interrupted before its commit.
+    rows = yield Statement(SELECT_EXISTING, (seqs,))
+    existing_seqs = {seq for (seq,) in rows}
+    missing = [each for each in messages if each.message.seq_number not in existing_seqs]
+    restored = (yield from restoring.restore(queue, missing)) if missing else 0
+    yield receipts.final_insert_statement(first_seq, request_digest, now)
     return restored
 
 
 @operation(is_settlement=True)
 def undo_attempt(queue_id: int, attempt_id: str, batch_id: bytes) -> OperationSteps[int]:
-    """Undoes the claim with this attempt id, and returns the number of messages affected. It does
-    nothing if a retry has replayed the batch, or if the recorded batch is not the one that
-    `batch_id` identifies."""
+    """Undoes a claim that was recorded under an attempt id, and returns the number of messages
+    affected."""
     queue: Queue | None = yield GetQueueById(queue_id)
     if queue is None:
         return 0
     now: int = yield GET_TIME
     attempt = yield from receive_attempts.find_attempt(queue, attempt_id, now)
-    if attempt is None or attempt.repeated or attempt.id != batch_id:
+    if attempt is None:
+        return 0
+    was_replayed = attempt.repeated
+    is_another_batch = attempt.id != batch_id
+    if was_replayed or is_another_batch:
         return 0
     return (yield from _undo_recorded(queue, attempt_id, attempt, now))
 
@@ -126,6 +132,7 @@ def cancel_receive(queue_name: str, attempt_id: str, *, repeated: bool) -> Opera
     if queue is None:
         return 0
     now: int = yield GET_TIME
+    # Old versions stored a long attempt id under another key, so try each.
     for key in possible_index_keys(attempt_id):
         attempt = yield from receive_attempts.find_attempt(queue, key, now)
         if attempt is not None and (repeated or not attempt.repeated):
@@ -136,7 +143,8 @@ def cancel_receive(queue_name: str, attempt_id: str, *, repeated: bool) -> Opera
 def _undo_recorded(
     queue: Queue, attempt_id: str, attempt: ReceiveAttempt, now: int
 ) -> OperationSteps[int]:
+    """Deletes the record of an attempt, and restores or releases its messages."""
     yield from receive_attempts.delete_attempt(queue, attempt_id)
-    if attempt.taken:
+    if attempt.taken:  # the messages of a receive-and-delete
         return (yield from restoring.restore(queue, attempt.taken))
     return (yield from lease_expiry.release(queue, attempt.locked, now))

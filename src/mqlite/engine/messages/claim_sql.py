@@ -1,0 +1,237 @@
+"""The SQL with which a claim takes the next ready messages of a queue; `receive.py` runs it.
+
+A message is ready if it is active, has not expired, and does not wait behind another message of its
+FIFO group. A claim either leases a message, which gives it the state 'locked', or deletes it.
+
+A claim takes nothing if one of its candidates has `standby = 1`. That marks a job which shares a
+concurrency or rate limit with jobs in other queues, so the engine must first decide which may run.
+"""
+
+from __future__ import annotations
+
+from operator import itemgetter
+from typing import Final
+
+from mqlite.engine import columns
+from mqlite.engine.messages.restoring import DELETED_MESSAGE_COLUMNS
+from mqlite.engine.sizes import (
+    MESSAGE_SIZE_SQL,
+)
+from mqlite.engine.state.fifo import MESSAGE_REF_COLUMNS
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    Row,
+)
+from mqlite.types.messages import MessageData
+
+# The columns that a claim returns, and their positions in a row.
+
+_LEASED_COLUMNS: Final = f"{columns.CLAIM_COLUMNS}, sort_at, visible_at"
+SEQ_INDEX: Final = 0
+_PRIORITY_INDEX: Final = MessageData.__struct_fields__.index("priority")
+_SORT_AT_INDEX: Final = columns.MESSAGE_COLUMN_COUNT
+VISIBLE_AT_INDEX: Final = columns.MESSAGE_COLUMN_COUNT + 1
+MORE_READY_INDEX: Final = -1
+"""The last column of `LEASE_ONE`, `LEASE_BATCH` and `DELETE_BATCH`. The queue has further ready
+messages only if this column is true in every returned row."""
+
+TOKEN_SUFFIX_CHARS: Final = 8
+"""In a batch, each lock token is a shared random prefix followed by this many hex digits of the
+message's sequence number. So only a client that holds a token of the same batch can guess one."""
+
+
+def sort_in_claim_order(rows: list[Row]) -> None:
+    """Sorts the rows of a claim by priority, then `sort_at`, then sequence number."""
+    # Sorting is stable, so sort by the least significant column first.
+    rows.sort(key=itemgetter(SEQ_INDEX))
+    rows.sort(key=itemgetter(_SORT_AT_INDEX))
+    rows.sort(key=itemgetter(_PRIORITY_INDEX), reverse=True)
+
+
+# Fragments in SQLite's dialect.
+
+_READY_IN_ORDER: Final = """
+    queue_id = ? AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > ?)
+    ORDER BY priority DESC, sort_at, seq
+"""
+"""Finds a queue's ready messages, in claim order. `head = 1` means that a message is first in its
+FIFO group, or is in no group. Parameters: the queue id and the current time."""
+
+_MORE_READY: Final = """
+    EXISTS (SELECT 1 FROM mqlite_messages AS other INDEXED BY mqlite_messages_ready
+             WHERE other.queue_id = mqlite_messages.queue_id AND other.state = 'active'
+               AND other.head = 1 AND other.seq <> mqlite_messages.seq)
+"""
+"""For a RETURNING clause: whether the queue has another ready message. SQLite evaluates this row by
+row, so an early row also sees the messages that the same statement is about to take."""
+
+_BATCH_TEMPLATE: Final = f"""(
+    SELECT seq, size FROM (
+        SELECT seq, size, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS before,
+               max(standby) OVER () AS obstructed
+          FROM (SELECT seq, {{size}} AS size, standby FROM mqlite_messages AS this
+                 WHERE {_READY_IN_ORDER} LIMIT ?) AS ready
+        ) AS summed
+     WHERE before < ? AND obstructed = 0) AS fit
+"""
+"""The next ready messages that fit into one response, including the one that crosses the byte
+limit. `before` is the total size of the candidates ahead of a message, and `obstructed` is 1 if any
+candidate has `standby = 1`.
+
+Parameters: the queue id, the current time, the message limit and the byte limit.
+"""
+_BATCH: Final = _BATCH_TEMPLATE.format(size=MESSAGE_SIZE_SQL)
+
+_SET_LEASE: Final = """
+       SET state = 'locked', locked_until = ?, lock_token = ? || printf('%08x', seq & 0xffffffff),
+           delivery_count = delivery_count + 1
+"""
+"""Leases the messages of a batch. Parameters: the deadline and the token prefix."""
+
+_SIZE_THAT_ENDS_BATCH_AT_GROUP: Final = f"""
+    CASE WHEN line IS NOT NULL AND (
+            SELECT next.seq FROM mqlite_messages AS next
+             WHERE next.queue_id = this.queue_id AND next.line = this.line AND next.seq > this.seq
+             ORDER BY next.seq LIMIT 1) IS NOT NULL
+         THEN {2**40} ELSE {MESSAGE_SIZE_SQL} END
+"""
+"""A message's size, for `DELETE_BATCH`. If another message follows it in its FIFO group (the column
+`line`), the size is replaced by a huge number, which ends the batch after this message.
+
+The batch must end there, because deleting the message makes the group's next message ready. That
+one might come before the remaining candidates in claim order.
+"""
+
+# Fragments for PostgreSQL. There, a batch claim locks its candidates in a table named `next`, and
+# collects the messages that it takes in a table named `fit`.
+
+_PG_READY_IN_ORDER: Final = """
+    queue_id = $3 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $4)
+    AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $3 AND paused = 0 AND deleted_at IS NULL)
+    AND NOT EXISTS (
+        SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
+         WHERE s.queue_id = $3 AND t.paused = 1)
+    ORDER BY priority DESC, sort_at, seq
+"""
+"""Like `_READY_IN_ORDER`, with the queue id in `$3` and the current time in `$4`. It also checks
+for a pause, because the settings that the claiming process has cached may be out of date."""
+_PG_READY_IN_ORDER_FOR_DELETE: Final = _PG_READY_IN_ORDER.replace("$3", "$1").replace("$4", "$2")
+"""The same, renumbered for `DELETE_BATCH`, which has no parameters for a deadline and a token."""
+
+_PG_FIT_TABLE: Final = """
+    fit AS MATERIALIZED (
+        SELECT place FROM (
+            SELECT seq AS place, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS before
+              FROM next) AS summed
+         WHERE before < {budget} AND NOT EXISTS (SELECT FROM next WHERE standby = 1))
+"""
+"""Defines `fit` as the candidates that fit into `budget` bytes. Its only column, `place`, is the
+sequence number."""
+
+_PG_IN_FIT_TABLE: Final = "seq = ANY (ARRAY(SELECT place FROM fit))"
+"""Whether a message is in `fit`. A join might scan all messages, because the planner cannot know
+how few rows `fit` has. So this uses an array."""
+
+_PG_MORE_READY: Final = """
+    (SELECT count(*) FROM (
+        SELECT 1 FROM mqlite_messages WHERE {queue} AND state = 'active' AND head = 1
+         ORDER BY priority DESC, sort_at, seq LIMIT {limit} + 1) AS ready)
+    > (SELECT count(*) FROM fit)
+"""
+"""Whether more messages were ready than this statement takes. The ORDER BY only makes the planner
+use the index."""
+
+# The statements.
+
+ANY_READY: Final = Sql.no_lock(f"SELECT 1 FROM mqlite_messages WHERE {_READY_IN_ORDER} LIMIT 1")
+
+LEASE_ONE: Final = Sql.write(
+    f"""
+    UPDATE mqlite_messages
+       SET state = 'locked', locked_until = ?, lock_token = ?, delivery_count = delivery_count + 1
+     WHERE seq = (SELECT seq FROM mqlite_messages WHERE {_READY_IN_ORDER} LIMIT 1) AND standby = 0
+    RETURNING {_LEASED_COLUMNS}, {_MORE_READY}
+    """,
+    postgres=f"""
+    WITH fit AS MATERIALIZED (
+        SELECT seq AS place FROM mqlite_messages WHERE {_PG_READY_IN_ORDER} LIMIT 1 FOR UPDATE SKIP LOCKED)
+    UPDATE mqlite_messages
+       SET state = 'locked', locked_until = $1, lock_token = $2, delivery_count = delivery_count + 1
+     WHERE {_PG_IN_FIT_TABLE} AND standby = 0
+    RETURNING {_LEASED_COLUMNS}, {_PG_MORE_READY.format(queue="queue_id = $3", limit="1")}
+    """,
+    only_changes_leases=True,
+)
+"""Leases the next message. Parameters: the deadline, the token, the queue id and the current
+time."""
+
+SELECT_BATCH_BYTES: Final = Sql.no_lock(f"SELECT coalesce(sum(size), 0) FROM {_BATCH}")
+"""Selects the total size of the batch that a claim would get. Parameters: the queue id, the current
+time, the message limit and the byte limit."""
+
+LEASE_BATCH: Final = Sql.write(
+    f"""
+    UPDATE mqlite_messages {_SET_LEASE} WHERE seq IN (SELECT seq FROM {_BATCH})
+    RETURNING {_LEASED_COLUMNS}, {_MORE_READY}
+    """,
+    postgres=f"""
+    WITH next AS MATERIALIZED (
+        SELECT seq, {MESSAGE_SIZE_SQL} AS size, priority, sort_at, standby FROM mqlite_messages
+         WHERE {_PG_READY_IN_ORDER} LIMIT $5 FOR UPDATE SKIP LOCKED),
+    {_PG_FIT_TABLE.format(budget="$6")}
+    UPDATE mqlite_messages
+       SET state = 'locked', locked_until = $1, lock_token = $2 || lpad(to_hex(seq & 4294967295), 8, '0'),
+           delivery_count = delivery_count + 1
+     WHERE {_PG_IN_FIT_TABLE}
+    RETURNING {_LEASED_COLUMNS}, {_PG_MORE_READY.format(queue="queue_id = $3", limit="$5")}
+    """,
+    only_changes_leases=True,
+)
+"""Leases a batch. Parameters: the deadline, the token prefix, and those of `SELECT_BATCH_BYTES`."""
+
+LEASE_BY_SEQ: Final = Sql.write(
+    f"""
+    UPDATE mqlite_messages {_SET_LEASE} WHERE seq IN (SELECT value FROM json_each(?))
+    RETURNING {_LEASED_COLUMNS}
+    """,
+    only_changes_leases=True,
+)
+"""Leases the given messages. Parameters: the deadline, the token prefix and the sequence
+numbers."""
+
+DELETE_BATCH: Final = Sql.write(
+    f"""
+    DELETE FROM mqlite_messages
+     WHERE seq IN (SELECT seq FROM {_BATCH_TEMPLATE.format(size=_SIZE_THAT_ENDS_BATCH_AT_GROUP)})
+    RETURNING {DELETED_MESSAGE_COLUMNS}, {MESSAGE_REF_COLUMNS}, {_MORE_READY}
+    """,
+    postgres=f"""
+    WITH next AS MATERIALIZED (
+        SELECT seq, {_SIZE_THAT_ENDS_BATCH_AT_GROUP} AS size, priority, sort_at, standby FROM mqlite_messages AS this
+         WHERE {_PG_READY_IN_ORDER_FOR_DELETE} LIMIT $3 FOR UPDATE SKIP LOCKED),
+    {_PG_FIT_TABLE.format(budget="$4")}
+    DELETE FROM mqlite_messages WHERE {_PG_IN_FIT_TABLE}
+    RETURNING {DELETED_MESSAGE_COLUMNS}, {MESSAGE_REF_COLUMNS}, {_PG_MORE_READY.format(queue="queue_id = $1", limit="$3")}
+    """,
+)
+"""Deletes and returns a batch, for receive-and-delete. Parameters: those of
+`SELECT_BATCH_BYTES`."""
+
+SELECT_OBSTACLES: Final = Sql.no_lock(f"""
+    SELECT (SELECT max(standby) FROM (
+                SELECT standby FROM mqlite_messages WHERE {_READY_IN_ORDER} LIMIT ?) AS ready),
+           (SELECT id FROM mqlite_follow_ups WHERE due_at <= ? ORDER BY due_at LIMIT 1)
+""")
+"""Finds out why a claim took nothing. It selects two values:
+
+- The highest `standby` flag of the next ready messages, or NULL if none is ready.
+- The id of a due follow-up, or NULL. A follow-up is work that an earlier transaction postponed, and
+  that can make messages ready.
+
+Parameters: the queue id, the current time, the message limit, and the current time again.
+"""
+
+LOCK_NEXT_READY_ROWS: Final = Sql.skip_locked(
+    f"SELECT seq, standby FROM mqlite_messages WHERE {_READY_IN_ORDER} LIMIT ?"
+)
+"""Locks the rows of the next ready messages, without leasing the messages."""

@@ -1,0 +1,108 @@
+"""Leases deferred messages by sequence number.
+
+A receiver defers a message to set it aside. An ordinary claim then skips the message, so a receiver
+must request it by its number.
+
+The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final
+
+from mqlite.engine import columns
+from mqlite.engine.catalog import require_queue
+from mqlite.engine.content import ReserveMemory
+from mqlite.engine.messages.claim_sql import (
+    LEASE_BY_SEQ,
+    SEQ_INDEX,
+    TOKEN_SUFFIX_CHARS,
+    VISIBLE_AT_INDEX,
+)
+from mqlite.engine.messages.claimed import ClaimedMessages, count_deliveries
+from mqlite.engine.sizes import (
+    MESSAGE_SIZE_SQL,
+    count_rows_fitting_response,
+    split_into_read_batches,
+)
+from mqlite.engine.state import (
+    job_state,
+    lease_expiry,
+)
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    GET_PROCESS_MARK,
+    GET_TIME,
+    LEASE_EXPIRY_DUE,
+    OperationSteps,
+    Statement,
+    WorkDue,
+    operation,
+)
+from mqlite.errors import InvalidArgument
+from mqlite.types.limits import MAX_DEFERRED_BATCH
+
+SELECT_DEFERRED: Final = Sql.for_update(f"""
+    SELECT seq, {MESSAGE_SIZE_SQL} FROM mqlite_messages
+     WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'deferred'
+       AND coalesce({job_state.JOB_PHASE_SQL}, 'open') = 'open'
+""")
+"""Locks the rows of deferred messages, and selects their sizes. The engine also defers the messages
+of jobs that are blocked or wait for a limit. The last condition leaves those out."""
+
+
+@operation()
+def receive_deferred(
+    queue_name: str,
+    seqs: Sequence[int],
+    reserve_memory: ReserveMemory | None = None,
+    *,
+    remote: bool = False,
+) -> OperationSteps[ClaimedMessages]:
+    """Leases deferred messages in the given order, and skips numbers that are not deferred messages
+    of this queue. The batch ends at 32 MiB, and is then marked `truncated`.
+
+    `remote` means that the receiver is an HTTP client, so its leases outlive this process. Raises
+    NotFound, InvalidArgument for more than 10,000 numbers, and any error from `reserve_memory`.
+    """
+    if len(seqs) > MAX_DEFERRED_BATCH:
+        raise InvalidArgument(
+            f"seq_numbers must be at most {MAX_DEFERRED_BATCH} numbers, got {len(seqs)}"
+        )
+    queue = yield from require_queue(queue_name)
+    now: int = yield GET_TIME
+    unique_seqs = list(dict.fromkeys(seqs))
+    rows = yield Statement(SELECT_DEFERRED, (json.dumps(unique_seqs), queue.id))
+    size_by_seq = dict(rows)
+    seqs_and_sizes = [(seq, size_by_seq[seq]) for seq in unique_seqs if seq in size_by_seq]
+    fitting_count, total_bytes = count_rows_fitting_response(seqs_and_sizes)
+    if reserve_memory is not None:
+        reserve_memory(total_bytes)
+
+    claimed = ClaimedMessages(queue_id=queue.id)
+    claimed.were_deferred = True
+    deadline = now + queue.config.lock_duration_ms
+    for batch_seqs in split_into_read_batches(seqs_and_sizes[:fitting_count]):
+        yield from _lease_by_seq(claimed, batch_seqs, deadline, remote)
+    claimed.truncated = fitting_count < len(seqs_and_sizes)
+    return claimed
+
+
+def _lease_by_seq(
+    claimed: ClaimedMessages, seqs: Sequence[int], deadline: int, remote: bool
+) -> OperationSteps[None]:
+    """Leases these messages until `deadline`, and adds them to `claimed` in the given order."""
+    if not seqs:
+        return
+    # The token identifies this process, so that its leases can be reclaimed when it ends.
+    process_mark = None if remote else (yield GET_PROCESS_MARK)
+    # The statement completes each message's token with a suffix from its sequence number.
+    token_prefix = lease_expiry.new_lease_token(process_mark)[:-TOKEN_SUFFIX_CHARS]
+    rows = yield Statement(LEASE_BY_SEQ, (deadline, token_prefix, json.dumps(seqs)))
+    by_seq = {message.seq_number: message for message in map(columns.message_from_row, rows)}
+    claimed.extend(by_seq[seq] for seq in seqs)
+    claimed.visible_at_by_seq = {row[SEQ_INDEX]: row[VISIBLE_AT_INDEX] for row in rows}
+    yield WorkDue(LEASE_EXPIRY_DUE, deadline)
+    yield from count_deliveries(claimed)

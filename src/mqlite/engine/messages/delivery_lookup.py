@@ -1,0 +1,125 @@
+"""Finds a delivery by the message id that the `/v1` API shows.
+
+A delivery is the copy of a published message in one subscription's queue. It is *queued* while it
+has a row in `mqlite_messages`, even as a dead letter. Once it is completed or canceled, it is
+*finished*, and the queue may retain it in `mqlite_finished`.
+
+The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from mqlite.engine.catalog import Queue
+from mqlite.engine.ids import decode_row_uuid, encode_row_uuid, is_uuid
+from mqlite.engine.state.fifo import MESSAGE_REF_COLUMNS, MessageRef
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    OperationSteps,
+    Row,
+    Statement,
+)
+from mqlite.errors import NotFound
+from mqlite.types.messages import MessageData, OutMessage
+
+WAITING_STATES: Final = ("active", "scheduled", "deferred")
+"""The states of a queued delivery that is neither leased nor a dead letter."""
+DEAD_LETTERED_AT_SQL: Final = "CASE WHEN state = 'dead_lettered' THEN dead_lettered_at ELSE 0 END"
+"""SQL for the time at which a message became a dead letter, or 0 if it is not one now."""
+HAS_UUID_LENGTH: Final = "message_id <> '' AND length(message_id) = 36"
+"""The SQL condition that the id has the length of a UUID. Its first term lets the planner use the
+partial index of message ids."""
+MESSAGE_ID_CONDITION: Final = f"message_id = ? AND {HAS_UUID_LENGTH}"
+
+LOCK_QUEUED_BY_ID: Final = Sql.for_update(f"""
+    SELECT seq, state, lock_token, {MESSAGE_REF_COLUMNS} FROM mqlite_messages
+     WHERE {MESSAGE_ID_CONDITION} AND queue_id = ? ORDER BY lock_token IS ? DESC, seq DESC LIMIT 1
+""")
+"""Parameters: the message id, the queue id and a lock token. If several messages have the id, the
+statement prefers the one with that token, and then the latest."""
+SELECT_FINISHED_BY_ID: Final = Sql.no_lock(f"""
+    SELECT seq, outcome, lock_token FROM mqlite_finished
+     WHERE {MESSAGE_ID_CONDITION} AND queue_id = ? ORDER BY lock_token IS ? DESC, seq DESC LIMIT 1
+""")
+"""The same for a finished delivery, without locking it."""
+LOCK_QUEUED_BY_SEQ: Final = Sql.for_update(f"""
+    SELECT seq, state, lock_token, {MESSAGE_REF_COLUMNS} FROM mqlite_messages WHERE seq = ? AND queue_id = ?
+""")
+SELECT_FINISHED_BY_SEQ: Final = Sql.no_lock("""
+    SELECT seq, outcome, lock_token FROM mqlite_finished WHERE seq = ? AND queue_id = ?
+""")
+
+
+class FoundDelivery(NamedTuple):
+    seq: int
+    state: str
+    """For a finished delivery, "completed" or "canceled"."""
+    token: str | None
+    ref: MessageRef | None = None
+    """The columns that are needed to remove a queued delivery. None for a finished one."""
+
+    @property
+    def is_finished(self) -> bool:
+        return self.ref is None
+
+
+def api_message_id(message: MessageData | OutMessage, seq: int) -> str:
+    """Returns the id under which the API shows a message. The API needs a UUID, so a message with
+    another kind of id gets a UUID that encodes its sequence number."""
+    return message.message_id if is_uuid(message.message_id) else encode_row_uuid("message", seq)
+
+
+def require_delivery(
+    queue: Queue, message_id: str, token: str = ""
+) -> OperationSteps[FoundDelivery]:
+    """Finds the delivery with this `api_message_id`, and locks it if it is queued. Raises NotFound.
+
+    A plain send, unlike a publish, can give several messages the same id. Among those, this prefers
+    the one that has the lock token `token`, and otherwise takes the latest.
+    """
+    encoded_seq = decode_row_uuid("message", message_id)  # 0 if the id encodes no sequence number
+    if encoded_seq:
+        delivery = yield from find_delivery_by_seq(queue, encoded_seq)
+    else:
+        delivery = yield from _find_by_own_id(queue, message_id, token)
+    if delivery is None:
+        raise NotFound(f"queue {queue.name!r} has no delivery of message {message_id!r}")
+    return delivery
+
+
+def find_delivery_by_seq(queue: Queue, seq: int) -> OperationSteps[FoundDelivery | None]:
+    """Finds the delivery with this sequence number, and locks it if it is queued."""
+    rows = yield Statement(LOCK_QUEUED_BY_SEQ, (seq, queue.id))
+    if rows:
+        return _queued_from_rows(rows)
+    rows = yield Statement(SELECT_FINISHED_BY_SEQ, (seq, queue.id))
+    return _finished_from_rows(rows)
+
+
+def _find_by_own_id(
+    queue: Queue, message_id: str, token: str
+) -> OperationSteps[FoundDelivery | None]:
+    """Returns the queued or finished delivery that has the token. If the token is empty or neither
+    has it, returns the queued one, or else the finished one."""
+    rows = yield Statement(LOCK_QUEUED_BY_ID, (message_id, queue.id, token))
+    queued = _queued_from_rows(rows)
+    if queued and (not token or queued.token == token):
+        return queued
+    rows = yield Statement(SELECT_FINISHED_BY_ID, (message_id, queue.id, token))
+    finished = _finished_from_rows(rows)
+    if finished and finished.token == token:
+        return finished
+    return queued or finished
+
+
+def _queued_from_rows(rows: Sequence[Row]) -> FoundDelivery | None:
+    if not rows:
+        return None
+    seq, state, token, *ref_columns = rows[0]
+    return FoundDelivery(seq, state, token, MessageRef(*ref_columns))
+
+
+def _finished_from_rows(rows: Sequence[Row]) -> FoundDelivery | None:
+    return FoundDelivery(*rows[0]) if rows else None

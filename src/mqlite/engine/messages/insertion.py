@@ -1,0 +1,231 @@
+"""Inserts the rows of new messages, for sends, publishes and jobs.
+
+Messages in a FIFO group are delivered in order. The column `line` names a message's group, and
+`head` is 1 if no earlier message of the group blocks it. A strict queue is a single group.
+
+The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+
+from mqlite.durations import MAX_MS
+from mqlite.engine import columns, content
+from mqlite.engine.catalog import Queue
+from mqlite.engine.content import ContentColumns
+from mqlite.engine.state import fifo
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    SCHEDULED_MESSAGE_DUE,
+    TTL_EXPIRY_DUE,
+    CountMessageEvent,
+    Effect,
+    FinalStatement,
+    Insert,
+    InsertSingleMessage,
+    MessagesReady,
+    OperationSteps,
+    Row,
+    WorkDue,
+)
+from mqlite.errors import InvalidArgument
+from mqlite.types.messages import OutMessage
+
+STATE_AND_TIME_COLUMN_LIST: Final = (
+    "queue_id, state, sort_at, visible_at, enqueued_at, ttl_ms, expires_at"
+)
+_EXPIRES_AT_INDEX: Final = -1
+"""The position of `expires_at` in `STATE_AND_TIME_COLUMN_LIST`."""
+
+INSERT_MESSAGES_PREFIX: Final = Sql.write(
+    f"INSERT INTO mqlite_messages ({STATE_AND_TIME_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST}, line, head, job_id) VALUES "
+)
+# The placeholders of one row after that prefix. They differ in `line`, `head` and `job_id`.
+UNGROUPED_PLACEHOLDERS: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENDER_PLACEHOLDERS}, NULL, 1, '')"
+GROUPED_PLACEHOLDERS: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENDER_PLACEHOLDERS}, ?, ?, '')"
+JOB_PLACEHOLDERS: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENDER_PLACEHOLDERS}, ?, ?, ?)"
+
+
+class SendTimes(msgspec.Struct, frozen=True):
+    """The times that all messages of one call share."""
+
+    now: int
+    visible_at: int
+    ttl_ms: int
+    """The requested time to live, or 0 for the queue's default."""
+
+
+class JobMessage(NamedTuple):
+    """The message of a new job."""
+
+    queue: Queue
+    message: OutMessage
+    times: SendTimes
+    job_id: str
+
+
+class _JobBatch(msgspec.Struct):
+    """The job messages of one call that have the same queue and times."""
+
+    queue: Queue
+    state_and_times: Row
+    head_flags: list[int]
+
+
+def insert_messages(
+    queue: Queue,
+    messages: Sequence[OutMessage],
+    contents: Sequence[ContentColumns],
+    times: SendTimes,
+    *,
+    is_last_statement: bool = False,
+) -> OperationSteps[list[int]]:
+    """Inserts messages into one queue, and returns their sequence numbers.
+
+    `contents` has each message's body and properties, or the id of the row that holds them. Pass
+    `is_last_statement` if the operation ends here, so that the store can commit with the insert.
+    """
+    if not messages:
+        return []
+    state_and_times = _state_and_times(queue, times, for_job=False)
+    rows: list[Row] = []
+    has_fifo_groups = queue.is_strict_fifo
+    for index, message in enumerate(messages):
+        rows.append(state_and_times + columns.sender_column_values(message, contents[index]))
+        if message.group_id:
+            has_fifo_groups = True
+    head_count = len(rows)
+    if has_fifo_groups:
+        groups = [queue.fifo_group_of(message.group_id) for message in messages]
+        head_flags = yield from fifo.compute_head_flags(queue.id, groups)
+        head_count = sum(head_flags)
+        fifo_columns = zip(groups, head_flags, strict=True)
+        rows = [
+            row + group_and_head for row, group_and_head in zip(rows, fifo_columns, strict=True)
+        ]
+    expires_at = state_and_times[_EXPIRES_AT_INDEX]
+    yield from _insert_effects(queue, times, expires_at, len(rows), head_count)
+    placeholders = GROUPED_PLACEHOLDERS if has_fifo_groups else UNGROUPED_PLACEHOLDERS
+    statement = Insert(INSERT_MESSAGES_PREFIX, placeholders, rows)
+    seqs: list[int] = yield (FinalStatement(statement) if is_last_statement else statement)
+    return seqs
+
+
+def insert_job_messages(
+    jobs: Sequence[JobMessage], contents: Sequence[ContentColumns]
+) -> OperationSteps[list[int]]:
+    """Like `insert_messages` for the messages of jobs, which may differ in queue and time. It uses
+    one statement for all."""
+    # Compute `line` and `head`, queue by queue. Each queue gets an iterator over these pairs, in
+    # the order of its jobs.
+    groups_by_queue: dict[int, list[str | None]] = defaultdict(list)
+    for job in jobs:
+        groups_by_queue[job.queue.id].append(job.queue.fifo_group_of(job.message.group_id))
+    fifo_columns_by_queue = {}
+    for queue_id, groups in sorted(groups_by_queue.items()):
+        head_flags = yield from fifo.compute_head_flags(queue_id, groups)
+        fifo_columns_by_queue[queue_id] = zip(groups, head_flags, strict=True)
+
+    # Build the rows, in the order of `jobs`.
+    rows: list[Row] = []
+    batches: dict[tuple[int, SendTimes], _JobBatch] = {}
+    for (queue, message, times, job_id), stored_content in zip(jobs, contents, strict=True):
+        batch_key = (queue.id, times)
+        if batch_key not in batches:
+            state_and_times = _state_and_times(queue, times, for_job=True)
+            batches[batch_key] = _JobBatch(queue, state_and_times, head_flags=[])
+        batch = batches[batch_key]
+        group, head_flag = next(fifo_columns_by_queue[queue.id])
+        batch.head_flags.append(head_flag)
+        sender_columns = columns.sender_column_values(message, stored_content)
+        rows.append((*batch.state_and_times, *sender_columns, group, head_flag, job_id))
+
+    for (_, times), batch in batches.items():
+        yield from _insert_effects(
+            batch.queue,
+            times,
+            expires_at=batch.state_and_times[_EXPIRES_AT_INDEX],
+            message_count=len(batch.head_flags),
+            head_count=sum(batch.head_flags),
+        )
+    seqs: list[int] = yield Insert(INSERT_MESSAGES_PREFIX, JOB_PLACEHOLDERS, rows)
+    return seqs
+
+
+def insert_without_write_lock(
+    queue: Queue,
+    message: OutMessage,
+    times: SendTimes,
+    job: tuple[str, str, int, int] | None = None,
+) -> OperationSteps[int]:
+    """Inserts one message in a single statement, and returns its sequence number. This is allowed
+    only while the operation runs without the database's write lock.
+
+    For a job's message, `job` has the last four fields of `InsertSingleMessage`: the job's id,
+    subject and retention time, and the id of the call that enqueues it.
+    """
+    state_and_times = _state_and_times(queue, times, for_job=bool(job))
+    properties = content.encode_properties(message.properties)
+    # If the content is too large for the message's row, the store moves it to a payload row.
+    payload_id = None
+    needs_payload = len(message.body) + len(properties) > content.MAX_INLINE_BYTES
+    inline_content = (payload_id, properties, message.body)
+    row = state_and_times + columns.sender_column_values(message, inline_content)
+    expires_at = state_and_times[_EXPIRES_AT_INDEX]
+    yield from _insert_effects(queue, times, expires_at, message_count=1, head_count=1)
+    fifo_group = queue.fifo_group_of(message.group_id)
+    job_fields = job or ()
+    seq: int = yield InsertSingleMessage(row, needs_payload, fifo_group, *job_fields)
+    return seq
+
+
+def _state_and_times(queue: Queue, times: SendTimes, *, for_job: bool) -> Row:
+    """Returns the values of `STATE_AND_TIME_COLUMN_LIST`."""
+    # `sort_at` orders the messages of equal priority. A job always uses its time, so that a job
+    # that has waited for a concurrency or rate limit can later be placed between other jobs.
+    sort_at = times.visible_at if for_job else queue.sort_time_for(times.visible_at)
+    state = "scheduled" if times.visible_at > times.now else "active"
+    may_expire = times.ttl_ms or queue.config.default_ttl_ms
+    ttl_ms, expires_at = _ttl_and_expiry(queue, times) if may_expire else (0, 0)
+    return (queue.id, state, sort_at, times.visible_at, times.now, ttl_ms, expires_at)
+
+
+def _ttl_and_expiry(queue: Queue, times: SendTimes) -> tuple[int, int]:
+    """Returns the time to live and the expiry time, or zeros. The time to live starts when the
+    message becomes visible, and is capped by the queue's default."""
+    default_ttl_ms = queue.config.default_ttl_ms
+    ttl_ms = times.ttl_ms if times.ttl_ms > 0 else default_ttl_ms
+    if not ttl_ms:
+        return 0, 0
+    if default_ttl_ms:
+        ttl_ms = min(ttl_ms, default_ttl_ms)
+    expires_at = times.visible_at + ttl_ms
+    if expires_at > MAX_MS:
+        raise InvalidArgument("the time to live ends beyond the largest time that can be stored")
+    return ttl_ms, expires_at
+
+
+def _insert_effects(
+    queue: Queue, times: SendTimes, expires_at: int, message_count: int, head_count: int
+) -> list[Effect]:
+    """Returns what the store must do after the commit: update metrics, set timers and wake
+    receivers. `head_count` is the number of messages that no earlier one blocks.
+
+    Yield these before the insert, because the insert may commit immediately.
+    """
+    effects: list[Effect] = [CountMessageEvent("enqueued", queue.id, message_count)]
+    if expires_at:
+        effects.append(WorkDue(TTL_EXPIRY_DUE, expires_at))
+    if times.visible_at > times.now:
+        effects += (
+            CountMessageEvent("scheduled", queue.id, message_count),
+            WorkDue(SCHEDULED_MESSAGE_DUE, times.visible_at),
+        )
+    elif head_count:
+        effects.append(MessagesReady(queue.id, head_count))
+    return effects

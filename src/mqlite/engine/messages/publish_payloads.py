@@ -1,0 +1,143 @@
+"""Stores the payloads of published messages.
+
+A payload is a row that holds a message's body and properties, and that the message's copies in all
+subscriptions share. It also holds the *publish options*: the idempotency key and the requested
+delivery time. So a message with such options always gets a payload, however small it is.
+
+The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from hashlib import blake2b
+from operator import attrgetter
+from typing import Final
+
+import msgspec
+
+from mqlite.engine import content
+from mqlite.engine.catalog import queue_exists_sql
+from mqlite.engine.content import ContentColumns, encode_properties
+from mqlite.engine.statements import LockKeySpec, Sql
+from mqlite.engine.steps import (
+    Insert,
+    OperationSteps,
+    Row,
+    Statement,
+)
+from mqlite.types.messages import TRACE_PROPERTIES, MessageData, OutMessage, Publication
+
+_FROM_PAYLOAD_OF_MESSAGE: Final = f"""
+      FROM {{table}} AS d CROSS JOIN mqlite_payloads AS p ON p.id = d.payload_id
+     WHERE d.message_id = ?1 AND d.message_id <> '' AND p.fingerprint IS NOT NULL
+       AND {queue_exists_sql("d")}
+"""
+SELECT_EARLIER_PUBLICATION: Final = Sql.with_advisory_lock(
+    f"""
+    SELECT p.id, p.fingerprint, p.scheduled_at {_FROM_PAYLOAD_OF_MESSAGE.format(table="mqlite_messages")}
+    UNION ALL
+    SELECT p.id, p.fingerprint, p.scheduled_at {_FROM_PAYLOAD_OF_MESSAGE.format(table="mqlite_finished")}
+     LIMIT 1
+    """,
+    key=LockKeySpec(parameter_indexes=(0,)),
+)
+"""Locks a message id, and finds the payload that was published with it under an idempotency key. A
+consumer can forward the message under the same id with another payload, which has no fingerprint
+and is ignored."""
+COUNT_CONFLICT: Final = Sql.write("""
+    UPDATE mqlite_payloads SET conflicts = coalesce(conflicts, 0) + 1 WHERE id = ?
+""")
+"""Records that a payload's idempotency key was reused with different content."""
+INSERT_PAYLOADS_PREFIX: Final = Sql.write("""
+    INSERT INTO mqlite_payloads (
+        body, properties, idempotency_key, fingerprint, scheduled_at, conflicts
+    ) VALUES
+""")
+PAYLOAD_PLACEHOLDERS: Final = "(?, ?, ?, ?, ?, ?)"
+"""The placeholders of one row for `INSERT_PAYLOADS_PREFIX`."""
+PUBLISH_OPTIONS_JSON_SQL: Final = """
+    coalesce((
+        SELECT CAST(json_array(
+                   p.idempotency_key, hex(p.fingerprint), p.scheduled_at, p.conflicts) AS TEXT)
+          FROM mqlite_payloads AS p WHERE p.id = payload_id AND p.scheduled_at IS NOT NULL), '')
+"""
+"""SQL for a message's publish options, fingerprint and conflict count as a JSON array, or '' if it
+has no options. `restore_payload` reads the array."""
+
+publish_options_of: Final = attrgetter("idempotency_key", "delay_ms", "scheduled_at_ms")
+NO_PUBLISH_OPTIONS: Final = publish_options_of(Publication())
+_encoder: Final = msgspec.json.Encoder(order="deterministic")
+
+
+def compute_fingerprint(message: Publication) -> bytes:
+    """Returns a digest that distinguishes a retry from another message with the same idempotency
+    key. It ignores tracing properties, which differ between retries."""
+    if not TRACE_PROPERTIES.isdisjoint(message.properties):
+        without_tracing = {k: v for k, v in message.properties.items() if k not in TRACE_PROPERTIES}
+        message = msgspec.structs.replace(message, properties=without_tracing)
+    return blake2b(_encoder.encode(message), digest_size=16).digest()
+
+
+def store_published_contents(
+    messages: Sequence[Publication], copy_counts: dict[int, int], visible_times: list[int]
+) -> OperationSteps[dict[int, ContentColumns]]:
+    """Stores the content of each message that has at least one copy, and returns the content
+    columns for the copies' rows. `copy_counts` and the result are keyed by message index."""
+    indexes = [index for index, count in copy_counts.items() if count]
+    without_options = [
+        index for index in indexes if publish_options_of(messages[index]) == NO_PUBLISH_OPTIONS
+    ]
+    stored = yield from content.store_contents(
+        [messages[index] for index in without_options],
+        [copy_counts[index] for index in without_options],
+    )
+    content_by_index = dict(zip(without_options, stored, strict=True))
+
+    with_options = [index for index in indexes if index not in content_by_index]
+    if with_options:
+        rows: list[Row] = []
+        for index in with_options:
+            message = messages[index]
+            key = message.idempotency_key or None
+            fingerprint = compute_fingerprint(message) if key else None
+            rows.append(
+                _payload_row(message, key, fingerprint, visible_times[index], conflicts=None)
+            )
+        payload_ids: list[int] = yield Insert(INSERT_PAYLOADS_PREFIX, PAYLOAD_PLACEHOLDERS, rows)
+        for index, payload_id in zip(with_options, payload_ids, strict=True):
+            content_by_index[index] = content_in_payload(payload_id)
+    return content_by_index
+
+
+def restore_payload(message: MessageData, options_json: str) -> OperationSteps[ContentColumns]:
+    """Stores the payload of a deleted message again, unless another copy of the message still has
+    it. `options_json` is the array that `PUBLISH_OPTIONS_JSON_SQL` selected before the deletion."""
+    key, fingerprint_hex, scheduled_at, conflicts = json.loads(options_json)
+    fingerprint = bytes.fromhex(fingerprint_hex) if fingerprint_hex else None
+    rows = yield Statement(SELECT_EARLIER_PUBLICATION, (message.message_id,))
+    if rows:
+        stored_payload_id, stored_fingerprint, _ = rows[0]
+        if stored_fingerprint == fingerprint:
+            return content_in_payload(stored_payload_id)
+    row = _payload_row(message, key, fingerprint, scheduled_at, conflicts)
+    [payload_id] = yield Insert(INSERT_PAYLOADS_PREFIX, PAYLOAD_PLACEHOLDERS, [row])
+    return content_in_payload(payload_id)
+
+
+def content_in_payload(payload_id: int) -> ContentColumns:
+    """Returns the content columns of a message's row if a payload holds the properties and body."""
+    return payload_id, "", b""
+
+
+def _payload_row(
+    message: OutMessage | MessageData,
+    idempotency_key: str | None,
+    fingerprint: bytes | None,
+    scheduled_at: int,
+    conflicts: int | None,
+) -> Row:
+    """Returns a row for `INSERT_PAYLOADS_PREFIX`."""
+    properties = encode_properties(message.properties)
+    return (message.body, properties, idempotency_key, fingerprint, scheduled_at, conflicts)

@@ -1,0 +1,104 @@
+"""The receive-and-delete mode of a claim, which deletes messages instead of leasing them.
+
+`receive.claim` calls this. If the response never reaches the receiver, `restoring.py` inserts the
+messages again.
+
+The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from mqlite.engine.catalog import Queue
+from mqlite.engine.content import ReserveMemory
+from mqlite.engine.messages import restoring
+from mqlite.engine.messages.claim_sql import (
+    DELETE_BATCH,
+    MORE_READY_INDEX,
+    SELECT_BATCH_BYTES,
+    sort_in_claim_order,
+)
+from mqlite.engine.messages.claimed import ClaimedMessages, count_deliveries
+from mqlite.engine.sizes import (
+    size_of,
+)
+from mqlite.engine.state import (
+    job_state,
+    removal,
+)
+from mqlite.engine.state.fifo import MessageRef
+from mqlite.engine.steps import (
+    CountMessageEvent,
+    ExecuteMany,
+    OperationSteps,
+    Row,
+    Statement,
+)
+from mqlite.types.jobs import MAX_ARGUMENT_BYTES
+from mqlite.types.messages import MessageData
+
+_REF_COLUMNS: Final = slice(restoring.DELETED_MESSAGE_COLUMN_COUNT, MORE_READY_INDEX)
+"""The part of a `DELETE_BATCH` row that forms a `MessageRef`, which links the message to its FIFO
+group, its job and its separately stored body."""
+
+
+def delete_ready_messages(
+    queue: Queue,
+    claimed: ClaimedMessages,
+    limit: int,
+    max_bytes: int,
+    now: int,
+    reserve_memory: ReserveMemory | None,
+) -> OperationSteps[None]:
+    """Deletes up to `limit` ready messages, and adds them to `claimed`.
+
+    Deleting the first message of a FIFO group makes the next one ready. So this works in rounds
+    until the batch is full, and the batch can hold several messages of one group, in order.
+    """
+    bytes_left = max_bytes
+    round_limit = limit
+    # A round can take fewer bytes than were reserved for it. The surplus counts toward the next.
+    surplus_bytes = 0
+    while round_limit and bytes_left > 0:
+        parameters = (queue.id, now, round_limit, bytes_left)
+        if reserve_memory is not None:
+            size_rows = yield Statement(SELECT_BATCH_BYTES, parameters)
+            expected_bytes = int(size_rows[0][0])
+            reserve_memory(max(expected_bytes - surplus_bytes, 0))
+            surplus_bytes = max(expected_bytes, surplus_bytes)
+
+        rows: list[Row] = yield Statement(DELETE_BATCH, parameters)
+        sort_in_claim_order(rows)
+        refs = [MessageRef(*row[_REF_COLUMNS]) for row in rows]
+        deleted = [restoring.deleted_message_from_row(row) for row in rows]
+        yield from restoring.retain_idempotency_keys(queue, deleted, refs, now)
+        yield from removal.clean_up_after_delete(queue.id, refs)
+        job_messages = [each.message for each in deleted if each.message.job_id]
+        if job_messages:
+            yield _copy_attempts_and_arguments_to_jobs(job_messages)
+            yield from removal.end_jobs(refs, "completed")
+
+        claimed.deleted_messages += deleted
+        claimed.extend(each.message for each in deleted)
+        claimed.has_more = bool(rows) and all(row[MORE_READY_INDEX] for row in rows)
+        used_bytes = sum([size_of(each.message) for each in deleted])
+        bytes_left -= used_bytes
+        surplus_bytes -= used_bytes
+        # Request at most twice as many as this round got, so that rounds that end early do not keep
+        # scanning many candidates. A round that got nothing ends the loop.
+        round_limit = min(limit - len(claimed), 2 * len(rows))
+    if claimed:
+        yield from count_deliveries(claimed)
+        yield CountMessageEvent("receive_deleted", queue.id, len(claimed))
+
+
+def _copy_attempts_and_arguments_to_jobs(messages: Sequence[MessageData]) -> ExecuteMany:
+    """Returns the step that prepares the jobs of deleted messages for being ended. Ending a job
+    normally reads these values from its message's row, which no longer exists."""
+    rows = [
+        (message.delivery_count, message.body[: MAX_ARGUMENT_BYTES + 1], message.seq_number)
+        for message in messages
+    ]
+    return ExecuteMany(job_state.COPY_ATTEMPTS, rows)

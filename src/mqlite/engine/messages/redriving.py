@@ -1,0 +1,167 @@
+"""Makes dead letters active again within one transaction, in their own queue or in another.
+
+`deadletters.py` splits a large redrive into such transactions. A dead letter's job is reopened too,
+unless it is *superseded*: a later job with the same debounce key has taken its place. A superseded
+job is canceled instead.
+
+The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterable, Sequence
+from typing import Final, NamedTuple
+
+from mqlite.engine import columns
+from mqlite.engine.catalog import Queue
+from mqlite.engine.state import failure_history, fifo, job_state, removal, superseded
+from mqlite.engine.state.fifo import MESSAGE_REF_COLUMNS, MessageRef
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    GET_TIME,
+    TTL_EXPIRY_DUE,
+    CountMessageEvent,
+    MessagesReady,
+    OperationSteps,
+    Row,
+    Statement,
+    WorkDue,
+)
+
+LOCK_CHOSEN_DEAD: Final = Sql.for_update(f"""
+    SELECT {MESSAGE_REF_COLUMNS}, enqueued_at, group_id FROM mqlite_messages
+     WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'dead_lettered'
+""")
+"""Locks those of the given messages that are dead letters of the queue, and selects the fields of
+`LockedDeadLetter`."""
+
+# Both statements below put messages back into their FIFO groups. The column `line` names the group.
+# It is '' in a strict queue, whose messages all form one group. Only a message with `head = 1` can
+# be claimed, so a grouped message gets 0 until `_make_claimable` marks the first of each group.
+
+REDRIVE_IN_PLACE: Final = Sql.write("""
+    UPDATE mqlite_messages
+       SET state = 'active', line = CASE WHEN ? = 1 THEN '' ELSE group_id END,
+           head = CASE WHEN ? = 1 OR group_id IS NOT NULL THEN 0 ELSE 1 END,
+           visible_at = ?, sort_at = ?, delivery_count = 0, failure_count = 0,
+           expires_at = CASE WHEN expires_at > 0 AND expires_at <= ? THEN ? + ttl_ms
+                             ELSE expires_at END,
+           dead_letter_reason = NULL, dead_letter_description = NULL
+     WHERE seq IN (SELECT value FROM json_each(?)) AND state = 'dead_lettered'
+    RETURNING head, expires_at
+""")
+"""Makes dead letters active in their own queue, and restarts a time to live that has run out."""
+COPY_TO_QUEUE: Final = Sql.write(f"""
+    INSERT INTO mqlite_messages (
+        queue_id, state, head, line, sort_at, visible_at, enqueued_at, ttl_ms, expires_at,
+        job_id, {columns.SENDER_COLUMN_LIST})
+    SELECT ?, 'active', CASE WHEN ? = 1 OR group_id IS NOT NULL THEN 0 ELSE 1 END,
+           CASE WHEN ? = 1 THEN '' ELSE group_id END, ?, ?, ?, 0, 0,
+           job_id, {columns.SENDER_COLUMN_LIST}
+      FROM mqlite_messages
+     WHERE seq IN (SELECT value FROM json_each(?)) AND state = 'dead_lettered'
+     ORDER BY seq
+    RETURNING job_id, seq
+""")
+"""Copies dead letters to another queue, as new messages without a time to live."""
+
+
+class LockedDeadLetter(NamedTuple):
+    """A dead letter whose row this transaction has locked."""
+
+    ref: MessageRef
+    """Its sequence number, and the ids of related rows such as its job."""
+    enqueued_at: int
+    group_id: str | None
+
+    @classmethod
+    def from_row(cls, row: Row) -> LockedDeadLetter:
+        *ref_columns, enqueued_at, group_id = row
+        return cls(MessageRef(*ref_columns), enqueued_at, group_id)
+
+
+def redrive_messages(queue: Queue, seqs: Iterable[int]) -> OperationSteps[set[int]]:
+    """Redrives each of these messages that is a dead letter of the queue. Returns the sequence
+    numbers of the messages that will be delivered again, which excludes superseded jobs."""
+    rows = yield Statement(LOCK_CHOSEN_DEAD, (json.dumps([*seqs]), queue.id))
+    letters = [LockedDeadLetter.from_row(row) for row in rows]
+    if not letters:
+        return set()
+    superseded_job_ids = yield from redrive_in_place(queue, letters)
+    yield CountMessageEvent("redriven", queue.id, len(letters))
+    return {letter.ref.seq for letter in letters if letter.ref.job_id not in superseded_job_ids}
+
+
+def redrive_in_place(
+    queue: Queue, letters: Sequence[LockedDeadLetter]
+) -> OperationSteps[Collection[str]]:
+    """Makes dead letters active in their own queue. Returns the ids of the superseded jobs."""
+    now: int = yield GET_TIME
+    refs = [letter.ref for letter in letters]
+    sort_at = queue.sort_time_for(now)  # orders the messages of equal priority
+    parameters = (
+        queue.is_strict_fifo,  # decides `line`
+        queue.is_strict_fifo,  # decides `head`
+        sort_at,  # `visible_at`
+        sort_at,
+        now,  # tests whether the time to live has run out
+        now,  # starts the new time to live
+        json.dumps([ref.seq for ref in refs]),
+    )
+    rows = yield Statement(REDRIVE_IN_PLACE, parameters)
+    expiry_times = [expires_at for _, expires_at in rows if expires_at]
+    if expiry_times:
+        yield WorkDue(TTL_EXPIRY_DUE, min(expiry_times))
+    ungrouped_count = sum(is_head for is_head, _ in rows)
+    yield from _make_claimable(queue, letters, ungrouped_count)
+
+    seq_by_job_id = {ref.job_id: ref.seq for ref in refs if ref.job_id}
+    yield from job_state.reopen_failed_jobs(queue, seq_by_job_id)
+    successor_by_superseded_id = yield from superseded.find_successor_ids([*seq_by_job_id.values()])
+    yield from superseded.cancel_superseded_jobs(successor_by_superseded_id)
+    return successor_by_superseded_id.keys()
+
+
+def move_to_queue(
+    target: Queue, letters: Sequence[LockedDeadLetter]
+) -> OperationSteps[Collection[str]]:
+    """Copies dead letters to `target` as new messages, and deletes the originals. Returns the ids
+    of the superseded jobs."""
+    now: int = yield GET_TIME
+    refs = [letter.ref for letter in letters]
+    job_seqs = [ref.seq for ref in refs if ref.job_id]
+    successor_by_superseded_id = yield from superseded.find_successor_ids(job_seqs)
+    parameters = (
+        target.id,
+        target.is_strict_fifo,  # decides `head`
+        target.is_strict_fifo,  # decides `line`
+        target.sort_time_for(now),  # `sort_at`
+        now,  # `visible_at`
+        now,  # `enqueued_at`
+        json.dumps([ref.seq for ref in refs]),
+    )
+    copies = yield Statement(COPY_TO_QUEUE, parameters)
+    yield removal.delete_rows_step(refs)
+    ungrouped_count = 0 if target.is_strict_fifo else sum(each.group_id is None for each in letters)
+    yield from _make_claimable(target, letters, ungrouped_count)
+
+    new_seq_by_job_id = {job_id: seq for job_id, seq in copies if job_id}
+    yield from job_state.reopen_failed_jobs(target, new_seq_by_job_id)
+    yield from failure_history.delete_history_if_failed(refs)
+    yield from superseded.cancel_superseded_jobs(successor_by_superseded_id)
+    return successor_by_superseded_id.keys()
+
+
+def _make_claimable(
+    queue: Queue, letters: Sequence[LockedDeadLetter], ungrouped_count: int
+) -> OperationSteps[None]:
+    """Wakes receivers for the messages that are in no FIFO group, and makes the first message of
+    each affected group claimable."""
+    if ungrouped_count:
+        yield MessagesReady(queue.id, ungrouped_count)
+    if queue.is_strict_fifo:
+        fifo_groups = {""}  # the name of a strict queue's only group
+    else:
+        fifo_groups = {letter.group_id for letter in letters if letter.group_id is not None}
+    yield from fifo.correct_heads(queue.id, fifo_groups)

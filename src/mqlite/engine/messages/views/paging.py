@@ -1,0 +1,144 @@
+"""Reads a page of a queue's messages, in the order of their sequence numbers (`seq`).
+
+`find_seqs` first reads the sequence numbers from one or more *sources*. A source is a set of
+messages that one index range covers, such as the scheduled messages or one FIFO group. `read_page`
+then reads as many of these messages as fit into a response.
+
+The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
+
+from mqlite.engine.catalog import Queue
+from mqlite.engine.content import ReserveMemory
+from mqlite.engine.sizes import (
+    SIZE_WITH_DEAD_LETTER_TEXT_SQL,
+    count_rows_fitting_response,
+    split_into_read_batches,
+)
+from mqlite.engine.state.fifo import INDEX_RANGE_CONDITIONS
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    OperationSteps,
+    Row,
+    Statement,
+)
+
+SEQ_SORT_EXPRESSIONS: Final = dict.fromkeys(INDEX_RANGE_CONDITIONS, "seq") | {"locked": "+seq"}
+"""For the index range of each message state, the SQL expression that sorts it by sequence number.
+
+Locked (leased) messages are indexed only by their deadline, which keeps claims cheap. So reading
+them by sequence number needs a sort, but few are locked at a time. The unary plus stops the planner
+from scanning the whole table to avoid that sort.
+"""
+FAILED_CONDITIONS: Final = {
+    "dead_lettered": INDEX_RANGE_CONDITIONS["dead_lettered"],
+    "retrying": "failure_count > 0 AND state <> 'dead_lettered'",
+}
+"""The SQL conditions for the two kinds of message that have failed."""
+
+
+class _Source(NamedTuple):
+    """The SQL that finds a source's messages, and sorts them by sequence number."""
+
+    condition: str
+    sort_expression: str
+
+    @property
+    def takes_argument(self) -> bool:
+        return "?" in self.condition
+
+
+_SOURCES: Final = {
+    "retrying": _Source(FAILED_CONDITIONS["retrying"], "seq"),
+    # One source for each message state, except that active messages are spread over two.
+    **{
+        name: _Source(INDEX_RANGE_CONDITIONS[name], sort_expression)
+        for name, sort_expression in SEQ_SORT_EXPRESSIONS.items()
+    },
+    # One FIFO group. The argument is the group id.
+    "line": _Source("line = ?", "seq"),
+    # The messages with one message id, which is the argument.
+    "id": _Source("message_id = ? AND message_id <> ''", "+seq"),
+}
+
+SELECT_EARLIEST: Final = {
+    name: Sql.no_lock(f"""
+    SELECT seq FROM mqlite_messages
+     WHERE queue_id = ? AND {condition} AND {sort_expression} >= ? ORDER BY {sort_expression} LIMIT ?
+    """)
+    for name, (condition, sort_expression) in _SOURCES.items()
+}
+"""For each source, selects sequence numbers in ascending order. Parameters: the queue id, the
+source's argument if it takes one, the sequence number to start at, and a limit."""
+SELECT_LATEST: Final = {
+    name: Sql.no_lock(f"""
+    SELECT seq FROM mqlite_messages
+     WHERE queue_id = ? AND {condition} AND {sort_expression} <= ? ORDER BY {sort_expression} DESC LIMIT ?
+    """)
+    for name, (condition, sort_expression) in _SOURCES.items()
+}
+"""The same, in descending order."""
+
+
+def _union_of(statements: Mapping[str, Sql]) -> str:
+    """Returns one statement that reads all sources. With a statement for each, a message could move
+    to another source in between and be missed."""
+    selects = [f"SELECT seq FROM ({sql.text}) AS in_{name}" for name, sql in statements.items()]
+    return " UNION ALL ".join(selects)
+
+
+SELECT_EARLIEST_OF_SEVERAL: Final = Sql.no_lock(_union_of(SELECT_EARLIEST))
+SELECT_LATEST_OF_SEVERAL: Final = Sql.no_lock(_union_of(SELECT_LATEST))
+
+SELECT_SIZES: Final = Sql.no_lock(f"""
+    SELECT seq, {SIZE_WITH_DEAD_LETTER_TEXT_SQL} FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
+""")
+
+
+def find_seqs(
+    queue: Queue, sources: Mapping[str, str], start_seq: int, limit: int, *, newest_first: bool
+) -> OperationSteps[list[int]]:
+    """Returns up to `limit` sequence numbers from each source, from `start_seq` on, in one sorted
+    list. `sources` maps the name of each source to its argument, or to "" if it takes none."""
+    if len(sources) == 1:
+        [name] = sources
+        sql = SELECT_LATEST[name] if newest_first else SELECT_EARLIEST[name]
+        names_in_statement = [name]
+    else:
+        sql = SELECT_LATEST_OF_SEVERAL if newest_first else SELECT_EARLIEST_OF_SEVERAL
+        names_in_statement = list(_SOURCES)
+    parameters: list[int | str] = []
+    for name in names_in_statement:
+        parameters.append(queue.id)
+        if _SOURCES[name].takes_argument:
+            parameters.append(sources.get(name, ""))
+        parameters.append(start_seq)
+        parameters.append(limit if name in sources else 0)  # a limit of 0 skips the source
+    rows = yield Statement(sql, tuple(parameters))
+    return sorted((seq for (seq,) in rows), reverse=newest_first)
+
+
+def read_page(
+    select: Sql, seqs: Sequence[int], reserve_memory: ReserveMemory | None, max_bytes: int = 0
+) -> OperationSteps[tuple[list[Row], int]]:
+    """Reads as many of these messages as fit into `max_bytes`, or into a response if that is 0.
+    `select` is the statement that reads messages, given a JSON list of sequence numbers.
+
+    Returns the rows, and how many of `seqs` the page covers. There are fewer rows than that if
+    messages have been deleted meanwhile. Raises any error from `reserve_memory`.
+    """
+    size_rows = (yield Statement(SELECT_SIZES, (json.dumps(seqs),))) if seqs else []
+    size_by_seq = dict(size_rows)
+    seqs_and_sizes = [(seq, size_by_seq.get(seq, 0)) for seq in seqs]
+    covered_count, total_bytes = count_rows_fitting_response(seqs_and_sizes, max_bytes)
+    if reserve_memory is not None:
+        reserve_memory(total_bytes)
+    rows: list[Row] = []
+    for batch_seqs in split_into_read_batches(seqs_and_sizes[:covered_count]):
+        rows += yield Statement(select, (json.dumps(batch_seqs),))
+    return rows, covered_count

@@ -1,0 +1,82 @@
+"""Counts a queue's messages by state and finds the age of its oldest, and counts the queues.
+
+The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from mqlite.engine.catalog import require_queue
+from mqlite.engine.messages.views.paging import SEQ_SORT_EXPRESSIONS
+from mqlite.engine.state.fifo import INDEX_RANGE_CONDITIONS, count_in_state_sql, index_ranges
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    GET_TIME,
+    OperationSteps,
+    Statement,
+    operation,
+)
+from mqlite.types.messages import MESSAGE_STATES
+from mqlite.types.queues import QueueStats
+
+COUNT_BY_STATE: Final = {
+    state: Sql.no_lock(f"SELECT {count_in_state_sql(state)}") for state in MESSAGE_STATES
+}
+COUNT_ALL: Final = Sql.no_lock(f"SELECT {', '.join(map(count_in_state_sql, MESSAGE_STATES))}")
+"""Counts all states in one statement. With a statement for each state, a message could change its
+state in between and be missed."""
+
+SELECT_OLDEST_CANDIDATES: Final = {
+    range_name: Sql.no_lock(f"""
+    SELECT enqueued_at FROM mqlite_messages
+     WHERE queue_id = ? AND {INDEX_RANGE_CONDITIONS[range_name]} ORDER BY {SEQ_SORT_EXPRESSIONS[range_name]} LIMIT 1
+    """)
+    for range_name in index_ranges(("active", "locked"))
+} | {
+    "next job": Sql.no_lock("""
+    SELECT CASE WHEN job_id <> '' THEN enqueued_at END FROM mqlite_messages
+     WHERE queue_id = ? AND state = 'active' AND head = 1 ORDER BY priority DESC, sort_at, seq LIMIT 1
+    """)
+}
+"""Each statement selects the enqueue time of one candidate for the oldest active or locked message.
+
+These messages are spread over several index ranges. Usually the oldest is the first of its range,
+by sequence number. But a job's age restarts when it is unblocked, so the first can be a young job.
+The statement "next job" therefore adds the message that would be claimed next, if that is a job.
+"""
+
+COUNT_QUEUES: Final = Sql.no_lock(
+    "SELECT count(*) FROM mqlite_queues WHERE deleted_at IS NULL AND kind = 'queue'"
+)
+COUNT_SUBSCRIPTIONS: Final = Sql.no_lock("SELECT count(*) FROM mqlite_subscriptions")
+
+
+@operation(read_only=True)
+def stats(queue_name: str) -> OperationSteps[QueueStats]:
+    """Returns the counts by state, and the age of the oldest active or locked message. Raises
+    NotFound."""
+    queue = yield from require_queue(queue_name)
+    now: int = yield GET_TIME
+    count_query = Statement(COUNT_ALL, (queue.id,))
+    oldest_queries = [Statement(sql, (queue.id,)) for sql in SELECT_OLDEST_CANDIDATES.values()]
+    # For a tuple of statements, the store sends back the rows of each.
+    [count_row], *oldest_results = yield (count_query, *oldest_queries)
+    count_by_state: dict[str, int] = dict(zip(MESSAGE_STATES, count_row, strict=True))
+    enqueue_times = [time for rows in oldest_results for (time,) in rows if time is not None]
+    oldest_age_ms = max(now - min(enqueue_times), 0) if enqueue_times else 0
+    return QueueStats(
+        queue=queue_name,
+        total=sum(count_by_state.values()),
+        oldest_message_age_ms=oldest_age_ms,
+        **count_by_state,
+    )
+
+
+@operation(read_only=True)
+def counts() -> OperationSteps[tuple[int, int]]:
+    """Returns the numbers of plain queues and of subscriptions."""
+    queue_rows, subscription_rows = yield (Statement(COUNT_QUEUES), Statement(COUNT_SUBSCRIPTIONS))
+    [(queue_count,)] = queue_rows
+    [(subscription_count,)] = subscription_rows
+    return queue_count, subscription_count
