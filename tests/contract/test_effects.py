@@ -65,6 +65,15 @@ def test_receive_and_delete_is_counted_apart(world: World, counted: Counted) -> 
     assert counted["q", "delivered"] == 1
 
 
+def test_large_deferred_messages_are_counted_once_each(world: World, counted: Counted) -> None:
+    # Six megabytes are more than the engine reads with one statement.
+    seqs = [world.mq.send("q", bytes(1_000_000)) for _ in range(6)]
+    for _ in seqs:
+        one(world.mq, "q").defer()
+    assert len(world.mq.receive_deferred("q", seqs)) == 6
+    assert (counted["q", "delivered"], counted["q", "redelivered"]) == (12, 6)
+
+
 def test_every_event_in_the_life_of_a_message_is_counted(world: World, counted: Counted) -> None:
     mq = world.mq
     mq.send("q", b"a")

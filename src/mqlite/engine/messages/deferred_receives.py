@@ -86,6 +86,9 @@ def receive_deferred(
     deadline = now + queue.config.lock_duration_ms
     for batch_seqs in split_into_read_batches(seqs_and_sizes[:fitting_count]):
         yield from _lease_by_seq(claimed, batch_seqs, deadline, remote)
+    if claimed:
+        yield WorkDue(LEASE_EXPIRY_DUE, deadline)
+        yield from count_deliveries(claimed)
     claimed.truncated = fitting_count < len(seqs_and_sizes)
     return claimed
 
@@ -94,8 +97,6 @@ def _lease_by_seq(
     claimed: ClaimedMessages, seqs: Sequence[int], deadline: int, remote: bool
 ) -> OperationSteps[None]:
     """Leases these messages until `deadline`, and adds them to `claimed` in the given order."""
-    if not seqs:
-        return
     # The token identifies this process, so that its leases can be reclaimed when it ends.
     process_mark = None if remote else (yield GET_PROCESS_MARK)
     # The statement completes each message's token with a suffix from its sequence number.
@@ -103,6 +104,4 @@ def _lease_by_seq(
     rows = yield Statement(LEASE_BY_SEQ, (deadline, token_prefix, json.dumps(seqs)))
     by_seq = {message.seq_number: message for message in map(columns.message_from_row, rows)}
     claimed.extend(by_seq[seq] for seq in seqs)
-    claimed.visible_at_by_seq = {row[SEQ_INDEX]: row[VISIBLE_AT_INDEX] for row in rows}
-    yield WorkDue(LEASE_EXPIRY_DUE, deadline)
-    yield from count_deliveries(claimed)
+    claimed.visible_at_by_seq |= {row[SEQ_INDEX]: row[VISIBLE_AT_INDEX] for row in rows}
