@@ -18,13 +18,13 @@ from mqlite.types.times import EPOCH, Duration, When
 
 MAX_MS: Final = MAX_INT64
 
-_FIRST_MS: Final = (datetime.min.replace(tzinfo=UTC) - EPOCH) // timedelta(milliseconds=1)
-_LAST_MS: Final = (datetime.max.replace(tzinfo=UTC) - EPOCH) // timedelta(milliseconds=1)
+_MIN_DATETIME_MS: Final = (datetime.min.replace(tzinfo=UTC) - EPOCH) // timedelta(milliseconds=1)
+_MAX_DATETIME_MS: Final = (datetime.max.replace(tzinfo=UTC) - EPOCH) // timedelta(milliseconds=1)
 _RFC3339: Final = re.compile(
     r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d([.]\d{1,99})?(Z|[+-]\d\d:\d\d)", re.ASCII
 )
 
-_UNITS_MS: Final = {
+_MS_PER_UNIT: Final = {
     "ns": Decimal("0.000001"),
     "us": Decimal("0.001"),
     "µs": Decimal("0.001"),  # the micro sign
@@ -46,8 +46,8 @@ _UNIT_WORDS: Final = {
     "d": "day",
     "w": "wk week",
 }
-_SPELLINGS_MS: Final = _UNITS_MS | {
-    word + plural: _UNITS_MS[unit]
+_MS_PER_UNIT_SPELLING: Final = _MS_PER_UNIT | {
+    word + plural: _MS_PER_UNIT[unit]
     for unit, words in _UNIT_WORDS.items()
     for word in words.split()
     for plural in ("", "s")
@@ -57,24 +57,30 @@ _NUMBER_AND_UNIT: Final = re.compile(rf"({_NUMBER})\s*([A-Za-zµμ]+)(?:,?\s+(?:
 """One part of a duration, such as `1.5h` or `2 days`, with any separator that follows it."""
 _CLOCK_DURATION: Final = r"([0-9]+):([0-5][0-9]):([0-5][0-9](?:\.[0-9]+)?)"
 """Hours, minutes and seconds, as in `1:30:00`."""
-_ISO_DURATION: Final = r"P(?:(#)W)?(?:(#)D)?(?:T(?:(#)H)?(?:(#)M)?(?:(#)S)?)?".replace("#", _NUMBER)
+_ISO_DURATION: Final = (
+    rf"P(?:({_NUMBER})W)?(?:({_NUMBER})D)?"
+    rf"(?:T(?:({_NUMBER})H)?(?:({_NUMBER})M)?(?:({_NUMBER})S)?)?"
+)
 """An ISO 8601 duration without years and months, such as `P1DT12H`."""
-_ZONE_SUFFIX: Final = r" ?(?:UTC|GMT)$| (Z|[+-]\d\d(?::?\d\d)?)(?: [A-Z]{2,5})?$"
+_ZONE_SUFFIX: Final = r" ?(?:UTC|GMT)$| (?P<offset>Z|[+-]\d\d(?::?\d\d)?)(?: [A-Z]{2,5})?$"
 """The endings of a time that `parse_time` rewrites for `fromisoformat`. `UTC` or `GMT` becomes `Z`.
-An ending such as ` +0100 CET` is reduced to its offset, which is group 1."""
+An ending such as ` +0100 CET` is reduced to its offset."""
 _EMAIL_TIME: Final = r"(?=.*\b\d{4}\b)[\w ,]+ \d\d?:\d\d(?::\d\d)? (?:UTC|GMT|[+-]\d{4})(?: \d{4})?"
 """A time in the format of e-mail (`31 Jan 2030 08:00 +0100`) or of the `date` command
 (`Thu Jan 31 08:00:00 UTC 2030`). The lookahead requires four digits somewhere, for the year.
 """
 _MAX_TIME_LENGTH: Final = 150
-_UNIX_FROM, _UNIX_UNTIL = 1.6e9, 3e9
-"""The range of Unix times from 2020 to 2065. As delays these numbers would be 51 to 95 years, so
-they are almost certainly mistakes."""
-_SYNTAX: Final = "a timedelta, a number of seconds, or text such as '30s', '1.5h' or '1d12h'"
-_DURATION_ERROR: Final = f"is not a duration: {{!r}}; use {_SYNTAX}"
+_MIN_LIKELY_UNIX_TIME_S: Final = 1.6e9
+_MAX_LIKELY_UNIX_TIME_S: Final = 3e9
+"""Numbers between these two are Unix times from 2020 to 2065. As delays they would be 51 to 95
+years, so they are almost certainly mistakes."""
+_ACCEPTED_DURATIONS: Final = (
+    "a timedelta, a number of seconds, or text such as '30s', '1.5h' or '1d12h'"
+)
+_DURATION_ERROR: Final = f"is not a duration: {{!r}}; use {_ACCEPTED_DURATIONS}"
 _WHEN_ERROR: Final = (
-    f"is neither a point in time nor a duration: {{!r}}; use a datetime with a time zone, {_SYNTAX},"
-    " or a time such as '2030-01-31T08:00Z'"
+    f"is neither a point in time nor a duration: {{!r}}; use a datetime with a time zone, "
+    f"{_ACCEPTED_DURATIONS}, or a time such as '2030-01-31T08:00Z'"
 )
 
 
@@ -87,33 +93,34 @@ def parse_duration(text: str) -> Decimal:
     """
     signed = text.strip()
     unsigned = signed[1:] if signed.startswith(("-", "+")) else signed
-    total = Decimal(0) if unsigned == "0" else _sum_of_units(unsigned)
+    total = Decimal(0) if unsigned == "0" else _parse_unsigned_duration(unsigned)
     if total is None:
         raise ValueError(f"invalid duration {text!r}")
     return -total if signed.startswith("-") else total
 
 
-def _sum_of_units(text: str) -> Decimal | None:
+def _parse_unsigned_duration(text: str) -> Decimal | None:
     """Returns the milliseconds of an unsigned duration, or None if the text is invalid."""
     total, position = Decimal(0), 0
     while match := _NUMBER_AND_UNIT.match(text, position):
-        unit = _SPELLINGS_MS.get(match[2].lower())
+        number, spelling = match.groups()
+        unit_ms = _MS_PER_UNIT_SPELLING.get(spelling.lower())
         # A capital M may mean months, so it counts as minutes only together with H, as in `1H30M`.
-        if unit is None or (match[2] == "M" and "H" not in text):
+        if unit_ms is None or (spelling == "M" and "H" not in text):
             return None
-        total += Decimal(match[1]) * unit
+        total += Decimal(number) * unit_ms
         position = match.end()
     if position and position == len(text):
         return total
     # The rest may be a clock time, as in `2 days, 1:30:00`, or the whole text an ISO 8601 duration.
     if match := re.fullmatch(_CLOCK_DURATION, text[position:]):
-        units = "hms"
+        units_of_groups = "hms"
     elif (match := re.fullmatch(_ISO_DURATION, text.upper())) and any(match.groups()):
-        units = "wdhms"
+        units_of_groups = "wdhms"
     else:
         return None
-    parts = zip(match.groups("0"), units, strict=True)
-    return total + sum(Decimal(number) * _UNITS_MS[unit] for number, unit in parts)
+    parts = zip(match.groups(default="0"), units_of_groups, strict=True)
+    return total + sum(Decimal(number) * _MS_PER_UNIT[unit] for number, unit in parts)
 
 
 def to_ms(value: Duration, field: str) -> int:
@@ -122,9 +129,9 @@ def to_ms(value: Duration, field: str) -> int:
     A positive value below one millisecond becomes 1, because 0 often means "none". Raises
     InvalidArgument naming `field`.
     """
-    if value.__class__ is int and 0 <= value <= MAX_MS // 1000:
+    if value.__class__ is int and 0 <= value <= MAX_MS // 1000:  # A fast path, which excludes bool.
         return value * 1000
-    return _whole_ms(value, field, _DURATION_ERROR)
+    return _to_whole_ms(value, field, _DURATION_ERROR)
 
 
 def normalize_time(value: When, field: str) -> When:
@@ -139,15 +146,18 @@ def normalize_time(value: When, field: str) -> When:
             return parse_time(value) or value.removeprefix("in ")
         except ValueError as error:
             raise InvalidArgument(f"{field} {error}") from None
-    # Recognize Unix times both in seconds and in milliseconds.
-    if isinstance(value, int | float) and any(
-        _UNIX_FROM * per_second <= value < _UNIX_UNTIL * per_second for per_second in (1, 1000)
-    ):
+    if isinstance(value, int | float) and _looks_like_unix_time(value):
         raise InvalidArgument(
             f"{field} takes a number as seconds from now, and {value!r} looks like a Unix time;"
             " pass datetime.fromtimestamp(seconds, UTC)"
         )
     return value
+
+
+def _looks_like_unix_time(number: float) -> bool:
+    """Whether the number is probably a Unix time, in seconds or in milliseconds."""
+    low, high = _MIN_LIKELY_UNIX_TIME_S, _MAX_LIKELY_UNIX_TIME_S
+    return low <= number < high or low * 1000 <= number < high * 1000
 
 
 def parse_time(text: str) -> datetime | None:
@@ -159,15 +169,16 @@ def parse_time(text: str) -> datetime | None:
     """
     if len(text) > _MAX_TIME_LENGTH or not text.isascii():
         return None
-    words = " ".join(text.upper().split())
+    normalized = " ".join(text.upper().split())
     try:
-        if re.fullmatch(_EMAIL_TIME, words):
+        if re.fullmatch(_EMAIL_TIME, normalized):
             from email.utils import parsedate_to_datetime
 
             # For the zone -0000, the parser would return a time without a zone.
-            time = parsedate_to_datetime(words.replace("-0000", "+0000"))
-        elif re.match(r"\d{4}-\d\d-\d\d|\d{8}T", words):
-            time = datetime.fromisoformat(re.sub(_ZONE_SUFFIX, lambda m: m[1] or "Z", words))
+            time = parsedate_to_datetime(normalized.replace("-0000", "+0000"))
+        elif re.match(r"\d{4}-\d\d-\d\d|\d{8}T", normalized):
+            iso_text = re.sub(_ZONE_SUFFIX, lambda match: match["offset"] or "Z", normalized)
+            time = datetime.fromisoformat(iso_text)
         else:
             return None
         if time.tzinfo is not None:
@@ -187,19 +198,21 @@ def to_epoch_ms(value: When, field: str, now: int) -> int:
         if value.tzinfo is None:
             raise InvalidArgument(f"{field} must carry a time zone, got the naive {value!r}")
         return (value - EPOCH) // timedelta(milliseconds=1)
-    until = now + _whole_ms(value, field, _WHEN_ERROR)
-    if until > MAX_MS:
+    epoch_ms = now + _to_whole_ms(value, field, _WHEN_ERROR)
+    if epoch_ms > MAX_MS:
         raise InvalidArgument(f"{field} is too far ahead: {value!r}")
-    return until
+    return epoch_ms
 
 
 @lru_cache(maxsize=1024)
 def format_rfc3339(ms: int) -> str:
     """Formats epoch milliseconds as RFC 3339 in UTC, without trailing zeros in the fraction. Times
     outside the years 1 to 9999 are clamped."""
-    seconds, rest = divmod(min(max(ms, _FIRST_MS), _LAST_MS), 1000)
+    seconds, fraction_ms = divmod(min(max(ms, _MIN_DATETIME_MS), _MAX_DATETIME_MS), 1000)
     text = _format_seconds(seconds)
-    return f"{text}.{rest:03d}".rstrip("0") + "Z" if rest else text + "Z"
+    if fraction_ms:
+        text = f"{text}.{fraction_ms:03d}".rstrip("0")
+    return text + "Z"
 
 
 @lru_cache(maxsize=1024)
@@ -219,10 +232,10 @@ def parse_rfc3339(text: str) -> datetime | None:
         return None
 
 
-def _whole_ms(value: Duration, field: str, error_template: str) -> int:
+def _to_whole_ms(value: Duration, field: str, error_template: str) -> int:
     """Implements `to_ms`. `error_template` is the error message for a value that is no duration."""
     try:
-        exact_ms = _exact_ms(value)
+        exact_ms = _to_exact_ms(value)
     except ValueError:
         raise InvalidArgument(f"{field} {error_template.format(value)}") from None
     if exact_ms < 0:
@@ -232,7 +245,7 @@ def _whole_ms(value: Duration, field: str, error_template: str) -> int:
     return max(int(exact_ms), 1) if exact_ms > 0 else 0
 
 
-def _exact_ms(value: Duration) -> Decimal:
+def _to_exact_ms(value: Duration) -> Decimal:
     """Returns the exact milliseconds of a duration. Raises ValueError if the value is not one."""
     if isinstance(value, timedelta):
         return Decimal(value // timedelta(microseconds=1)) / 1000

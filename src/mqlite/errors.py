@@ -201,7 +201,8 @@ class Closed(Unavailable):
 
 class OutcomeUnknown(MqliteError):
     """The write was sent but its acknowledgement was lost: it may or may not have been applied.
-    Check before retrying; for a publish, the error names the message ids to pass to `get_message`."""
+    Check before retrying; for a publish, the error names the message ids to pass to
+    `get_message`."""
 
     code = "outcome_unknown"
     status = 503

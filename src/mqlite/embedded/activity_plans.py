@@ -1,12 +1,8 @@
-"""Plans for the statistics and bulk actions that the console and the CLI request.
+"""Plans for the statistics and bulk actions that the web console and the CLI request.
 
-A plan is a generator that yields several operations, each of which is one transaction.
-
-Counts that scan many rows are cached in `core.recent`. A counting plan, such as `_count_queues`,
-returns `(result, rows_scanned)`. `core.recent.get` runs that plan unless it has a recent result,
-and returns `(result, counted_at_ms)`.
-
-In the requests for statistics, an empty `queue` or `task` matches every queue or task.
+A plan is a generator that yields operations, each of which is one transaction, and gets their
+results back. Counts that scan many rows go through the cache `OpenDatabase.recent_counts`. In the
+requests for statistics, an empty `queue` or `task` matches every queue or task.
 """
 
 from __future__ import annotations
@@ -38,77 +34,87 @@ from mqlite.types.queues import QueueOverview
 
 
 def list_failure_groups(
-    core: OpenDatabase, request: ListFailureGroups
+    database: OpenDatabase, request: ListFailureGroups
 ) -> TransactionPlan[list[FailureGroup]]:
     """Returns the groups of similar failures. A long list ends with one group that sums up the
     rest."""
-    yield from _check_queue(request.queue)
-    groups, counted_at = yield from core.recent_counts.get(
+    yield from _check_queue_exists(request.queue)
+    groups, counted_at_ms = yield from database.recent_counts.get(
         failure_groups.collect_failure_groups, fresh=request.fresh
     )
     matching = [
-        g for g in groups if request.queue in ("", g.queue) and request.task in ("", g.task)
+        group
+        for group in groups
+        if request.queue in ("", group.queue) and request.task in ("", group.task)
     ]
     return [
-        replace(group, counted_at_ms=counted_at)
+        replace(group, counted_at_ms=counted_at_ms)
         for group in failure_groups.truncate_groups(matching)
     ]
 
 
-def list_task_stats(core: OpenDatabase, request: ListTaskStats) -> TransactionPlan[list[TaskStats]]:
+def list_task_stats(
+    database: OpenDatabase, request: ListTaskStats
+) -> TransactionPlan[list[TaskStats]]:
     """Returns each task's job counts, and its workers' measurements over the request's window."""
     window_ms = (
         min(request.window_ms, MAX_STATS_WINDOW_MS)
         if request.window_ms > 0
         else DEFAULT_STATS_WINDOW_MS
     )
-    counts, counted_at = yield from core.recent_counts.get(
+    counts, counted_at_ms = yield from database.recent_counts.get(
         task_counts.count_by_task, fresh=request.fresh
     )
     actual_window_ms, samples = yield task_history.recent(window_ms)
-    stats = task_counts.build_task_stats(counts, counted_at, actual_window_ms, samples)
+    stats = task_counts.build_task_stats(counts, counted_at_ms, actual_window_ms, samples)
     stats = [each for each in stats if request.queue in ("", each.queue)]
     if not stats:  # Distinguish a queue without tasks from one that does not exist.
-        yield from _check_queue(request.queue)
+        yield from _check_queue_exists(request.queue)
     return stats
 
 
 def list_recent_stats(
-    core: OpenDatabase, request: ListRecentStats
+    database: OpenDatabase, request: ListRecentStats
 ) -> TransactionPlan[list[QueueOverview]]:
     """Returns each queue's statistics. The counts may be cached, but the list of queues and their
     pause states are always current."""
-    overviews, _ = yield from core.recent_counts.get(_count_queues)
+    overviews, _counted_at_ms = yield from database.recent_counts.get(_count_queues)
     queues: list[catalog.Queue] = yield catalog.all_queues()
-    current = [(q.name, q.paused, q.topic_paused) for q in sorted(queues, key=lambda q: q.name)]
-    cached = [(each.queue, each.paused, each.topic_paused) for each in overviews]
-    if current != cached:
-        overviews, _ = yield from core.recent_counts.get(_count_queues, fresh=True)
+    current_pause_states = [
+        (q.name, q.paused, q.topic_paused) for q in sorted(queues, key=lambda q: q.name)
+    ]
+    cached_pause_states = [(each.queue, each.paused, each.topic_paused) for each in overviews]
+    if current_pause_states != cached_pause_states:
+        overviews, _counted_at_ms = yield from database.recent_counts.get(_count_queues, fresh=True)
     return overviews
 
 
 def _count_queues() -> TransactionPlan[tuple[list[QueueOverview], int]]:
+    """Returns each queue's statistics, and the number of rows scanned, which the cache needs."""
     overviews: list[QueueOverview] = yield inventory.list_stats()
     return overviews, sum(queue.total for queue in overviews)
 
 
-def observe_recent(core: OpenDatabase, request: ObserveRecent) -> TransactionPlan[Observation]:
+def observe_recent(database: OpenDatabase, request: ObserveRecent) -> TransactionPlan[Observation]:
     """Returns a snapshot of all metrics, whose message counts may be cached."""
 
-    def cached_counts() -> inventory.Inventory:
-        counts, _counted_at = core.run_plan(core.recent_counts.get(_count_messages))
+    def get_cached_counts() -> inventory.Inventory:
+        counts, _counted_at_ms = database.run_plan(database.recent_counts.get(_count_messages))
         return counts
 
-    snapshot: Observation = yield BlockingCall(partial(core.observer.observe, cached_counts))
+    snapshot: Observation = yield BlockingCall(
+        partial(database.observer.observe, get_cached_counts)
+    )
     return snapshot
 
 
 def _count_messages() -> TransactionPlan[tuple[inventory.Inventory, int]]:
+    """Returns each queue's message counts, and the number of rows scanned."""
     counts: inventory.Inventory = yield inventory.count_messages()
     return counts, sum(getattr(queue, state) for queue in counts.queues for state in MESSAGE_STATES)
 
 
-def bulk_step(core: OpenDatabase, request: BulkStep) -> TransactionPlan[BulkProgress]:
+def bulk_step(database: OpenDatabase, request: BulkStep) -> TransactionPlan[BulkProgress]:
     """Applies a bulk action to the next chunk of matching messages. The result has a cursor from
     which to continue, unless this was the last chunk."""
     criteria = browse.PeekCriteria(
@@ -131,14 +137,16 @@ def bulk_step(core: OpenDatabase, request: BulkStep) -> TransactionPlan[BulkProg
     progress = yield from bulk_actions.apply_to_next_page(
         request.action, selection, request.cursor, request.dry_run
     )
-    if not (request.dry_run or progress.cursor):
-        core.recent_counts.clear()  # The action is complete, and the cached counts are out of date.
+    is_finished = not progress.cursor
+    if is_finished and not request.dry_run:
+        database.recent_counts.clear()  # The action has made the cached counts wrong.
     return progress
 
 
-def _check_queue(name: str) -> TransactionPlan[None]:
+def _check_queue_exists(name: str) -> TransactionPlan[None]:
     """Raises NotFound if `name` is not empty and no queue has it."""
     if name:
         check_nonempty_text(name)
-        if not isinstance((yield catalog.look_up(name)), catalog.Queue):
+        queue_or_topic = yield catalog.look_up(name)
+        if not isinstance(queue_or_topic, catalog.Queue):
             raise queue_not_found_error(name)

@@ -2,8 +2,6 @@
 
 A handle is the object on which users call `send`, `receive` and so on. Those inherited methods
 build a request and pass it to `do`, which here runs it on a database that this process has opened.
-In the public docstrings, "the queue" means that whole database. To *claim* messages is to lease
-them to a receiver.
 """
 
 from __future__ import annotations
@@ -17,9 +15,10 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 import msgspec
 
 from mqlite.clock import Clock
-from mqlite.embedded.core import OpenDatabase, OpenOptions
+from mqlite.embedded.core import OpenDatabase
 from mqlite.embedded.dispatch import LocalContext, dispatch, dispatch_async
 from mqlite.embedded.joined import AsyncConnection, AsyncJoined, Joined, join
+from mqlite.embedded.open_options import OpenOptions
 from mqlite.embedded.shared_core import SharedCore
 from mqlite.embedded.transaction import (
     AsyncTransaction,
@@ -53,7 +52,7 @@ T = TypeVar("T")
 class MaintenanceMethods:
     """Maintenance operations that need direct access to the database."""
 
-    # `blocking` and `make_async_method` turn a function that builds a request into a sync or async method.
+    # Each function in `maintenance` builds a request, which the method passes to `do`.
     vacuum = make_sync_method(maintenance.vacuum)
     examine = make_sync_method(maintenance.examine)
     repair = make_sync_method(maintenance.repair)
@@ -72,8 +71,8 @@ class AsyncMaintenanceMethods:
 class _Handle:
     """What the sync and the async handle have in common."""
 
-    def __init__(self, opened: SharedCore) -> None:
-        self.opened = opened
+    def __init__(self, shared_core: SharedCore) -> None:
+        self.opened = shared_core
         """Holds the open database, and reopens it after a fork. Several handles may share it."""
         self._context = LocalContext()
 
@@ -84,7 +83,7 @@ class _Handle:
 
     @property
     def clock(self) -> Clock:
-        """The queue's source of time."""
+        """The database's source of time."""
         return self.opened.clock
 
     @property
@@ -93,15 +92,17 @@ class _Handle:
         return False
 
     def blocking(self) -> Embedded:
-        """Return a sync handle on the same open queue. Closing the returned handle leaves the queue
-        open, and only makes that handle's long polls return early."""
+        """Return a sync handle on the same open database. Closing the returned handle leaves the
+        database open, and only makes that handle's long polls return early."""
         return BorrowedHandle(self.opened)
 
-    def _with_deadlines(self, result: Any) -> Any:
-        """Returns a request's result, with the end of each lease in it converted to the monotonic
-        clock."""
-        # The method `check_leases_after_commit` marks the results that contain leases: those of claims and renewals.
-        if not hasattr(result, "check_leases_after_commit"):
+    def _finish_request(self, result: Any) -> Any:
+        """Converts the engine's result to the one that users get. Each lease in it gets a deadline
+        on the monotonic clock, which is immune to changes of the wall time."""
+        # Only the results of receives and renewals have this method. An `isinstance` check would
+        # load their classes' modules, which are imported lazily.
+        has_leases = hasattr(result, "check_leases_after_commit")
+        if not has_leases:
             return result
         if isinstance(result, RenewResult):  # A single renewal returns None, as it does over HTTP.
             return None
@@ -122,20 +123,20 @@ class _Handle:
 
 
 class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMethods, MQ):
-    """A queue in this process, for sync callers.
+    """A handle on a database that this process has opened, for sync callers.
 
     Share it between threads. Close it, or use it as a context manager. After a fork it opens the
-    queue again at the child's first call.
+    database again at the child's first call.
     """
 
-    def __init__(self, opened: SharedCore) -> None:
-        super().__init__(opened)
-        self._background_close = ThreadCall(self._end)
-        """A call of `_end`, which `_block` can run in another thread and wait for."""
+    def __init__(self, shared_core: SharedCore) -> None:
+        super().__init__(shared_core)
+        self._background_close = ThreadCall(self._release_resources)
+        """Finishes closing in another thread, if Ctrl-C interrupts the end of a `with` block."""
 
     def do(self, request: Request[T], /) -> T:
         """Run a request and return its result."""
-        return dispatch(self.opened.core, request, self._context, self._with_deadlines)  # type: ignore[no-any-return]
+        return dispatch(self.opened.core, request, self._context, self._finish_request)  # type: ignore[no-any-return]
 
     def _claim(self, request: Request[T], deliver: Callable[[T], R]) -> R:
         """Runs a receive and passes its result to `deliver`. If either is interrupted, for example
@@ -144,27 +145,26 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
             self.opened.core,
             request,
             self._context,
-            lambda result: deliver(self._with_deadlines(result)),
+            lambda result: deliver(self._finish_request(result)),
         )
 
     @property
     def _needs_round_trips(self) -> bool:
-        """Whether the database is on a server. Only the stores for servers merge concurrent
-        operations into one, so `merges_operations` gives the answer."""
+        """Whether the database is on a server."""
+        # Only the stores for servers merge concurrent operations, which saves round trips.
         return self.core.store.merges_operations
 
     def _watch_queues(self, wake: Callable[[], object]) -> tuple[Embedded, StoreWakeups]:
-        """Returns a handle for a worker's claims, and a `StoreWakeups`. The latter calls
-        `wake` whenever a queue that the worker has claimed from might have new messages. It is
-        unrelated to a topic's subscriptions."""
+        """Returns the handle through which a worker's loop must receive, and a `StoreWakeups`. That
+        object calls `wake` when one of the worker's queues may have new messages."""
         from mqlite.embedded.worker_wakeups import StoreWakeups  # only workers need it
 
-        subscription = StoreWakeups(self.core.store, wake)
-        return _WorkerHandle(self.opened, subscription), subscription
+        wakeups = StoreWakeups(self.core.store, wake)
+        return _WorkerHandle(self.opened, wakeups), wakeups
 
     def _block(self) -> Generator[Embedded]:
-        """Implements the `with` statement. The base class `InterruptSafeContextManager` runs this generator as
-        `contextmanager` would, but an interrupt cannot skip the cleanup."""
+        """Implements the `with` statement. `InterruptSafeContextManager` runs this generator as
+        `contextmanager` would, except that Ctrl-C cannot skip the cleanup."""
         try:
             yield self
         finally:
@@ -172,18 +172,18 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
                 self.close()
             except MqliteError:
                 raise
-            # An interrupt such as Ctrl-C might have come before `close` began. Close again through
-            # `run_in_new_thread`, which uses another thread, where a second interrupt cannot stop it.
             except BaseException:
+                # Ctrl-C might have arrived before `close` began. Close again in another thread,
+                # where a second interrupt cannot stop it.
                 _thread.start_new_thread(run_in_new_thread, (self._background_close,))
                 self._background_close.wait_briefly()
                 raise
 
     def transaction(self) -> AbstractContextManager[Transaction]:
-        """Commit the caller's SQL, sends and settlements together, on the queue's connection.
+        """Commit the caller's SQL, sends and settlements together, on mqlite's connection.
 
         An exception in the block rolls everything back. On SQLite and libSQL it blocks all other
-        writes. Inside the block, calls on the queue itself raise InTransaction.
+        writes. Inside the block, calls on this handle raise InTransaction.
         """
         return transaction(self.core.store, self.core.sender)
 
@@ -192,7 +192,7 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
     @overload
     def join(self, connection: Any) -> Joined: ...
     def join(self, connection: Any) -> Joined | AsyncJoined:
-        """Send and settle inside the caller's transaction on the queue's database.
+        """Send and settle inside the caller's transaction on this handle's database.
 
         `connection` is a SQLAlchemy `Connection` or `Session`, Django's connection, or one of
         `sqlite3`, aiosqlite, psycopg or asyncpg. For an async connection or session, await the
@@ -210,7 +210,7 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
         ready: Callable[[str], None] | None = None,
         **options: Unpack[ServeOptions],
     ) -> None:
-        """Serve this queue over HTTP until SIGTERM, SIGINT or `close`; see
+        """Serve this database over HTTP until SIGTERM, SIGINT or `close`; see
         `mqlite.broker.serve.serve`. Needs `mqlite[broker]`."""
         from mqlite.broker.serve import serve
 
@@ -219,18 +219,18 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
     def serving(
         self, addr: str = "127.0.0.1:0", *, tokens: Tokens, **options: Unpack[ServeOptions]
     ) -> AbstractContextManager[str]:
-        """Serve this queue over HTTP in a thread, for the duration of a `with` block that is
+        """Serve this database over HTTP in a thread, for the duration of a `with` block that is
         given the URL. Needs `mqlite[broker]`."""
         from mqlite.broker.serve import serving
 
         return serving(self, addr, tokens=tokens, **options)
 
     def close(self) -> None:
-        self._stop_waiting_for_replies()  # Stop waiting for replies in `MQ.call`, the request-reply helper.
-        self._end()
+        self._stop_waiting_for_replies()
+        self._release_resources()
 
-    def _end(self) -> None:
-        """Releases what the handle owns, which here is the open database."""
+    def _release_resources(self) -> None:
+        """Closes the database. `BorrowedHandle` overrides this."""
         self.opened.close()
 
     def __repr__(self) -> str:
@@ -241,47 +241,48 @@ class BorrowedHandle(Embedded):
     """A handle on a database that another handle owns. Closing it only ends its own long polls, and
     leaves the database open."""
 
-    def _end(self) -> None:
+    def _release_resources(self) -> None:
         self._context.long_polls.stop_all()
 
 
 class _WorkerHandle(BorrowedHandle):
-    """A handle for a worker's loop, which reports each claim to its `StoreWakeups`."""
+    """The handle through which a worker's loop receives. It reports each claim (a receive's attempt
+    to lease messages) to the worker's `StoreWakeups`."""
 
-    def __init__(self, opened: SharedCore, subscription: StoreWakeups) -> None:
-        super().__init__(opened)
-        self._subscription = subscription
-        self._queue = ""
-        """The queue of the claim in progress."""
+    def __init__(self, shared_core: SharedCore, wakeups: StoreWakeups) -> None:
+        super().__init__(shared_core)
+        self._wakeups = wakeups
+        self._current_queue = ""
+        """The name of the queue of the claim in progress."""
 
     def _claim(self, request: Any, deliver: Callable[[T], R]) -> R:
-        self._queue = request.queue
-        self._subscription.before_claim(request.queue)
+        self._current_queue = request.queue
+        self._wakeups.before_claim(request.queue)
         return super()._claim(request, deliver)
 
-    def _with_deadlines(self, result: Any) -> Any:
-        """Also reports the queue's id to the subscription. This handle runs only claims, so every
-        `result` has a `queue_id`."""
-        self._subscription.after_claim(self._queue, result.queue_id)
-        return super()._with_deadlines(result)
+    def _finish_request(self, result: Any) -> Any:
+        # This handle runs only claims, so every `result` has a `queue_id`.
+        self._wakeups.after_claim(self._current_queue, result.queue_id)
+        return super()._finish_request(result)
 
 
 class AsyncEmbedded(_Handle, AsyncMaintenanceMethods, AsyncMQ):
-    """A queue in this process, for async callers.
+    """A handle on a database that this process has opened, for async callers.
 
     Share it between tasks, of several event loops too. Close it, or use it as a context
-    manager. After a fork it opens the queue again at the child's first call.
+    manager. After a fork it opens the database again at the child's first call.
     """
 
     async def do(self, request: Request[T], /) -> T:
         """Run a request and return its result."""
-        return self._with_deadlines(await dispatch_async(self.opened.core, request, self._context))  # type: ignore[no-any-return]
+        result = await dispatch_async(self.opened.core, request, self._context)
+        return self._finish_request(result)  # type: ignore[no-any-return]
 
     def transaction(self) -> AbstractAsyncContextManager[AsyncTransaction]:
-        """Commit the caller's SQL, sends and settlements together, on the queue's connection.
+        """Commit the caller's SQL, sends and settlements together, on mqlite's connection.
 
         An exception in the block rolls everything back. On SQLite and libSQL it blocks all other
-        writes. Inside the block, calls on the queue itself raise InTransaction.
+        writes. Inside the block, calls on this handle raise InTransaction.
         """
         return transaction_async(self.core.store, self.core.sender)
 
@@ -290,7 +291,7 @@ class AsyncEmbedded(_Handle, AsyncMaintenanceMethods, AsyncMQ):
     @overload
     def join(self, connection: Any) -> Joined: ...
     def join(self, connection: Any) -> Joined | AsyncJoined:
-        """See `Embedded.join`. The result is async if the connection is, regardless of this queue."""
+        """See `Embedded.join`. The result is async only if the connection is async."""
         return join(self.core.store, self.core.sender, connection)
 
     async def close(self) -> None:
@@ -310,7 +311,7 @@ def _monotonic_deadline(locked_until_ms: int, monotonic_offset_ms: int) -> float
 def open_queue(
     database: str | os.PathLike[str] = "file:./mq.db", **options: Unpack[OpenOptions]
 ) -> Embedded:
-    """Open a queue in this process.
+    """Open a database of queues in this process.
 
     `database` is a path, `file:PATH`, `:memory:`, or a PostgreSQL or libSQL URL. Options:
 
@@ -341,9 +342,9 @@ async def open_async(
 ) -> AsyncEmbedded:
     """`open` for async callers: the event loop does not wait for the file."""
 
-    def open_started() -> SharedCore:
-        opened = SharedCore(database, options)
-        opened.core.store.start()
-        return opened
+    def open_and_start() -> SharedCore:
+        shared_core = SharedCore(database, options)
+        shared_core.core.store.start()
+        return shared_core
 
-    return AsyncEmbedded(await asyncio.to_thread(open_started))
+    return AsyncEmbedded(await asyncio.to_thread(open_and_start))

@@ -36,51 +36,50 @@ class AsyncConnection(Protocol):
 
 
 class Outbox(OutboxOperations):
-    """Sends inside the caller's transaction. They take effect when the caller commits; a sequence
-    number means nothing until then."""
+    """Sends messages inside the caller's transaction. The sends take effect when the caller
+    commits; a sequence number means nothing until then."""
 
     def __init__(
-        self, joined: JoinedTransaction, sender: SendOperationBuilder, clock: Clock
+        self, transaction: JoinedTransaction, send_builder: SendOperationBuilder, clock: Clock
     ) -> None:
         self.clock = clock
-        self._sender = sender
-        self._joined = joined
+        self._send_builder = send_builder
+        self._transaction = transaction
 
     def do(self, request: Request[T], /) -> T:
         """Run a request in the caller's transaction and return its result."""
-        return self._joined.run(operation_for_transaction(request, self._sender))
+        return self._transaction.run(operation_for_transaction(request, self._send_builder))
 
 
 class Joined(TransactionOperations, Outbox):
-    """Sends and settles inside the caller's transaction on the queue's database."""
+    """Sends and settles messages inside the caller's transaction on the queue's database."""
 
 
 class AsyncOutbox(AsyncOutboxOperations):
     """`Outbox` for an async connection; its methods are awaited."""
 
     def __init__(
-        self, joined: AsyncJoinedTransaction, sender: SendOperationBuilder, clock: Clock
+        self, transaction: AsyncJoinedTransaction, send_builder: SendOperationBuilder, clock: Clock
     ) -> None:
         self.clock = clock
-        self._sender = sender
-        self._joined = joined
+        self._send_builder = send_builder
+        self._transaction = transaction
 
     async def do(self, request: Request[T], /) -> T:
         """See `Outbox.do`."""
-        return await self._joined.run(operation_for_transaction(request, self._sender))
+        return await self._transaction.run(operation_for_transaction(request, self._send_builder))
 
 
 class AsyncJoined(AsyncTransactionOperations, AsyncOutbox):
     """`Joined` for an async connection; its methods are awaited."""
 
 
-def join(store: Store, sender: SendOperationBuilder, connection: Any) -> Joined | AsyncJoined:
-    """Returns a handle that works inside the caller's transaction. Raises the errors of
-    `Store.join_transaction`."""
-    joined = store.join_transaction(connection)
-    if isinstance(joined, AsyncJoinedTransaction):
-        return AsyncJoined(joined, sender, store.clock)
-    return Joined(joined, sender, store.clock)
+def join(store: Store, send_builder: SendOperationBuilder, connection: Any) -> Joined | AsyncJoined:
+    """Implements `mq.join`. Raises the errors of `Store.join_transaction`."""
+    transaction = store.join_transaction(connection)
+    if isinstance(transaction, AsyncJoinedTransaction):
+        return AsyncJoined(transaction, send_builder, store.clock)
+    return Joined(transaction, send_builder, store.clock)
 
 
 @overload
@@ -103,34 +102,38 @@ def outbox(
     name, SchemaMismatch if there is no queue of this version, and Unavailable. For an async
     connection, and on PostgreSQL, the first send raises these instead.
     """
-    forks.reset_if_forked_and_get_pid()  # Reset inherited state if this process has been forked.
+    forks.reset_if_forked_and_get_pid()  # A forked child must not use its parent's state.
     clock = SystemClock()
-    return _outbox(factory.join_transaction(connection, clock, schema), clock, max_message_bytes)
+    return _new_outbox(
+        factory.join_transaction(connection, clock, schema), clock, max_message_bytes
+    )
 
 
 def outbox_creating_tables(
     connection: Any,
     database: str | os.PathLike[str],
-    open_file: Callable[[], object],
+    create_tables: Callable[[], object],
     max_message_bytes: int,
 ) -> Outbox | AsyncOutbox:
     """Like `outbox`, for the SQLite file `database`, which may not have mqlite's tables yet.
 
-    If the application's transaction has not begun, `open_file` is called to create the tables.
-    Otherwise `open_file` could wait for that transaction's write lock, so missing tables are
-    created inside the transaction.
+    If the application's transaction has not begun, `create_tables` is called, which opens the file
+    on another connection. During the transaction, that connection could block on the application's
+    write lock. So missing tables are then created inside the application's transaction.
     """
     from mqlite.stores.sqlite.transactions import first_use
 
-    forks.reset_if_forked_and_get_pid()
+    forks.reset_if_forked_and_get_pid()  # A forked child must not use its parent's state.
     clock = SystemClock()
-    return _outbox(first_use.join(connection, clock, database, open_file), clock, max_message_bytes)
+    return _new_outbox(
+        first_use.join(connection, clock, database, create_tables), clock, max_message_bytes
+    )
 
 
-def _outbox(
-    joined: JoinedTransaction | AsyncJoinedTransaction, clock: Clock, max_message_bytes: int
+def _new_outbox(
+    transaction: JoinedTransaction | AsyncJoinedTransaction, clock: Clock, max_message_bytes: int
 ) -> Outbox | AsyncOutbox:
-    sender = SendOperationBuilder(clock, max_message_bytes)
-    if isinstance(joined, AsyncJoinedTransaction):
-        return AsyncOutbox(joined, sender, clock)
-    return Outbox(joined, sender, clock)
+    send_builder = SendOperationBuilder(clock, max_message_bytes)
+    if isinstance(transaction, AsyncJoinedTransaction):
+        return AsyncOutbox(transaction, send_builder, clock)
+    return Outbox(transaction, send_builder, clock)

@@ -8,7 +8,7 @@ from time import perf_counter
 from typing import Final
 
 from mqlite import __version__
-from mqlite.embedded.stats_history import MAX_SAMPLES, SAMPLE_INTERVAL_MS, StatsHistory
+from mqlite.embedded.stats_history import MAX_SAMPLES, SAMPLE_INTERVAL_MS, StatsHistory, WriteTotals
 from mqlite.embedded.throughput import ThroughputEstimator
 from mqlite.engine.activity import traffic
 from mqlite.engine.admin import inventory
@@ -40,14 +40,13 @@ _NOT_COUNTED_WARNING: Final = "queues and subscriptions could not be counted, an
 class Observer:
     """Reports on one store. Thread-safe.
 
-    The reports combine two sources. "Counts" are the numbers of messages in each state, which are
-    read from the database. "Counters" are running totals that `store.recorder` keeps in memory;
-    `recorder.effects` has those for each queue's message events, such as deliveries.
+    The numbers of messages in each state are read from the database. Running totals of events, such
+    as deliveries, come from `store.meters`, which keeps them in memory.
     """
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._last_success_ms = 0
+        self._last_counted_at_ms = 0
         """When the messages were last counted successfully, or 0 if they never were."""
         self._queue_names: dict[int, str] = {}
         """The names of the existing queues by id, as of the last successful count."""
@@ -62,77 +61,89 @@ class Observer:
         Raises Closed, InTransaction or WrongProcess.
         """
         try:
-            counts = self._store.run(browse.counts())
+            queue_count, subscription_count = self._store.run(browse.counts())
         except _CALLER_ERRORS:
             raise
         except Exception:  # The store has already counted and logged the failure.
             status = self._store.status()
             status.warnings.append(_NOT_COUNTED_WARNING)
             return status
-        return self._store.status(*counts)
+        return self._store.status(queue_count, subscription_count)
 
     def observe(
-        self, cached_counts: Callable[[], inventory.Inventory] | None = None
+        self, get_cached_counts: Callable[[], inventory.Inventory] | None = None
     ) -> Observation:
-        """Returns a snapshot of all metrics. If `cached_counts` is given, it supplies cached message
-        counts.
+        """Returns a snapshot of all metrics. `get_cached_counts`, if given, supplies the message
+        counts instead of the database.
 
-        If the database cannot be read, the snapshot marks the collection as unavailable but still
-        has the in-memory counters. Raises Closed, InTransaction or WrongProcess.
+        If the database cannot be read, the snapshot says so in its field `collection`, and still
+        has the in-memory totals. Raises Closed, InTransaction or WrongProcess.
         """
-        store, recorder = self._store, self._store.meters
-        counts, collection = self._count_messages(cached_counts)
-        gauges = [] if counts is None else [_gauges(queue, counts.at) for queue in counts.queues]
-        subscriptions = sum(queue.kind == "subscription" for queue in gauges)
-        lags = {} if counts is None else {name: ms / 1000 for name, ms in counts.lags.items()}
+        store = self._store
+        meters = store.meters
+        counts, collection_status = self._count_messages(get_cached_counts)
+        if counts is None:
+            sampled_at_ms = store.clock.now()
+            gauges = []
+            maintenance_lags_s = {}
+        else:
+            sampled_at_ms = counts.at
+            gauges = [_build_gauges(queue, sampled_at_ms) for queue in counts.queues]
+            maintenance_lags_s = {name: lag_ms / 1000 for name, lag_ms in counts.lags.items()}
+        subscription_count = sum(queue.kind == "subscription" for queue in gauges)
         return Observation(
-            sampled_at_ms=store.clock.now() if counts is None else counts.at,
-            started_at_ms=recorder.started_at_ms,
+            sampled_at_ms=sampled_at_ms,
+            started_at_ms=meters.started_at_ms,
             backend=store.location.backend,
             version=__version__,
             access="embedded",
-            collection=collection,
-            queue_count=len(gauges) - subscriptions,
-            subscription_count=subscriptions,
+            collection=collection_status,
+            queue_count=len(gauges) - subscription_count,
+            subscription_count=subscription_count,
             queues=None if counts is None else gauges,
-            runtime=self._runtime(),
-            messages=recorder.message_events.snapshot(self._queue_names),
-            storage=Storage(operations=recorder.storage.snapshot(), pool=store.pool_stats()),
-            maintenance=recorder.maintenance.snapshot(lags),
-            filters=recorder.message_events.filter_failures(),
+            runtime=self._probe_runtime(),
+            messages=meters.message_events.snapshot(self._queue_names),
+            storage=Storage(operations=meters.storage.snapshot(), pool=store.pool_stats()),
+            maintenance=meters.maintenance.snapshot(maintenance_lags_s),
+            filters=meters.message_events.filter_failures(),
             http=NO_HTTP,
         )
 
     def record_sample_if_due(self) -> None:
         """Adds a sample to the history, unless this minute already has one. Raises like
         `observe`."""
-        store, recorder = self._store, self._store.meters
+        store = self._store
+        meters = store.meters
         with self._history_lock:
-            if self._history.is_sample_due(now := store.clock.now()):
-                stored_traffic = self._read_traffic(now)
-                message_counts, _ = self._count_messages()
-                queue_ids = {name: id_ for id_, name in self._queue_names.items()}
-                event_counts = self._throughput.take_samples(
-                    now, recorder.message_events.counts_by_queue_id(), stored_traffic, queue_ids
-                )
-                self._history.add_samples(
-                    now, message_counts, event_counts, recorder.storage.write_count_and_seconds()
-                )
+            now = store.clock.now()
+            if not self._history.is_sample_due(now):
+                return
+            traffic_in_database = self._read_traffic(now)
+            message_counts, _ = self._count_messages()
+            events_by_time = self._throughput.take_samples(
+                now,
+                event_totals=meters.message_events.counts_by_queue_id(),
+                traffic=traffic_in_database,
+                queue_ids_by_name={name: id_ for id_, name in self._queue_names.items()},
+            )
+            write_count, write_seconds = meters.storage.write_count_and_seconds()
+            self._history.add_samples(
+                now, message_counts, events_by_time, WriteTotals(write_count, write_seconds)
+            )
 
     def _read_traffic(self, now: int) -> traffic.Traffic | None:
         """Counts the messages that all processes have recently sent, completed and failed, from the
         rows in the database. Returns None if that fails or is not needed.
 
-        With a SQLite file the counters already cover all processes, so only the first sample reads
-        the database, to fill in the time before the database was opened.
+        With SQLite, the in-memory totals already cover all processes. So only the first sample
+        reads the database, to fill in the time before the database was opened.
         """
         if self._throughput.has_sampled and self._store.location.backend in _SQLITE_BACKENDS:
             return None
+        history_start = now - MAX_SAMPLES * SAMPLE_INTERVAL_MS
         try:
             return self._store.run(
-                traffic.since(
-                    self._throughput.traffic_position, now - MAX_SAMPLES * SAMPLE_INTERVAL_MS, now
-                )
+                traffic.since(self._throughput.traffic_position, history_start, now)
             )
         except _CALLER_ERRORS:
             raise
@@ -147,46 +158,50 @@ class Observer:
             return self._history.samples_since(since_ms, queue)
 
     def _count_messages(
-        self, cached_counts: Callable[[], inventory.Inventory] | None = None
+        self, get_cached_counts: Callable[[], inventory.Inventory] | None = None
     ) -> tuple[inventory.Inventory | None, CollectionStatus]:
-        """Counts each queue's messages by state, and reports whether that worked. The counts are
-        None if it failed. Also updates `_queue_names`, and retires the counters of deleted
-        queues."""
+        """Returns each queue's message counts by state, or None if counting failed, and a status
+        that describes the attempt."""
         started = perf_counter()
         counts: inventory.Inventory | None = None
         error_code = ""
-        effects = self._store.meters.message_events
-        self._store.meters.merge_other_processes()  # Add the counters of other processes.
-        # A queue that has in-memory counters but is not in the database has been deleted. List the
-        # queues with counters before reading the database, or a queue that is created in between
-        # would look deleted. A new queue would also look deleted if the counts are cached, so in
-        # that case the empty set turns the detection off.
-        queues_with_counters = set() if cached_counts else effects.counted_queue_ids()
+        meters = self._store.meters
+        meters.merge_other_processes()
+        # A queue that has in-memory totals but is missing from the counts has been deleted. That
+        # holds only if the counts are newer than this set of ids, which cached counts are not.
+        earlier_queue_ids = (
+            set() if get_cached_counts else meters.message_events.counted_queue_ids()
+        )
         try:
-            counts = (
-                cached_counts() if cached_counts else self._store.run(inventory.count_messages())
-            )
+            if get_cached_counts:
+                counts = get_cached_counts()
+            else:
+                counts = self._store.run(inventory.count_messages())
         except _CALLER_ERRORS:
             raise
-        # Metrics must work when the database does not, so report any error as a code.
-        except Exception as error:
+        except Exception as error:  # Metrics must work even when the database does not.
             error_code = classify_error(error).code
         else:
-            self._last_success_ms = counts.at
-            self._queue_names = {queue.id: queue.name for queue in counts.queues}
-            # This is the only way to learn that another process has deleted a queue.
-            for queue_id in sorted(
-                queues_with_counters.difference(queue.id for queue in counts.queues)
-            ):
-                effects.record_queue_deleted(queue_id)
+            self._last_counted_at_ms = counts.at
+            self._update_known_queues(counts, earlier_queue_ids)
         return counts, CollectionStatus(
             state="unavailable" if counts is None else "available",
-            last_success_at_ms=self._last_success_ms,
+            last_success_at_ms=self._last_counted_at_ms,
             duration_seconds=perf_counter() - started,
             error_code=error_code,
         )
 
-    def _runtime(self) -> Runtime:
+    def _update_known_queues(
+        self, counts: inventory.Inventory, earlier_queue_ids: set[int]
+    ) -> None:
+        """Remembers the names of the counted queues, and records the other earlier queues as
+        deleted. This is the only way to learn that another process has deleted a queue."""
+        self._queue_names = {queue.id: queue.name for queue in counts.queues}
+        deleted_ids = earlier_queue_ids - {queue.id for queue in counts.queues}
+        for queue_id in sorted(deleted_ids):
+            self._store.meters.message_events.record_queue_deleted(queue_id)
+
+    def _probe_runtime(self) -> Runtime:
         probe = self._store.probe()
         return Runtime(
             schema_version=self._store.schema_version,
@@ -201,7 +216,7 @@ class Observer:
         )
 
 
-def _gauges(queue: inventory.QueueCounts, now: int) -> QueueGauges:
+def _build_gauges(queue: inventory.QueueCounts, now: int) -> QueueGauges:
     states = {state: getattr(queue, state) for state in MESSAGE_STATES}
     age_ms = 0 if queue.oldest_at is None else max(now - queue.oldest_at, 0)
     return QueueGauges(

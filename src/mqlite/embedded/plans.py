@@ -1,8 +1,8 @@
 """Plans for the queue and topic requests that take more than a single transaction.
 
-A plan is a generator. It yields operations, each of which is one transaction, and `BlockingCall` items,
-which are slow functions that run outside any transaction. The result of each is sent back in.
-`dispatch.py` chooses the plan for a request.
+A plan is a generator. It yields operations, each of which is one transaction, and slow functions
+(`BlockingCall`) to run outside any transaction. The result of each is sent back in.
+`request_tables.py` chooses the plan for a request.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from mqlite.types.queues import FilterTest
 from mqlite.types.schedules import DEFAULT_NEXT_RUNS, MAX_NEXT_RUNS
 
 
-def subscribe(core: OpenDatabase, request: topics.Subscribe) -> TransactionPlan[None]:
+def subscribe(database: OpenDatabase, request: topics.Subscribe) -> TransactionPlan[None]:
     """Subscribes to a topic, with the request's filter if it has one."""
     expr = request.filter.expr if request.filter else ""
     if expr:
@@ -44,9 +44,11 @@ def subscribe(core: OpenDatabase, request: topics.Subscribe) -> TransactionPlan[
     yield engine_topics.subscribe(request.topic, request.name, expr)
 
 
-def peek(request: receiving.Peek, reserve: ReserveMemory | None) -> TransactionPlan[PeekedMessages]:
-    """Lists matching messages without claiming them. `reserve` charges their size to the broker's
-    memory budget, and `request.body_bytes` truncates their bodies."""
+def peek(
+    request: receiving.Peek, reserve_memory: ReserveMemory | None
+) -> TransactionPlan[PeekedMessages]:
+    """Lists matching messages without leasing them. `reserve_memory` charges their size to the
+    broker's memory budget, and `request.body_bytes` truncates their bodies."""
     wanted_states = request.states or ([request.state] if request.state else MESSAGE_STATES)
     criteria = browse.PeekCriteria(
         states=wanted_states,
@@ -62,7 +64,7 @@ def peek(request: receiving.Peek, reserve: ReserveMemory | None) -> TransactionP
     )
     limit = min(request.max, MAX_PEEK_MESSAGES) if request.max > 0 else DEFAULT_PEEK_MESSAGES
     messages = yield from browse.peek(
-        request.queue, criteria, max(request.from_seq, 0), limit, reserve
+        request.queue, criteria, max(request.from_seq, 0), limit, reserve_memory
     )
     if request.body_bytes > 0:
         for message in messages:
@@ -71,13 +73,13 @@ def peek(request: receiving.Peek, reserve: ReserveMemory | None) -> TransactionP
     return messages
 
 
-def test_filter(core: OpenDatabase, request: topics.TestFilter) -> TransactionPlan[FilterTest]:
+def test_filter(database: OpenDatabase, request: topics.TestFilter) -> TransactionPlan[FilterTest]:
     """Compiles a filter and, if the request has a sample message, evaluates the filter on it."""
-    core.check_open()
-    sample, now = request.message, core.clock.now()
+    database.check_open()
+    sample, now = request.message, database.clock.now()
     enqueued_at = visible_at = now
     if sample is not None:
-        send.check_messages([sample], core.max_message_bytes)
+        send.check_messages([sample], database.max_message_bytes)
         enqueued_at = sample.enqueued_at_ms or now
         visible_at = sample.visible_at_ms or enqueued_at
     result: FilterTest = yield BlockingCall(
@@ -86,17 +88,17 @@ def test_filter(core: OpenDatabase, request: topics.TestFilter) -> TransactionPl
     return result
 
 
-def next_runs(core: OpenDatabase, request: schedules.NextRuns) -> TransactionPlan[list[int]]:
+def next_runs(database: OpenDatabase, request: schedules.NextRuns) -> TransactionPlan[list[int]]:
     """Returns the next times at which a cron expression fires."""
     limit = min(request.limit, MAX_NEXT_RUNS) if request.limit > 0 else DEFAULT_NEXT_RUNS
-    now = core.clock.now()
+    now = database.clock.now()
     times: list[int] = yield BlockingCall(
         partial(engine_schedules.next_runs, request.cron, request.timezone, now, limit)
     )
     return times
 
 
-def redrive(core: OpenDatabase, request: deadletters.Redrive) -> TransactionPlan[Any]:
+def redrive(database: OpenDatabase, request: deadletters.Redrive) -> TransactionPlan[Any]:
     """Returns the plan that moves dead letters back to their queue, or to `request.target`."""
     if request.dry_run:
         return _preview(request, request.target)
@@ -110,7 +112,7 @@ def redrive(core: OpenDatabase, request: deadletters.Redrive) -> TransactionPlan
     )
 
 
-def purge(core: OpenDatabase, request: deadletters.Purge) -> TransactionPlan[Any]:
+def purge(database: OpenDatabase, request: deadletters.Purge) -> TransactionPlan[Any]:
     """Returns the plan that deletes dead letters."""
     if request.dry_run:
         return _preview(request)

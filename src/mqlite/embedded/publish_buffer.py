@@ -1,8 +1,7 @@
-"""The buffer behind `publish(wait=False)`: it accepts messages in memory and writes them in
-batches.
+"""The buffer behind `publish(wait=False)`.
 
-Routes say which of a topic's subscriptions accept each message; they are None for a topic without
-filters. A `ResultSink` receives a result like a future.
+It accepts messages in memory, so that the call returns before they are stored. A background thread
+writes them in batches, with one transaction for each batch.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ import msgspec
 from mqlite.engine.catalog import Topic, require_topic, topic_not_found_error
 from mqlite.engine.messages import delivery_status, publishing
 from mqlite.engine.messages.routing import Routes
-from mqlite.engine.messages.send import estimate_bytes as estimated_bytes
+from mqlite.engine.messages.send import estimate_bytes
 from mqlite.engine.steps import Operation, OperationSteps
 from mqlite.errors import Closed, MqliteError, NotFound, OutcomeUnknown, Unavailable
 from mqlite.observation.publishing import BufferMeter, FlushResult
@@ -45,11 +44,11 @@ _BATCH_PAUSE_S: Final = 0.05
 than many small ones."""
 _FIRST_RETRY_DELAY_S: Final = 0.1
 _MAX_RETRY_DELAY_S: Final = 1.0
-_FINISH_TIMEOUT_S: Final = 10.0
+_CLOSE_TIMEOUT_S: Final = 10.0
 """How long `flush_and_close` keeps retrying without a successful write."""
 _started_publishers: Final[WeakSet[BackgroundPublisher]] = WeakSet()
-"""The publishers that `flush_all_at_exit` must flush at exit. Weak references suffice, because a running
-thread keeps its publisher alive even if the program drops the handle."""
+"""The publishers to flush at exit. Weak references suffice, because a running thread keeps its
+publisher alive even if the program drops the handle."""
 
 
 class BufferLimits(NamedTuple):
@@ -60,22 +59,20 @@ class BufferLimits(NamedTuple):
 
 
 class BufferEntry(msgspec.Struct, eq=False):
-    """Messages that were accepted but are not written yet.
-
-    `topic` is the topic at the time of acceptance; by the time of the write, another with the same
-    name may have replaced it. `size` is in bytes, and `accepted_at` is monotonic time.
-    `separate_requests` means that each message came from a request of its own.
-    """
+    """Messages that were accepted but are not written yet."""
 
     topic: Topic
+    """The topic as it was on acceptance. Another with the same name may have replaced it since."""
     messages: Sequence[Publication]
     routes: Routes | None
-    size: int
+    """Which subscriptions accept each message, or None if the topic has no filters."""
+    size_bytes: int
     separate_requests: bool = False
+    """Whether each message came from a request of its own."""
     accepted_at: float = msgspec.field(default_factory=monotonic)
 
-    def parts(self) -> list[BufferEntry]:
-        """Splits the messages by request, so that each request can fail independently."""
+    def split_by_request(self) -> list[BufferEntry]:
+        """Returns one entry for each request, so that each can fail independently."""
         if not self.separate_requests:
             return [self]
         return [
@@ -83,25 +80,25 @@ class BufferEntry(msgspec.Struct, eq=False):
                 self.topic,
                 [each],
                 self.routes,
-                estimated_bytes([each]),
+                estimate_bytes([each]),
                 accepted_at=self.accepted_at,
             )
             for each in self.messages
         ]
 
 
-def _combine_key(entry: BufferEntry) -> tuple[str, int]:
-    """Returns a value that is equal for entries that one publish can combine: those for the same
-    topic whose `routes` is None. An entry with routes has a `Routes` object of its own, so `id`
-    keeps it apart from all others."""
-    return entry.topic.uuid, id(entry.routes)
+def _combine_key(entry: BufferEntry) -> tuple[str, int | None]:
+    """Entries with equal keys can be written by one publish. That applies to entries for the same
+    topic, unless they have routes, which are valid only for their own entry's messages."""
+    return entry.topic.uuid, (None if entry.routes is None else id(entry.routes))
 
 
 class BackgroundPublisher:
     """Writes buffered messages in order, and never twice, on a thread that starts with the first
     message.
 
-    While the database is unavailable, writes are retried until `flush_and_close` gives up. Thread-safe.
+    While the database is unavailable, writes are retried until `flush_and_close` gives up.
+    Thread-safe.
     """
 
     exiting: ClassVar[bool] = False
@@ -118,14 +115,14 @@ class BackgroundPublisher:
         """The entries to write. None tells the thread to stop."""
         self._closing = False
         self._give_up_at = math.inf
-        """The monotonic time at which the thread stops retrying. It is infinite until `flush_and_close` is
-        called."""
+        """The monotonic time at which the thread stops retrying. Only `flush_and_close` makes it
+        finite."""
         self._thread: threading.Thread | None = None
-        self._iteration_requests: dict[
+        self._loop_requests: dict[
             tuple[asyncio.AbstractEventLoop, str], list[tuple[Publication, ResultSink]]
         ] = {}
-        """The requests that `enqueue_from_loop` has collected in the current iteration of an event loop, by loop
-        and topic UUID."""
+        """The requests that `enqueue_from_loop` has collected in the current iteration of an event
+        loop, by loop and topic UUID."""
         self.pending_messages = 0
         """How many messages are accepted but not written yet. `pending_bytes` is their size."""
         self.pending_bytes = 0
@@ -136,33 +133,37 @@ class BackgroundPublisher:
         loop: asyncio.AbstractEventLoop,
         topic: Topic,
         message: Publication,
-        waiter: ResultSink,
+        result_sink: ResultSink,
     ) -> None:
-        """Like `buffer_messages`, but passes the result to `waiter` on the running `loop`.
+        """Like `buffer_messages`, but for a caller on the running `loop`. `result_sink` gets the
+        result, as a future would.
 
         All requests of one loop iteration are accepted together. Responding to them one by one
         would wake the client for each response, which costs about 20% more.
         """
         key = loop, topic.uuid
-        if key not in self._iteration_requests:
-            loop.call_soon(lambda: self._admit_requests(topic, self._iteration_requests.pop(key)))
-            self._iteration_requests[key] = []
-        self._iteration_requests[key].append((message, waiter))
+        if key not in self._loop_requests:
+            loop.call_soon(lambda: self._buffer_requests(topic, self._loop_requests.pop(key)))
+            self._loop_requests[key] = []
+        self._loop_requests[key].append((message, result_sink))
 
-    def _admit_requests(self, topic: Topic, requests: list[tuple[Publication, ResultSink]]) -> None:
+    def _buffer_requests(
+        self, topic: Topic, requests: list[tuple[Publication, ResultSink]]
+    ) -> None:
         try:
-            outcomes = self.buffer_messages(
+            results = self.buffer_messages(
                 topic, [message for message, _ in requests], separate_requests=True
             )
         except Exception as error:
             if len(requests) == 1:
-                requests[0][1].set_exception(error)
+                [(_, result_sink)] = requests
+                result_sink.set_exception(error)
             else:  # The error might concern only one message, so retry each on its own.
                 for each in requests:
-                    self._admit_requests(topic, [each])
+                    self._buffer_requests(topic, [each])
             return
-        for (_, waiter), outcome in zip(requests, outcomes, strict=True):
-            waiter.set_result([outcome])
+        for (_, result_sink), result in zip(requests, results, strict=True):
+            result_sink.set_result([result])
 
     def buffer_messages(
         self,
@@ -175,24 +176,23 @@ class BackgroundPublisher:
         """Adds messages to the buffer, all or none. `routes` is needed if the topic has filters.
 
         Raises InvalidArgument, MessageTooLarge, NoSubscription, Unavailable if the buffer is full,
-        and the errors of `Store.check_usable`.
+        Closed, WrongProcess and InTransaction.
         """
         store = self._store
-        store.check_usable()  # Raises Closed, WrongProcess or InTransaction.
-        outcomes = publishing.validate_and_assign_ids(
+        store.check_usable()
+        results = publishing.validate_and_assign_ids(
             topic, messages, self._max_message_bytes, store.clock.now()
         )
-        limits, size = self._limits, estimated_bytes(messages)
+        limits = self._limits
+        size_bytes = estimate_bytes(messages)
         # A pre-fork server's master process must not run threads, so it writes immediately.
         write_inline = forks.is_prefork_master()
         with self._lock:
             if self._closing:
                 raise Closed
-            old_count, new_count, new_bytes = (
-                self.pending_messages,
-                self.pending_messages + len(messages),
-                self.pending_bytes + size,
-            )
+            old_count = self.pending_messages
+            new_count = old_count + len(messages)
+            new_bytes = self.pending_bytes + size_bytes
             if old_count and (new_count > limits.max_messages or new_bytes > limits.max_bytes):
                 raise Unavailable(
                     f"{old_count} messages are already waiting to be written",
@@ -200,8 +200,8 @@ class BackgroundPublisher:
                     retry_after=1,
                 )
             if self._thread is None and not write_inline:
-                run_uninterrupted(self._start)
-            entry = BufferEntry(topic, messages, routes, size, separate_requests)
+                run_uninterrupted(self._start_thread)
+            entry = BufferEntry(topic, messages, routes, size_bytes, separate_requests)
             # CPython runs no signal handler between this assignment and `put`, so Ctrl-C cannot
             # leave messages counted but missing from `_entries`.
             self.pending_messages, self.pending_bytes = new_count, new_bytes
@@ -210,16 +210,16 @@ class BackgroundPublisher:
             self.meter.message_counts["admitted"] += len(messages)
         if write_inline:
             self._write([entry])
-        return outcomes
+        return results
 
     def flush_and_close(self) -> None:
         """Stops accepting messages and waits until all are written.
 
-        If no write succeeds for `_FINISH_TIMEOUT_S` seconds, the remaining messages are lost and an
+        If no write succeeds for `_CLOSE_TIMEOUT_S` seconds, the remaining messages are lost and an
         error is logged.
         """
         with self._lock:
-            self._give_up_at = monotonic() + _FINISH_TIMEOUT_S
+            self._give_up_at = monotonic() + _CLOSE_TIMEOUT_S
             self._closing = True
         if self._thread is not None:
             self._entries.put(None)
@@ -235,7 +235,7 @@ class BackgroundPublisher:
             if publisher._pid == forks.last_seen_pid and not publisher._store.closing:
                 publisher.flush_and_close()
 
-    def _start(self) -> None:
+    def _start_thread(self) -> None:
         thread = new_daemon_thread(self._write_loop, "mqlite-publisher")
         thread.start()
         self._thread = thread
@@ -261,11 +261,21 @@ class BackgroundPublisher:
                 entry = self._entries.get()
 
     def _write(self, batch: Sequence[BufferEntry]) -> None:
-        """Writes a batch, and retries transient errors until `_give_up_at`.
+        """Writes a batch. A permanent error might concern only one request, so each request is then
+        written separately, and only those that fail again are dropped."""
+        permanent_error = self._write_with_retries(batch)
+        if permanent_error is None:
+            return
+        requests = [request for entry in batch for request in entry.split_by_request()]
+        if len(requests) == 1:
+            self._drop_rejected(requests[0], permanent_error)
+        else:
+            for request in requests:
+                self._write([request])
 
-        A permanent error might concern only one request, so each request's messages are then
-        written separately, and only those that fail again are dropped.
-        """
+    def _write_with_retries(self, batch: Sequence[BufferEntry]) -> Exception | None:
+        """Writes a batch, and retries transient errors until `_give_up_at`. Returns the error if it
+        is permanent."""
         retry_delay = _FIRST_RETRY_DELAY_S
         outcome_unknown = False
         message_count = sum(len(each.messages) for each in batch)
@@ -275,31 +285,24 @@ class BackgroundPublisher:
             try:
                 # An earlier try might have committed, and the batch must not be written twice.
                 if outcome_unknown and self._is_written(batch):
-                    self._remove(batch, persisted=message_count)
+                    self._remove_from_pending(batch, persisted=message_count)
                 else:
-                    self._record_outcomes(batch, self._store.run(self._operation(batch)))
+                    self._record_results(batch, self._store.run(self._build_operation(batch)))
                 self._record_flush("success", message_count, began)
-                if (
-                    self._closing
-                ):  # Each successful write extends the deadline of `flush_and_close`.
-                    self._give_up_at = monotonic() + _FINISH_TIMEOUT_S
-                return
+                if self._closing:  # Each successful write gives `flush_and_close` more time.
+                    self._give_up_at = monotonic() + _CLOSE_TIMEOUT_S
+                return None
             except (Unavailable, OutcomeUnknown) as error:
                 self._record_flush("retry", message_count, began)
                 outcome_unknown = outcome_unknown or isinstance(error, OutcomeUnknown)
                 if monotonic() >= self._give_up_at:
-                    return  # The batch stays in `pending_messages`, so `flush_and_close` reports it as lost.
+                    # The batch stays in `pending_messages`, which `flush_and_close` logs as lost.
+                    return None
                 time.sleep(retry_delay)
                 retry_delay = min(2 * retry_delay, _MAX_RETRY_DELAY_S)
             except Exception as error:
                 self._record_flush("failed", message_count, began)
-                parts = [part for each in batch for part in each.parts()]
-                if len(parts) == 1:
-                    self._drop_rejected(parts[0], error)
-                    return
-                break
-        for part in parts:
-            self._write([part])
+                return error
 
     def _record_flush(self, result: FlushResult, message_count: int, began: float) -> None:
         with self._lock:
@@ -322,20 +325,20 @@ class BackgroundPublisher:
                         return True
         return False
 
-    def _operation(
+    def _build_operation(
         self, batch: Sequence[BufferEntry]
     ) -> Operation[Sequence[publishing.PublishResults]]:
         """Returns the transaction that publishes a batch, with one publish for each run of
         combinable entries."""
 
-        def start() -> OperationSteps[Sequence[publishing.PublishResults]]:
-            outcomes: list[publishing.PublishResults] = []
+        def create_steps() -> OperationSteps[Sequence[publishing.PublishResults]]:
+            results: list[publishing.PublishResults] = []
             for _, combinable in groupby(batch, _combine_key):
                 first, *others = combinable
                 name = first.topic.name
                 topic = yield from require_topic(name)
                 if topic.uuid != first.topic.uuid:  # The topic was deleted and created again.
-                    raise topic_not_found_error(name, None)
+                    raise topic_not_found_error(name, queue=None)
                 messages = [*first.messages]
                 for each in others:
                     messages += each.messages
@@ -347,33 +350,35 @@ class BackgroundPublisher:
                     all_or_none=False,
                     caller_waits=False,
                 )
-                outcomes.append((yield from publish.create_steps()))
-            return outcomes
+                results.append((yield from publish.create_steps()))
+            return results
 
-        return Operation("publish", start, estimated_bytes=sum(each.size for each in batch))
+        return Operation(
+            "publish", create_steps, estimated_bytes=sum(each.size_bytes for each in batch)
+        )
 
-    def _record_outcomes(
-        self, batch: Sequence[BufferEntry], outcomes: Sequence[publishing.PublishResults]
+    def _record_results(
+        self, batch: Sequence[BufferEntry], results: Sequence[publishing.PublishResults]
     ) -> None:
         """Removes a committed batch from the buffer's totals, and logs its conflicts: the messages
         whose idempotency key belongs to a different message."""
-        failed = sum(len(each.conflicts) for each in outcomes)
+        failed = sum(len(each.conflicts) for each in results)
         duplicate = sum(
             bool(published.duplicate) and index not in each.conflicts
-            for each in outcomes
+            for each in results
             for index, published in enumerate(each)
         )
         persisted = sum(len(each.messages) for each in batch) - failed - duplicate
-        self._remove(batch, persisted=persisted, duplicate=duplicate, failed=failed)
-        for results in outcomes:
-            for index in results.conflicts:
+        self._remove_from_pending(batch, persisted=persisted, duplicate=duplicate, failed=failed)
+        for each in results:
+            for index in each.conflicts:
                 LOGGER.warning(
                     "message %s was not published: its key belongs to another message",
-                    results[index].message_id,
+                    each[index].message_id,
                 )
 
     def _drop_rejected(self, entry: BufferEntry, error: Exception) -> None:
-        self._remove([entry], failed=len(entry.messages))
+        self._remove_from_pending([entry], failed=len(entry.messages))
         LOGGER.error(
             "%d messages were not published to %r: %s",
             len(entry.messages),
@@ -381,7 +386,7 @@ class BackgroundPublisher:
             str(error) if isinstance(error, MqliteError) else type(error).__name__,
         )
 
-    def _remove(self, batch: Sequence[BufferEntry], **counts_by_result: int) -> None:
+    def _remove_from_pending(self, batch: Sequence[BufferEntry], **counts_by_result: int) -> None:
         """Subtracts a batch from the buffer's totals, and adds the numbers of persisted, duplicate
         and failed messages to the metrics."""
         with self._lock:
@@ -389,4 +394,4 @@ class BackgroundPublisher:
                 self.meter.message_counts[result] += count
             for each in batch:
                 self.pending_messages -= len(each.messages)
-                self.pending_bytes -= each.size
+                self.pending_bytes -= each.size_bytes

@@ -1,12 +1,12 @@
-"""Caches the results of large counts, so that a console page does not wait for a scan of the whole
-database."""
+"""Caches the results of slow counting queries, so that a page of the web console does not wait for
+a scan of the whole database."""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from mqlite.clock import Clock
 from mqlite.engine.steps import TransactionPlan
@@ -14,79 +14,88 @@ from mqlite.errors import MqliteError
 from mqlite.runtime.threads import new_daemon_thread
 
 T = TypeVar("T")
-CountPlan = Callable[[], TransactionPlan[tuple[T, int]]]
-"""Creates a plan (a generator of operations) that returns a count's result and the number of rows
-that it read."""
+CountQuery = Callable[[], TransactionPlan[tuple[T, int]]]
+"""A generator function that yields database operations and returns `(result, rows_scanned)`. The
+function itself is the cache key."""
 
 MIN_CACHED_ROWS: Final = 20_000
-"""Only a count of more than this many rows is cached."""
+"""A result is cached only if its query scanned more than this many rows."""
 _MIN_REFRESH_AGE_MS: Final = 4_000
 _MAX_AGE_MS: Final = 60_000
-"""An older result is not served; the caller waits for a new count."""
-_REFRESH_PAUSE_FACTOR: Final = 20
-"""A result is refreshed once its age is this many times the duration of its count, so slow counts
+"""An older result is not served; the caller waits for a new one."""
+_REFRESH_AGE_FACTOR: Final = 20
+"""A result is refreshed once its age is this many times the duration of its query, so slow queries
 run less often."""
 
 
-class _CachedCount(NamedTuple):
-    result: Any
+class CountResult(NamedTuple, Generic[T]):
+    result: T
     counted_at_ms: int
-    """The wall time when the count began."""
-    finished_ms: int
-    """When the count ended, on the monotonic clock."""
-    took_ms: int
+    """When the query began, in epoch milliseconds."""
 
 
-def _refresh_age_ms(cached: _CachedCount) -> int:
-    """Returns the age from which reading a cached result starts a refresh."""
-    return min(max(_MIN_REFRESH_AGE_MS, _REFRESH_PAUSE_FACTOR * cached.took_ms), _MAX_AGE_MS // 2)
+class _CacheEntry(NamedTuple):
+    count_result: CountResult[Any]
+    finished_monotonic_ms: int
+    query_duration_ms: int
+
+    @property
+    def refresh_age_ms(self) -> int:
+        """The age from which reading this entry starts a refresh."""
+        age_ms = max(_MIN_REFRESH_AGE_MS, _REFRESH_AGE_FACTOR * self.query_duration_ms)
+        return min(age_ms, _MAX_AGE_MS // 2)
 
 
 class CountCache:
     """Serves large counts from memory. Reading a stale one starts a refresh in a background
     thread."""
 
-    def __init__(self, clock: Clock, drive: Callable[[TransactionPlan[Any]], Any]) -> None:
-        """`drive` runs a plan to its end."""
+    def __init__(self, clock: Clock, run_plan: Callable[[TransactionPlan[Any]], Any]) -> None:
         self._clock = clock
-        self._drive = drive
-        self._cache: dict[CountPlan[Any], _CachedCount] = {}
-        self._refreshing: dict[CountPlan[Any], threading.Thread] = {}
+        self._run_plan = run_plan
+        """Runs a generator of database operations to its end. The refresh threads use it."""
+        self._entries: dict[CountQuery[Any], _CacheEntry] = {}
+        self._refresh_threads: dict[CountQuery[Any], threading.Thread] = {}
 
-    def get(self, count: CountPlan[T], *, fresh: bool = False) -> TransactionPlan[tuple[T, int]]:
-        """Returns the result of a count and the time when it was made. Callers must not modify the
-        result."""
-        cached = None if fresh else self._cache.get(count)
-        age = self._clock.elapsed() - cached.finished_ms if cached else 0
-        if cached is None or age > _MAX_AGE_MS:
-            cached = yield from self._run_count(count)
-        elif age >= _refresh_age_ms(cached):
-            thread = self._refreshing.get(count)
+    def get(self, query: CountQuery[T], *, fresh: bool = False) -> TransactionPlan[CountResult[T]]:
+        """Returns the query's cached result, or runs the query if there is none or `fresh` is set.
+        Call it with `yield from`, and do not modify the result."""
+        entry = None if fresh else self._entries.get(query)
+        age_ms = self._clock.elapsed() - entry.finished_monotonic_ms if entry else 0
+        if entry is None or age_ms > _MAX_AGE_MS:
+            entry = yield from self._run_and_cache(query)
+        elif age_ms >= entry.refresh_age_ms:
+            thread = self._refresh_threads.get(query)
             if thread is None or not thread.is_alive():
-                thread = new_daemon_thread(lambda: self._refresh(count), "mqlite-count")
-                self._refreshing[count] = thread
+                thread = new_daemon_thread(lambda: self._refresh(query), "mqlite-count")
+                self._refresh_threads[query] = thread
                 thread.start()
-        return cached.result, cached.counted_at_ms
+        return entry.count_result
 
     def clear(self) -> None:
         """Empties the cache, so that an operator sees the effect of a bulk action immediately."""
-        self._cache = {}
+        self._entries = {}
 
-    def _run_count(self, count: CountPlan[T]) -> TransactionPlan[_CachedCount]:
-        # If `clear` runs during the count, the result goes into the discarded dictionary.
-        cache = self._cache
-        counted_at_ms, began = self._clock.now(), self._clock.elapsed()
-        result, rows = yield from count()
-        ended = self._clock.elapsed()
-        cached = _CachedCount(result, counted_at_ms, ended, ended - began)
-        if rows > MIN_CACHED_ROWS:
-            cache[count] = cached
+    def _run_and_cache(self, query: CountQuery[T]) -> TransactionPlan[_CacheEntry]:
+        # If `clear` runs during the query, the outdated result goes into the discarded dictionary.
+        entries = self._entries
+        counted_at_ms = self._clock.now()
+        began_ms = self._clock.elapsed()
+        result, rows_scanned = yield from query()
+        finished_ms = self._clock.elapsed()
+        entry = _CacheEntry(
+            CountResult(result, counted_at_ms),
+            finished_monotonic_ms=finished_ms,
+            query_duration_ms=finished_ms - began_ms,
+        )
+        if rows_scanned > MIN_CACHED_ROWS:
+            entries[query] = entry
         else:
-            cache.pop(count, None)
-        return cached
+            entries.pop(query, None)
+        return entry
 
-    def _refresh(self, count: CountPlan[Any]) -> None:
-        # Errors are ignored here. Once the cached result is too old, a caller runs the count itself
+    def _refresh(self, query: CountQuery[Any]) -> None:
+        # Errors are ignored here. Once the cached result is too old, a caller runs the query itself
         # and gets the error.
         with suppress(MqliteError):
-            self._drive(self._run_count(count))
+            self._run_plan(self._run_and_cache(query))

@@ -1,8 +1,8 @@
 """Keeps a worker's leases alive while another transaction holds the SQLite file's write lock.
 
-A renewal cannot be written during that time. Instead, the store postpones the expiry of all
-workers' leases in memory that the processes share, and a read determines which leases are still
-held.
+A renewal cannot be written during that time. Instead, the store records in shared memory that no
+process may expire any worker's lease for the next few seconds. A read, which needs no write lock,
+then finds out which leases the worker still holds.
 """
 
 from __future__ import annotations
@@ -18,13 +18,14 @@ from mqlite.stores.store import Store
 from mqlite.types.messages import Lease
 
 _POSTPONE_MS: Final = 3000
+_KEEP_POSTPONEMENT: Final = 0
+"""Makes `Store.postpone_expiry` only return the end of the current postponement."""
 _LOCK_TIMEOUT_S: Final = 0.1
-_SHORT_LOCK_TIMEOUT_S: Final = 0.01
+_LOCK_TIMEOUT_WHILE_POSTPONED_S: Final = 0.01
 
 
 def can_postpone(store: Store, request: RenewBatch) -> bool:
-    """Whether the store can postpone expiry, and all the leases belong to a worker. `is_worker_token`
-    recognizes a worker's lock token."""
+    """Whether the store can postpone expiry, and all the leases belong to a worker."""
     tokens = [item.lock_token for item in request.messages]
     return store.can_postpone_expiry and bool(tokens) and all(map(is_worker_token, tokens))
 
@@ -34,9 +35,9 @@ def renew_or_postpone(store: Store, queue: str, leases: list[Lease]) -> Renewals
     try:
         return store.run(renew.renew_batch(queue, leases), _lock_timeout_s(store))
     except Unavailable as error:
-        postponed_until = _postpone(store, error)
+        postponed_until = _postpone_or_reraise(store, error)
     held_leases = store.run(renew.still_held(queue, leases, postponed_until))
-    # `check_leases_after_commit` marks the leases that have expired by now as lost.
+    # Leases that have expired by now are reported as lost.
     return held_leases.check_leases_after_commit(store.clock.now())
 
 
@@ -45,7 +46,7 @@ async def renew_or_postpone_async(store: Store, queue: str, leases: list[Lease])
     try:
         return await store.run_async(renew.renew_batch(queue, leases), _lock_timeout_s(store))
     except Unavailable as error:
-        postponed_until = _postpone(store, error)
+        postponed_until = _postpone_or_reraise(store, error)
     held_leases = await store.run_async(renew.still_held(queue, leases, postponed_until))
     return held_leases.check_leases_after_commit(store.clock.now())
 
@@ -53,11 +54,13 @@ async def renew_or_postpone_async(store: Store, queue: str, leases: list[Lease])
 def _lock_timeout_s(store: Store) -> float:
     """Returns how long to wait for the write lock. The timeout is shorter during a postponement,
     because a worker must try to renew the leases of all its queues before the postponement ends."""
-    postponed_until = store.postpone_expiry(0)  # 0 only reads the current value.
-    return _SHORT_LOCK_TIMEOUT_S if postponed_until > store.clock.now() else _LOCK_TIMEOUT_S
+    postponed_until = store.postpone_expiry(until=_KEEP_POSTPONEMENT)
+    return (
+        _LOCK_TIMEOUT_WHILE_POSTPONED_S if postponed_until > store.clock.now() else _LOCK_TIMEOUT_S
+    )
 
 
-def _postpone(store: Store, error: Unavailable) -> int:
+def _postpone_or_reraise(store: Store, error: Unavailable) -> int:
     """Postpones expiry, and returns the time until which it is postponed. Re-raises `error` if its
     cause is not a busy database."""
     if error.reason not in ("database_locked", "overloaded"):

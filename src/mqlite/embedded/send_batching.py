@@ -1,12 +1,8 @@
-"""Batches an event loop's concurrent sends of one message each into one operation (transaction).
+"""Batches concurrent sends of one message each into one operation, which is one transaction.
 
 The overhead of an operation, which is a third of an HTTP request's cost at 64 connections, is then
-paid only once. Each send still succeeds or fails independently.
-
-- A `ResultSink` receives a result like a future.
-- Routes say which of a topic's subscriptions accept a message.
-- A conflict is the error of a message whose deduplication id or idempotency key belongs to a
-  different message. It fails only that send.
+paid only once. Each send still succeeds or fails independently. On an event loop, `SendBatcher`
+collects the sends of one loop iteration. For threads, it only tells the store how to batch them.
 """
 
 from __future__ import annotations
@@ -36,57 +32,60 @@ MAX_BATCH_BYTES: Final = 1024 * 1024
 
 
 class BatchKey(msgspec.Struct, frozen=True):
-    """What sends must have in common to share a batch.
-
-    `name` is their queue or topic. `topic_identity` is `id(routes.topic)`, or 0 without routes. It
-    keeps apart routes that were computed from different cached copies of a topic.
-    """
+    """What sends must have in common to share a batch."""
 
     loop: asyncio.AbstractEventLoop | None
+    """None for a send from sync code."""
     request_type: type[SendOrPublish]
-    name: str
-    scheduled_at_ms: int
-    ttl_ms: int
+    queue_or_topic: str
     topic_identity: int
+    """`id(routes.topic)`, or 0 without routes. It keeps apart routes that were computed from
+    different cached copies of a topic."""
+    scheduled_at_ms: int = 0
+    ttl_ms: int = 0
 
     @classmethod
     def of(
         cls, loop: asyncio.AbstractEventLoop | None, request: SendOrPublish, routes: Routes | None
     ) -> Self:
-        """Returns the key of a request. `loop` is None for a send from sync code."""
         topic_identity = 0 if routes is None else id(routes.topic)
         if isinstance(request, Publish):
-            return cls(loop, Publish, request.topic, 0, 0, topic_identity)
+            return cls(loop, Publish, request.topic, topic_identity)
         return cls(
             loop,
             Send,
             request.queue,
+            topic_identity,
             request.scheduled_enqueue_time_ms,
             request.ttl_ms,
-            topic_identity,
         )
 
 
 class PendingSend(msgspec.Struct):
-    """One message and the waiter for its result. `routes` is None for a queue, and can be None for
-    a topic without filters."""
+    """One send in a batch."""
 
     message: OutMessage
     routes: Routes | None
-    waiter: ResultSink
+    """Which of a topic's subscriptions accept the message. It is None for a queue, and can be None
+    for a topic without filters."""
+    result_sink: ResultSink
+    """Gets the send's outcome, as a future would. It is `done` early if the send is canceled."""
 
 
 class SendBatch:
-    """The sends of one loop iteration. The batch is itself the `ResultSink` for their shared operation:
-    the store calls its `done`, `set_result` and `set_exception`, and it passes each outcome on to
-    the waiter of the corresponding send."""
+    """The sends of one loop iteration.
+
+    The store treats the batch like a future for their shared operation, and calls its `done`,
+    `set_result` and `set_exception`. The batch passes each outcome on to the send that it concerns.
+    """
 
     def __init__(
         self, batcher: SendBatcher, request: SendOrPublish, sends: list[PendingSend]
     ) -> None:
         self.sends = sends
-        self.free_messages = MAX_BATCH_MESSAGES
-        """How many more messages the batch can take. `free_bytes` is the same for their size."""
+        self.free_message_slots = MAX_BATCH_MESSAGES
+        """How many more messages fit. A message to a topic counts once for each subscription that
+        accepts it, because each stores a copy."""
         self.free_bytes = MAX_BATCH_BYTES
         self._started_sends: list[PendingSend] = []
         """The sends that were not canceled when the operation started, in the order of its
@@ -95,54 +94,55 @@ class SendBatch:
         self._request = request
 
     def has_room_for(self, message: OutMessage) -> bool:
-        return self.free_messages > 0 and self.free_bytes >= len(message.body)
+        return self.free_message_slots > 0 and self.free_bytes >= len(message.body)
 
-    def submit(self, *, skip_batching: bool = False) -> None:
+    def submit(self, *, is_only_request: bool = False) -> None:
         """Submits the batch to the store. Sends that are canceled before the operation starts are
-        left out. `skip_batching` means that no other batch is expected in this loop iteration."""
+        left out. `is_only_request` means that no other batch is expected in this loop iteration."""
         messages = [pending.message for pending in self.sends]
-        size = estimate_bytes(messages)  # Their estimated bytes.
-        # One send may need a lock that another transaction holds. With `several`, the store may
-        # then report Contended instead of waiting, and `set_exception` retries each send alone.
-        several = len(self.sends) > 1
-        # `optimistic` says that one insert probably suffices, so SQLite first tries it without an
-        # explicit transaction. `is_quick` allows the operation to run on the event loop's thread.
-        optimistic = isinstance(self._request, Send) and self.sends[0].routes is None
-        optimistic = optimistic and fits_one_statement(messages, size)
+        estimated_bytes = estimate_bytes(messages)
+        is_to_queue = isinstance(self._request, Send) and self.sends[0].routes is None
+        needs_one_insert = is_to_queue and fits_one_statement(messages, estimated_bytes)
         operation = Operation(
             "send",
-            self._start,
-            estimated_bytes=size,
-            combines_requests=several,
-            is_quick=True,
-            try_without_write_lock=optimistic,
+            self._create_steps,
+            estimated_bytes=estimated_bytes,
+            # If one send needs a lock that another transaction holds, the others must not wait. The
+            # store then reports LockContended, and `set_exception` retries each send separately.
+            combines_requests=len(self.sends) > 1,
+            is_quick=True,  # It may run on the event loop's thread.
+            # SQLite can run a single insert without an explicit transaction.
+            try_without_write_lock=needs_one_insert,
         )
         try:
-            self._batcher.store.submit(operation, self, is_only_request=skip_batching)
+            self._batcher.store.submit(operation, self, is_only_request=is_only_request)
         except Exception as error:  # The senders must get any error, or they would wait forever.
             self._fail_all(error)
 
-    def _start(self) -> OperationSteps[Any]:
+    def _create_steps(self) -> OperationSteps[Any]:
         """Returns the operation's generator. The store calls this for each try."""
-        self._started_sends = [pending for pending in self.sends if not pending.waiter.done()]
+        self._started_sends = [pending for pending in self.sends if not pending.result_sink.done()]
         sends = [(pending.message, pending.routes) for pending in self._started_sends]
         return self._batcher.build_operation(self._request, sends).create_steps()
 
     def done(self) -> bool:
         """Whether no sender is waiting for a result any more."""
-        return all(pending.waiter.done() for pending in self.sends)
+        return all(pending.result_sink.done() for pending in self.sends)
 
     def set_result(self, results: Any, /) -> None:
-        # `Store.submit` delivers Contended as a result, not as an exception.
+        # `Store.submit` delivers LockContended as a result, not as an exception.
         if isinstance(results, LockContended):
             self.set_exception(results)
             return
+        # A conflict fails only its own send. It is the error of a message whose deduplication id or
+        # idempotency key already belongs to a different message.
         for index, conflict in results.conflicts.items():
-            if not self._started_sends[index].waiter.done():
-                self._started_sends[index].waiter.set_exception(conflict)
+            pending = self._started_sends[index]
+            if not pending.result_sink.done():
+                pending.result_sink.set_exception(conflict)
         for pending, result in zip(self._started_sends, results, strict=True):
-            if not pending.waiter.done():
-                pending.waiter.set_result([result])
+            if not pending.result_sink.done():
+                pending.result_sink.set_result([result])
 
     def set_exception(self, error: BaseException, /) -> None:
         """Retries each send separately if just one of them might have caused the error. Otherwise
@@ -156,24 +156,24 @@ class SendBatch:
             return
         # Retry all sends concurrently. If they ran in sequence, their lock waits would add up.
         for pending in self.sends:
-            if not pending.waiter.done():
+            if not pending.result_sink.done():
                 SendBatch(self._batcher, self._request, [pending]).submit()
 
     def _fail_all(self, error: BaseException) -> None:
         """Passes an error to all senders that are still waiting."""
         for pending in self.sends:
-            if not pending.waiter.done():
-                pending.waiter.set_exception(error_with_message_ids(error, [pending.message]))
+            if not pending.result_sink.done():
+                pending.result_sink.set_exception(error_with_message_ids(error, [pending.message]))
 
 
 class SendBatcher:
     """Collects each event loop's single sends into batches. A batch is submitted once the other
     callbacks of the current loop iteration have run."""
 
-    def __init__(self, store: Store, sender: SendOperationBuilder) -> None:
+    def __init__(self, store: Store, send_builder: SendOperationBuilder) -> None:
         self.store = store
-        self._sender = sender
-        self._batches: dict[BatchKey, SendBatch] = {}
+        self._send_builder = send_builder
+        self._open_batches: dict[BatchKey, SendBatch] = {}
 
     async def send(self, request: SendOrPublish, routes: Routes | None) -> Any:
         """Sends a request's only message, and returns after the commit. The target must be a known
@@ -188,56 +188,55 @@ class SendBatcher:
         loop: asyncio.AbstractEventLoop,
         request: SendOrPublish,
         routes: Routes | None,
-        waiter: ResultSink,
+        result_sink: ResultSink,
     ) -> None:
-        """Like `send`, but passes the result to `waiter` on the running `loop`. Raises Closed,
+        """Like `send`, but passes the result to `result_sink` on the running `loop`. Raises Closed,
         InTransaction or WrongProcess directly."""
-        self.store.check_usable()  # Raises those errors.
+        self.store.check_usable()
         [message] = request.messages
         key = BatchKey.of(loop, request, routes)
-        batch = self._batches.get(key)
+        batch = self._open_batches.get(key)
         if batch is None or not batch.has_room_for(message):
-            batch = SendBatch(self, request, [])
+            batch = SendBatch(self, request, sends=[])
             # The batch must not inherit a transaction or deadline from the first sender's context.
-            loop.call_soon(self._begin, key, batch, context=Context())
-            self._batches[key] = batch
-        batch.sends.append(PendingSend(message, routes, waiter))
-        # A message to a topic is stored once for each subscription that accepts it.
-        batch.free_messages -= 1 if routes is None else max(len(routes.indexes_by_subscription), 1)
+            loop.call_soon(self._close_and_submit, key, batch, context=Context())
+            self._open_batches[key] = batch
+        batch.sends.append(PendingSend(message, routes, result_sink))
+        copies = 1 if routes is None else max(len(routes.indexes_by_subscription), 1)
+        batch.free_message_slots -= copies
         batch.free_bytes -= len(message.body) + metadata_length(message)
 
-    def _begin(self, key: BatchKey, batch: SendBatch) -> None:
+    def _close_and_submit(self, key: BatchKey, batch: SendBatch) -> None:
         """Stops collecting sends for the batch, and submits it unless all its sends were
         canceled."""
-        if self._batches.get(key) is batch:
-            del self._batches[key]
+        if self._open_batches.get(key) is batch:
+            del self._open_batches[key]
         if not batch.done():
-            batch.submit(skip_batching=not self._batches)
+            batch.submit(is_only_request=not self._open_batches)
 
     def build_merge_spec(self, request: SendOrPublish, routes: Routes | None) -> MergeSpec:
-        """Returns a `MergeSpec`, with which a store can batch this send with those of other threads.
-        Its parts are the batch key, this send, and a function that builds the operation for a list
-        of sends."""
-        build_operation = partial(self._operation_with_separate_results, request)
+        """Returns what a store needs to batch this send with those of other threads."""
         return MergeSpec(
-            BatchKey.of(None, request, routes), (request.messages[0], routes), build_operation
+            key=BatchKey.of(loop=None, request=request, routes=routes),
+            item=(request.messages[0], routes),
+            build_operation=partial(self._build_operation_with_separate_results, request),
         )
 
-    def _operation_with_separate_results(
+    def _build_operation_with_separate_results(
         self, request: SendOrPublish, sends: Sequence[tuple[OutMessage, Routes | None]]
     ) -> Operation[list[Any]]:
-        """Returns an operation whose result has one item for each send: its conflict, or the result
+        """Returns an operation whose result has one item for each send: its error, or the result
         that it would have had alone."""
-        combined = self.build_operation(request, sends)
+        batch_operation = self.build_operation(request, sends)
 
-        def start() -> OperationSteps[list[Any]]:
-            results = yield from combined.create_steps()
+        def create_steps() -> OperationSteps[list[Any]]:
+            results = yield from batch_operation.create_steps()
             return [
                 results.conflicts.get(index) or SequenceNumbers([result])
                 for index, result in enumerate(results)
             ]
 
-        return Operation("send", start, estimated_bytes=combined.estimated_bytes)
+        return Operation("send", create_steps, estimated_bytes=batch_operation.estimated_bytes)
 
     def build_operation(
         self, request: SendOrPublish, sends: Sequence[tuple[OutMessage, Routes | None]]
@@ -246,6 +245,6 @@ class SendBatcher:
         supplies the target and options."""
         messages = [message for message, _ in sends]
         routes = [each for _, each in sends if each is not None]
-        return self._sender.build_operation(
+        return self._send_builder.build_operation(
             request, messages, merge_routes(routes) if routes else None, all_or_none=False
         )

@@ -57,9 +57,15 @@ def error_with_message_ids(error: BaseException, messages: Sequence[OutMessage])
     return detailed
 
 
+def _visible_times(request: SendOrPublish, now: int) -> list[int]:
+    """Returns the time at which each of the request's messages can first be received."""
+    if isinstance(request, Publish):
+        return [publishing.compute_visible_at(message, now) for message in request.messages]
+    return [request.scheduled_enqueue_time_ms or now] * len(request.messages)
+
+
 class SendOperationBuilder:
-    """Routes messages and builds their operations. In its methods, `target` is the queue or topic
-    that the request names, or None if it is not known."""
+    """Computes the routes of messages, and builds the operations that write them."""
 
     def __init__(
         self, clock: Clock, max_message_bytes: int, max_result_bytes: int = DEFAULT_MAX_RESULT_BYTES
@@ -70,39 +76,28 @@ class SendOperationBuilder:
         self._filter_threads = FilterThreads()
 
     def compute_routes(self, request: SendOrPublish, target: Queue | Topic | None) -> Routes | None:
-        """Runs the filters and returns the routes, or None if the target is not a topic."""
+        """Runs the filters of the request's `target`, and returns the routes. Returns None if the
+        target is a queue, or is not known."""
         if not isinstance(target, Topic):
             return None
-        return compute_routes(*self._route_arguments(target, request))
+        now = self._clock.now()
+        return compute_routes(target, request.messages, now, _visible_times(request, now))
 
     async def compute_routes_async(
         self, request: SendOrPublish, target: Queue | Topic | None
     ) -> Routes | None:
-        """The async version of `compute_routes`. Slow filters run in a thread, so that they block neither
-        the event loop nor publishers to other topics."""
+        """The async version of `compute_routes`. Slow filters run in a thread, so that they block
+        neither the event loop nor publishers to other topics."""
         if not isinstance(target, Topic):
             return None
-        arguments = self._route_arguments(target, request)
-        # `route_if_cheap` returns None if the filters would take more than a few milliseconds.
-        return route_if_cheap(*arguments) or await self._filter_threads.run(
-            target.name, partial(compute_routes, *arguments)
-        )
-
-    def _route_arguments(
-        self, topic: Topic, request: SendOrPublish
-    ) -> tuple[Topic, Sequence[OutMessage], int, list[int]]:
-        """Returns the arguments of `route`: the topic, the messages, their enqueue time, and the
-        time when each becomes visible."""
         now = self._clock.now()
-        if isinstance(request, Publish):
-            return (
-                topic,
-                request.messages,
-                now,
-                [publishing.compute_visible_at(each, now) for each in request.messages],
-            )
-        due = request.scheduled_enqueue_time_ms or now
-        return topic, request.messages, now, [due] * len(request.messages)
+        visible_times = _visible_times(request, now)
+        routes = route_if_cheap(target, request.messages, now, visible_times)
+        if routes is not None:
+            return routes
+        # The filters would take more than a few milliseconds.
+        run_filters = partial(compute_routes, target, request.messages, now, visible_times)
+        return await self._filter_threads.run(target.name, run_filters)
 
     def build_operation(
         self,
@@ -149,15 +144,15 @@ class FilterThreads:
         self._evaluations: dict[str, deque[_Evaluation]] = {}
         """The pending evaluations by topic. The first in each deque is running or runs next."""
 
-    async def run(self, topic: str, route: Callable[[], Routes]) -> Routes:
-        """Runs `route` in a thread and returns its result. If the call is canceled before `route`
-        starts, it never runs. Raises Unavailable if it does not start in time."""
+    async def run(self, topic: str, run_filters: Callable[[], Routes]) -> Routes:
+        """Calls `run_filters` in a thread and returns its result. If this call is canceled first,
+        `run_filters` never starts. Raises Unavailable if it does not start in time."""
         future: Future[Routes] = Future()
         with self._lock:
             if topic in self._evaluations:
-                self._evaluations[topic].append((future, route))
+                self._evaluations[topic].append((future, run_filters))
             else:
-                self._evaluations[topic] = deque([(future, route)])
+                self._evaluations[topic] = deque([(future, run_filters)])
                 self._executor.submit(self._run_next, topic)
         async_future = asyncio.wrap_future(future)
         try:
@@ -175,10 +170,10 @@ class FilterThreads:
     def _run_next(self, topic: str) -> None:
         """Runs a topic's first evaluation. If more are pending, queues the topic again behind the
         other topics."""
-        future, route = self._evaluations[topic][0]
+        future, run_filters = self._evaluations[topic][0]
         if future.set_running_or_notify_cancel():
             try:
-                future.set_result(route())
+                future.set_result(run_filters())
             except BaseException as error:
                 future.set_exception(error)
         with self._lock:

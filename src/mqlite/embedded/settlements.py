@@ -1,14 +1,15 @@
-"""Maps requests that settle a message (complete, abandon, reject and so on) or renew its lease to
-engine operations.
+"""Builds the engine operations for requests that settle a message (complete, abandon, reject and so
+on) or renew its lease.
 
-A worker may attach a report on one run of a job to a request, in the field `attempt` or `attempts`.
-A run that ends without success or failure, such as a snoozed one, is an uncounted start: it appears
-in the job's timeline, but does not count towards the job's limit on attempts.
+A worker can attach a report on the job's run, with details such as its duration, in a request's
+field `attempt` or `attempts`. Some runs neither succeed nor fail, for example because the job
+snoozes itself. Such a run is recorded in the job's timeline, but does not count towards the job's
+limit on attempts.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from mqlite.engine.activity import uncounted_starts
@@ -34,31 +35,33 @@ from mqlite.types.messages import Lease
 T = TypeVar("T")
 
 
-def lease_of(request: settling.Settlement[Any]) -> tuple[str, int, str]:
-    """Returns the queue, sequence number and lock token that identify a request's lease."""
-    return request.queue, request.seq_number, request.lock_token
-
-
 def leases_of(
     request: settling.CompleteBatch | settling.ReleaseBatch | settling.RenewBatch,
 ) -> list[Lease]:
+    """Returns the sequence number and lock token of each message in the batch."""
     return [(item.seq_number, item.lock_token) for item in request.messages]
 
 
 def encode_result_or_empty(result: Any, max_bytes: int = DEFAULT_MAX_RESULT_BYTES) -> bytes:
-    """Validates a job's result or a step's value, and returns the bytes to store."""
+    """Validates a job's result or the value of a job step, and returns the bytes to store."""
     return bytes(checks.encode_result(result, max_bytes=max_bytes) or b"")
 
 
-def _no_wait_for_workers(operation: Operation[T], items: Sequence[Any]) -> Operation[T]:
-    """Makes a worker's settlement fail rather than wait if a transaction has locked the message,
-    because the worker has other messages to settle.
+def _fail_fast_for_worker(operation: Operation[Any], lock_token: str) -> None:
+    """If the lease is a worker's, makes the operation fail rather than wait for a transaction that
+    has locked the message. The worker has other messages to settle meanwhile."""
+    operation.fail_fast_if_locked = is_worker_token(lock_token)
 
-    `items` has one object with a `lock_token` for each message to settle. `is_worker_token` tells whether
-    such a token belongs to a worker.
-    """
-    operation.fail_fast_if_locked = bool(items) and is_worker_token(items[0].lock_token)
-    return operation
+
+def _record_uncounted_run(
+    operation: Operation[T], request: Any, outcome: AttemptOutcome
+) -> Operation[T]:
+    """Extends the operation to record the request's report, if it has one, as a run that does not
+    count as an attempt."""
+    if request.attempt is None:
+        return operation
+    reports_by_lease = {(request.seq_number, request.lock_token): request.attempt}
+    return uncounted_starts.wrap_to_record_runs(operation, request.queue, outcome, reports_by_lease)
 
 
 def complete(request: settling.Complete, max_result_bytes: int) -> Operation[None]:
@@ -71,86 +74,137 @@ def complete(request: settling.Complete, max_result_bytes: int) -> Operation[Non
 
 
 def complete_batch(request: settling.CompleteBatch, max_result_bytes: int) -> Operation[Any]:
-    leases, results = leases_of(request), request.results
+    leases = leases_of(request)
+    results = request.results
     if results and len(results) != len(leases):
         raise InvalidArgument(f"results must be none or {len(leases)}, one for each message")
     results_by_lease = {
-        lease: encode_result_or_empty(each, max_result_bytes)
-        for lease, each in zip(leases, results, strict=False)
+        lease: encode_result_or_empty(result, max_result_bytes)
+        for lease, result in zip(leases, results, strict=False)
     }
     if request.attempts and len(request.attempts) != len(leases):
         raise InvalidArgument(f"attempts must be none or {len(leases)}, one for each message")
-    reports = {seq: each for (seq, _), each in zip(leases, request.attempts, strict=False) if each}
-    operation = settle_batch.complete_batch(request.queue, leases, results_by_lease, reports)
-    return _no_wait_for_workers(operation, request.messages)
+    reports_by_seq = {
+        seq: report for (seq, _), report in zip(leases, request.attempts, strict=False) if report
+    }
+    operation = settle_batch.complete_batch(request.queue, leases, results_by_lease, reports_by_seq)
+    if request.messages:
+        _fail_fast_for_worker(operation, request.messages[0].lock_token)
+    return operation
 
 
-def _with_uncounted_start(
-    operation: Operation[T], request: Any, outcome: AttemptOutcome
-) -> Operation[T]:
-    """Extends the operation to record the request's attempt report, if any, as an uncounted start
-    with this outcome."""
-    if request.attempt is None:
-        return operation
-    reports = {(request.seq_number, request.lock_token): request.attempt}
-    return uncounted_starts.wrap_to_record_runs(operation, request.queue, outcome, reports)
-
-
-def _abandon(r: settling.Abandon) -> Operation[bool]:
-    operation = _no_wait_for_workers(
-        settle.abandon(*lease_of(r), r.delay_ms, r.snooze, r.error, r.attempt), [r]
+def _abandon(request: settling.Abandon) -> Operation[bool]:
+    operation = settle.abandon(
+        request.queue,
+        request.seq_number,
+        request.lock_token,
+        request.delay_ms,
+        request.snooze,
+        request.error,
+        request.attempt,
     )
-    return _with_uncounted_start(operation, r, "snoozed") if r.snooze else operation
+    _fail_fast_for_worker(operation, request.lock_token)
+    if request.snooze:
+        return _record_uncounted_run(operation, request, outcome="snoozed")
+    return operation
 
 
-def gather(r: resumable.Gather, max_bytes: int) -> Operation[None]:
-    """Enqueues a job's children, and suspends the job until they have finished."""
-    return _with_uncounted_start(
-        parking.gather(*lease_of(r), r.name, r.jobs, max_bytes), r, "released"
+def _reject(request: settling.Reject) -> Operation[None]:
+    operation = settle.reject(
+        request.queue,
+        request.seq_number,
+        request.lock_token,
+        request.dead_letter_reason,
+        request.dead_letter_description,
+        request.attempt,
     )
+    _fail_fast_for_worker(operation, request.lock_token)
+    return operation
+
+
+def _defer(request: settling.Defer) -> Operation[None]:
+    operation = settle.defer(request.queue, request.seq_number, request.lock_token)
+    _fail_fast_for_worker(operation, request.lock_token)
+    return _record_uncounted_run(operation, request, outcome="deferred")
+
+
+def _release(request: settling.Release) -> Operation[None]:
+    operation = settle.release(
+        request.queue, request.seq_number, request.lock_token, request.after_ms
+    )
+    _fail_fast_for_worker(operation, request.lock_token)
+    return _record_uncounted_run(operation, request, outcome="released")
 
 
 def _release_batch(request: settling.ReleaseBatch) -> Operation[Any]:
     leases = leases_of(request)
     operation = settle_batch.release_batch(request.queue, leases)
-    if not request.attempts:
-        return operation
-    if len(request.attempts) != len(leases):
-        raise InvalidArgument(f"attempts must be none or {len(leases)}, one for each message")
-    reports = dict(zip(leases, request.attempts, strict=True))
-    return uncounted_starts.wrap_to_record_runs(operation, request.queue, "released", reports)
+    if request.attempts:
+        if len(request.attempts) != len(leases):
+            raise InvalidArgument(f"attempts must be none or {len(leases)}, one for each message")
+        reports_by_lease = dict(zip(leases, request.attempts, strict=True))
+        operation = uncounted_starts.wrap_to_record_runs(
+            operation, request.queue, "released", reports_by_lease
+        )
+    if request.messages:
+        _fail_fast_for_worker(operation, request.messages[0].lock_token)
+    return operation
+
+
+def _renew(request: settling.Renew) -> Operation[Any]:
+    operation = renew.renew(request.queue, request.seq_number, request.lock_token, request.durable)
+    # A report on a renewal describes a run that was interrupted while the worker kept the lease.
+    return _record_uncounted_run(operation, request, outcome="interrupted")
+
+
+def _renew_batch(request: settling.RenewBatch) -> Operation[Any]:
+    return renew.renew_batch(request.queue, leases_of(request))
+
+
+def _park(request: resumable.Park) -> Operation[None]:
+    """Suspends a job that sleeps or waits for a signal."""
+    operation = parking.park(
+        request.queue,
+        request.seq_number,
+        request.lock_token,
+        request.kind,
+        request.name,
+        request.after_ms,
+    )
+    return _record_uncounted_run(operation, request, outcome="released")
+
+
+def gather(request: resumable.Gather, max_bytes: int) -> Operation[None]:
+    """Enqueues a job's children, and suspends the job until they have finished."""
+    operation = parking.gather(
+        request.queue, request.seq_number, request.lock_token, request.name, request.jobs, max_bytes
+    )
+    return _record_uncounted_run(operation, request, outcome="released")
+
+
+def _save_checkpoint(request: resumable.SaveCheckpoint) -> Operation[bool]:
+    value = encode_result_or_empty(request.value) or None
+    return checkpoints.save(
+        request.queue,
+        request.seq_number,
+        request.lock_token,
+        request.kind,
+        request.name,
+        value,
+        request.fatal,
+    )
 
 
 OPERATION_BUILDERS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = {
     settling.Abandon: _abandon,
-    settling.Release: lambda r: _with_uncounted_start(
-        _no_wait_for_workers(settle.release(*lease_of(r), r.after_ms), [r]), r, "released"
-    ),
-    resumable.Park: lambda r: _with_uncounted_start(
-        parking.park(*lease_of(r), r.kind, r.name, r.after_ms), r, "released"
-    ),
-    resumable.SaveCheckpoint: lambda r: checkpoints.save(
-        r.queue,
-        r.seq_number,
-        r.lock_token,
-        r.kind,
-        r.name,
-        encode_result_or_empty(r.value) or None,
-        r.fatal,
-    ),
-    settling.Reject: lambda r: _no_wait_for_workers(
-        settle.reject(*lease_of(r), r.dead_letter_reason, r.dead_letter_description, r.attempt), [r]
-    ),
-    settling.Defer: lambda r: _with_uncounted_start(
-        _no_wait_for_workers(settle.defer(*lease_of(r)), [r]), r, "deferred"
-    ),
-    # A report on a renewal describes a run that was interrupted while the worker kept the lease.
-    settling.Renew: lambda r: _with_uncounted_start(
-        renew.renew(*lease_of(r), r.durable), r, "interrupted"
-    ),
-    settling.ReleaseBatch: lambda r: _no_wait_for_workers(_release_batch(r), r.messages),
-    settling.RenewBatch: lambda r: renew.renew_batch(r.queue, leases_of(r)),
+    settling.Reject: _reject,
+    settling.Defer: _defer,
+    settling.Release: _release,
+    settling.ReleaseBatch: _release_batch,
+    settling.Renew: _renew,
+    settling.RenewBatch: _renew_batch,
+    resumable.Park: _park,
+    resumable.SaveCheckpoint: _save_checkpoint,
 }
-"""For each request, the function that builds its operation. `Park` suspends a job that sleeps or
-waits for a signal. Completions and `Gather` need the database's size limits, so `dispatch.py` calls
-`complete`, `complete_batch` and `gather` directly."""
+"""For each type of request, the function that builds its operation. `complete`, `complete_batch`
+and `gather` also need the database's size limits, so `request_tables.py` calls them directly."""

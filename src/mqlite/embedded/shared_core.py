@@ -1,11 +1,8 @@
-"""An open database that reopens itself in a forked child, and after gevent's monkey patching.
+"""`SharedCore` holds the `OpenDatabase` of one `mqlite.open` call, and reopens it when necessary.
 
-A child must not use its parent's connections and threads. After gevent has patched, locks that were
-created earlier would block all greenlets. gevent replaces `threading.Lock`, so a change of that
-attribute reveals the patching.
-
-`forks.reset_if_forked_and_get_pid()` resets mqlite's global state after a fork or patch, and returns the process
-id. `forks.last_seen_pid` is the id as of the last such call.
+That is necessary in a forked child, which must not use its parent's connections and threads. It is
+also necessary after gevent's monkey patching, because older locks would block all greenlets. gevent
+replaces `threading.Lock`, so a change of that attribute reveals the patching.
 """
 
 from __future__ import annotations
@@ -16,7 +13,8 @@ import threading
 from contextlib import suppress
 from typing import Final
 
-from mqlite.embedded.core import OpenDatabase, OpenOptions
+from mqlite.embedded.core import OpenDatabase
+from mqlite.embedded.open_options import OpenOptions
 from mqlite.embedded.publish_buffer import BackgroundPublisher
 from mqlite.errors import Closed, MqliteError
 from mqlite.runtime import forks
@@ -24,96 +22,99 @@ from mqlite.runtime.interrupts import run_uninterrupted
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.urls import url_object_to_text
 
-_open_databases: Final[set[SharedCore]] = set()
-"""All databases that are not closed. The references are strong, because messages and brokers may
-outlive a handle."""
-_inherited_cores: Final[list[OpenDatabase]] = []
-"""The cores inherited from the parent process. This list keeps them from being garbage collected,
+_unclosed_shared_cores: Final[set[SharedCore]] = set()
+"""The references are strong, because messages and brokers may still use a database after the
+application has dropped its handle."""
+_inherited_databases: Final[list[OpenDatabase]] = []
+"""The databases that the parent process opened. This list keeps them from being garbage collected,
 because a child must not close its parent's resources."""
 
 
 class SharedCore:
-    """Holds the `OpenDatabase` that handles share, and replaces it when this process can no longer use
-    it."""
+    """One `OpenDatabase`, which several handles (such as a sync and an async one) can share."""
 
-    def __init__(self, database: str | os.PathLike[str], options: OpenOptions) -> None:
+    def __init__(self, path_or_url: str | os.PathLike[str], options: OpenOptions) -> None:
         """Raises the errors of `OpenDatabase.open`."""
-        database = url_object_to_text(database)
+        path_or_url = url_object_to_text(path_or_url)
         self.options = options
         self._closed = False
         self._reopen_locks: dict[object, threading.Lock] = {}
-        """The locks that let only one thread reopen the database, one for each pair of process id
-        and `threading.Lock`. A single lock would not do: a child could inherit it in a locked
-        state, or it could predate gevent's patching."""
-        self._lock_factory: object = None
-        """`threading.Lock` as it was when the database was opened, or None after `close_until_next_use`."""
-        self._open(database)
-        self.location = self._core.store.location
-        # What to reopen: a server's URL, or a file's resolved path, because the working directory
-        # may change. It is None for an in-memory database, which cannot be reopened.
-        self.reopen_target: str | os.PathLike[str] | None = getattr(self.location, "path", database)
-        _open_databases.add(self)
+        """The locks that let only one thread reopen the database, by process id and lock type. A
+        single lock would not do: a child could inherit it in a locked state, or it could predate
+        gevent's patching."""
+        self._lock_type_at_open: object = None
+        """`threading.Lock` as it was when the database was opened. `close_until_next_use` sets it
+        to None, to force a reopening."""
+        self._open(path_or_url)
+        self.location = self._database.store.location
+        self.reopen_target: str | os.PathLike[str] | None = path_or_url
+        """The URL or path to reopen. It is None for an in-memory database."""
+        if hasattr(self.location, "path"):
+            # For SQLite, use the resolved path, because the working directory may change.
+            self.reopen_target = self.location.path
+        _unclosed_shared_cores.add(self)
 
-    def _open(self, database: str | os.PathLike[str]) -> None:
+    def _open(self, path_or_url: str | os.PathLike[str]) -> None:
         pid = forks.reset_if_forked_and_get_pid()
-        self._core = OpenDatabase.open(database, self.options)
-        self.clock = self._core.clock
-        self._pid, self._lock_factory = pid, threading.Lock
+        self._database = OpenDatabase.open(path_or_url, self.options)
+        self.clock = self._database.clock
+        self._pid_at_open, self._lock_type_at_open = pid, threading.Lock
 
     @property
     def core(self) -> OpenDatabase:
         """The open database for this process, reopened if necessary."""
-        if os.getpid() != self._pid or threading.Lock is not self._lock_factory:
+        if os.getpid() != self._pid_at_open or threading.Lock is not self._lock_type_at_open:
             self._reopen()
-        return self._core
+        return self._database
 
     def _reopen(self) -> None:
-        environment = forks.reset_if_forked_and_get_pid(), threading.Lock
+        pid = forks.reset_if_forked_and_get_pid()
+        lock_type = threading.Lock
         if self.reopen_target is None:
             return
         if self._closed:
             raise Closed
-        with self._reopen_locks.setdefault(environment, new_lock()):
+        with self._reopen_locks.setdefault((pid, lock_type), new_lock()):
             # Another thread may have reopened the database while this one waited for the lock.
-            if environment != (self._pid, self._lock_factory):
-                run_uninterrupted(self._replace_core)
+            if pid != self._pid_at_open or lock_type is not self._lock_type_at_open:
+                run_uninterrupted(self._replace_database)
 
-    def _replace_core(self) -> None:
-        """Opens a new `OpenDatabase`. The old one is closed, unless it belongs to the parent process."""
+    def _replace_database(self) -> None:
+        """Opens the database again. The old instance is closed, unless the parent opened it."""
         assert self.reopen_target is not None
-        if self._pid != forks.last_seen_pid:
-            _inherited_cores.append(self._core)
+        if self._pid_at_open != forks.last_seen_pid:  # This process is a forked child.
+            _inherited_databases.append(self._database)
         else:
             with suppress(MqliteError):
-                self._core.close()
+                self._database.close()
         self._open(self.reopen_target)
 
     def close_until_next_use(self) -> None:
         """Closes the database, so that its threads end before gevent patches. The next use of
         `core` reopens the database."""
-        if self.reopen_target is not None and self._pid == forks.last_seen_pid:
+        if self.reopen_target is not None and self._pid_at_open == forks.last_seen_pid:
             with suppress(MqliteError):
-                self._core.close()
-                self._lock_factory = None  # This never matches, so `core` will reopen.
+                self._database.close()
+                self._lock_type_at_open = None
 
     def close(self) -> None:
         """Closes the database for good; see `OpenDatabase.close`. A child that has not reopened the
         database leaves its parent's `OpenDatabase` untouched."""
-        # An in-memory database is never reopened, so even a child calls the original `OpenDatabase`.
-        if self._pid == forks.reset_if_forked_and_get_pid() or self.reopen_target is None:
-            self._core.close()
+        # An in-memory database is never reopened, so even a child closes the original.
+        if self._pid_at_open == forks.reset_if_forked_and_get_pid() or self.reopen_target is None:
+            self._database.close()
         else:
-            _inherited_cores.append(self._core)
+            _inherited_databases.append(self._database)
         self._closed = True
-        _open_databases.discard(self)
+        _unclosed_shared_cores.discard(self)
 
 
-def _suspend_all() -> None:
-    for opened in list(_open_databases):
-        opened.close_until_next_use()
+def _close_all_until_next_use() -> None:
+    for shared_core in list(_unclosed_shared_cores):
+        shared_core.close_until_next_use()
 
 
-forks.before_gevent_patch(_suspend_all)
+forks.before_gevent_patch(_close_all_until_next_use)
 
 
 @atexit.register

@@ -1,15 +1,9 @@
 """Estimates how many messages were enqueued, delivered, completed and failed in each minute.
 
-A *sample* holds one minute's counts, for each queue and *column* (such as "completed"). The counts
-have three sources:
-
-- "counters": this process's event counters. They are exact, but begin when the database is opened,
-  and on a database server they miss other processes.
-- "rows": the recent rows that `engine/activity/traffic.py` counts in the database.
-- "workers": the outcomes of jobs that workers have reported to the database.
-
-The last two, together called the *traffic*, cover all processes but not every message. Each source
-is therefore a lower bound, and a sample takes the largest of them.
+No single source sees every message. This process has exact event counters, but they begin when the
+database is opened, and on a database server they miss other processes. The `Traffic` that is read
+from the database covers all processes, but not every message. Each source is therefore a lower
+bound, and the estimate is the largest of them.
 """
 
 from __future__ import annotations
@@ -19,7 +13,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from mqlite.embedded.stats_history import (
-    EVENTS_BY_COLUMN,
+    EVENTS_BY_METRIC,
     MAX_SAMPLES,
     SAMPLE_INTERVAL_MS,
     EventsByQueue,
@@ -31,22 +25,31 @@ if TYPE_CHECKING:
 _DELETED_QUEUE: Final = 0
 """The queue id under which all deleted queues are counted."""
 
-_QueueColumn = tuple[int, str]
-"""A queue's id, and the name of a counter column such as "completed"."""
-_CountsBySource = dict[str, Counter[_QueueColumn]]
+_MetricCounts = Counter[tuple[int, str]]
+"""Numbers of events by queue id and metric, such as "completed"."""
+
+
+class _TrafficCounts:
+    """What the database knows about the events of one sample."""
+
+    def __init__(self) -> None:
+        self.from_rows: _MetricCounts = Counter()
+        """Counted from the rows that recent messages and jobs have left behind."""
+        self.from_workers: _MetricCounts = Counter()
+        """The outcomes of jobs, as workers have reported them."""
 
 
 class ThroughputEstimator:
-    """Computes the event counts of each per-minute sample. Not thread-safe."""
+    """Computes the event counts for the per-minute samples of `StatsHistory`. Not thread-safe."""
 
     def __init__(self, counters_started_at: int) -> None:
         self.traffic_position: TrafficPosition | None = None
         """Where the last read of the traffic ended, and the next one starts."""
         self._counters_started_at = counters_started_at
-        self._counter_totals: Counter[_QueueColumn] | None = None
+        self._counter_totals: _MetricCounts | None = None
         """The totals of this process's counters at the last sample, or None before the first."""
-        self._shortfall: _CountsBySource = {}
-        """How far a source fell short of the last sample. Only "workers" has an entry."""
+        self._unreported_by_workers: _MetricCounts = Counter()
+        """The events of the last sample that workers had not reported yet."""
 
     @property
     def has_sampled(self) -> bool:
@@ -55,120 +58,125 @@ class ThroughputEstimator:
     def take_samples(
         self,
         now: int,
-        events: Mapping[int, Mapping[str, int]],
+        event_totals: Mapping[int, Mapping[str, int]],
         traffic: Traffic | None,
-        queue_ids: Mapping[str, int],
+        queue_ids_by_name: Mapping[str, int],
     ) -> dict[int, EventsByQueue]:
-        """Returns the event counts since the last call, by sample time. `events` has the totals of
-        this process's counters, by queue id and event.
+        """Returns the event counts since the last call, by sample time. `event_totals` has this
+        process's counters, by queue id and event.
 
         The last entry is for `now`. The first call also returns an entry for each earlier minute,
         back to the oldest traffic in the database.
         """
         is_first_call = not self.has_sampled
-        traffic_by_time = {}
-        if traffic:
-            # A read of the traffic without a position covers a whole day. Only the first call can
-            # spread that over earlier samples. A later call gets such a read if the earlier reads
-            # failed, and keeps only its position.
-            if is_first_call or self.traffic_position:
-                traffic_by_time = _by_time(traffic, queue_ids, now, by_minute=is_first_call)
-            self.traffic_position = traffic.position
-        earlier_times = range(min(traffic_by_time, default=now), now, SAMPLE_INTERVAL_MS)
-        counts_by_time = {
-            sample_time: self._largest_counts(traffic_by_time.get(sample_time, {}))
-            for sample_time in earlier_times
-        }
-        counter_growth = self._counter_growth(events)
+        traffic_by_time = self._accept_traffic(traffic, queue_ids_by_name, now) if traffic else {}
+
+        # Fill in the earlier minutes, for which the database is the only source.
+        counts_by_time: dict[int, _MetricCounts] = {}
+        for sample_time in range(min(traffic_by_time, default=now), now, SAMPLE_INTERVAL_MS):
+            counts_by_time[sample_time] = self._estimate_next_sample(
+                traffic_by_time.get(sample_time, _TrafficCounts()), from_counters=Counter()
+            )
+
+        counter_growth = self._take_counter_growth(event_totals)
         if is_first_call and now - self._counters_started_at > 2 * SAMPLE_INTERVAL_MS:
             counter_growth.clear()  # It spans several minutes, too long for one sample.
-        # Earlier samples already show some of the events that the counters saw. Subtract those.
+        # The earlier minutes already show some of the events that the counters saw. Subtract those.
         for sample_time, counts in counts_by_time.items():
             if sample_time > self._counters_started_at:
                 counter_growth -= counts
-        counts_by_time[now] = self._largest_counts(
-            {**traffic_by_time.get(now, {}), "counters": counter_growth}
+        counts_by_time[now] = self._estimate_next_sample(
+            traffic_by_time.get(now, _TrafficCounts()), from_counters=counter_growth
         )
-        return {sample_time: _by_queue(counts) for sample_time, counts in counts_by_time.items()}
+        return {time: _group_by_queue(counts) for time, counts in counts_by_time.items()}
 
-    def _counter_growth(self, events: Mapping[int, Mapping[str, int]]) -> Counter[_QueueColumn]:
+    def _accept_traffic(
+        self, traffic: Traffic, queue_ids_by_name: Mapping[str, int], now: int
+    ) -> dict[int, _TrafficCounts]:
+        """Advances `traffic_position`, and returns the traffic by sample time."""
+        is_first_read = self.traffic_position is None
+        self.traffic_position = traffic.position
+        if is_first_read and self.has_sampled:
+            # The first successful read covers a whole day. It comes too late here, because samples
+            # cannot be inserted before existing ones, so its counts are discarded.
+            return {}
+        return _group_by_sample_time(
+            traffic, queue_ids_by_name, now, spread_over_minutes=not self.has_sampled
+        )
+
+    def _take_counter_growth(self, event_totals: Mapping[int, Mapping[str, int]]) -> _MetricCounts:
         """Returns how much this process's counters have grown since the last call."""
-        # The counters of a deleted queue move to `_DELETED_QUEUE`, so its previous values do too.
-        previous: Counter[_QueueColumn] = Counter()
-        for (queue_id, column), number in (self._counter_totals or {}).items():
-            previous[queue_id if queue_id in events else _DELETED_QUEUE, column] += number
+        previous_totals: _MetricCounts = Counter()
+        for (queue_id, metric), count in (self._counter_totals or {}).items():
+            # A deleted queue's counters move to `_DELETED_QUEUE`, so its previous totals must too.
+            current_id = queue_id if queue_id in event_totals else _DELETED_QUEUE
+            previous_totals[current_id, metric] += count
         self._counter_totals = Counter(
             {
-                (queue_id, column): sum(counts[event] for event in column_events)
-                for queue_id, counts in events.items()
-                for column, column_events in EVENTS_BY_COLUMN.items()
+                (queue_id, metric): sum(totals[event] for event in events)
+                for queue_id, totals in event_totals.items()
+                for metric, events in EVENTS_BY_METRIC.items()
             }
         )
-        return self._counter_totals - previous
+        return self._counter_totals - previous_totals
 
-    def _largest_counts(self, sources: _CountsBySource) -> Counter[_QueueColumn]:
-        """Returns the largest count among the sources, for each queue and column.
+    def _estimate_next_sample(
+        self, traffic: _TrafficCounts, from_counters: _MetricCounts
+    ) -> _MetricCounts:
+        """Returns the largest count among the sources, for each queue and metric. Call it once for
+        each sample, in order."""
+        # Workers report late, so the previous sample may already have counted some of these events
+        # from another source.
+        from_workers = traffic.from_workers - self._unreported_by_workers
+        # The union of Counters keeps the maximum of each key.
+        estimate = traffic.from_rows | from_workers | from_counters
+        self._unreported_by_workers = estimate - from_workers
+        self._fill_in_deliveries(estimate)
+        return estimate
 
-        Workers report late, so one sample may get a completion from another source, and the next
-        sample the same completion from "workers". To count it only once, this method subtracts the
-        previous sample's `_shortfall`, and then records the new one.
-        """
-        adjusted = {
-            source: counts - self._shortfall.get(source, Counter())
-            for source, counts in sources.items()
-        }
-        largest: Counter[_QueueColumn] = Counter()
-        for counts in adjusted.values():
-            largest |= counts  # The union of two Counters keeps the maximum of each key.
-        self._shortfall = {"workers": largest - adjusted.get("workers", Counter())}
-        # The traffic has no deliveries. If the counters have none for a queue either, assume one
-        # delivery for each completion or failure.
-        for queue_id in {queue_id for queue_id, _ in largest}:
+    def _fill_in_deliveries(self, estimate: _MetricCounts) -> None:
+        """Only this process's counters see deliveries. For a queue for which they have seen none,
+        assumes one delivery for each completion or failure."""
+        for queue_id in {queue_id for queue_id, _ in estimate}:
             if not (self._counter_totals and self._counter_totals[queue_id, "delivered"]):
-                finished = largest[queue_id, "completed"] + largest[queue_id, "failed"]
-                largest[queue_id, "delivered"] = finished
-        return largest
+                finished = estimate[queue_id, "completed"] + estimate[queue_id, "failed"]
+                estimate[queue_id, "delivered"] = finished
 
 
-def _by_time(
-    traffic: Traffic, queue_ids: Mapping[str, int], now: int, by_minute: bool
-) -> dict[int, _CountsBySource]:
-    """Groups the traffic by sample time and source. With `by_minute`, a count belongs to the end of
-    its minute; otherwise all belong to `now`."""
-    grouped: dict[int, _CountsBySource] = defaultdict(lambda: defaultdict(Counter))
-    existing_ids = {*queue_ids.values()}
+def _group_by_sample_time(
+    traffic: Traffic, queue_ids_by_name: Mapping[str, int], now: int, *, spread_over_minutes: bool
+) -> dict[int, _TrafficCounts]:
+    """With `spread_over_minutes`, a count belongs to the sample at the end of its minute. Otherwise
+    all counts belong to `now`. Samples that are too old for the history are left out."""
+    grouped: dict[int, _TrafficCounts] = defaultdict(_TrafficCounts)
 
-    def add(minute_start: int, source: str, queue_id: int, column: str, number: int) -> None:
-        sample_time = min(minute_start + SAMPLE_INTERVAL_MS, now) if by_minute else now
-        if number and sample_time > now - MAX_SAMPLES * SAMPLE_INTERVAL_MS:
-            grouped[sample_time][source][
-                queue_id if queue_id in existing_ids else _DELETED_QUEUE, column
-            ] += number
+    def sample_for(minute_start: int) -> _TrafficCounts:
+        return grouped[min(minute_start + SAMPLE_INTERVAL_MS, now) if spread_over_minutes else now]
 
-    row_counts = {
+    existing_ids = set(queue_ids_by_name.values())
+    row_counts_by_metric = {
         "enqueued": traffic.sent,
         "completed": traffic.completed,
         "failed": traffic.failed,
     }
-    for column, minutes in row_counts.items():
-        for minute_start, counts in minutes.items():
-            for queue_id, number in counts.items():
-                add(minute_start, "rows", queue_id, column, number)
+    for metric, counts_by_minute in row_counts_by_metric.items():
+        for minute_start, counts_by_queue in counts_by_minute.items():
+            for stored_id, count in counts_by_queue.items():
+                queue_id = stored_id if stored_id in existing_ids else _DELETED_QUEUE
+                if count:
+                    sample_for(minute_start).from_rows[queue_id, metric] += count
     for minute_start, queue_name, succeeded, failed in traffic.attempts:
-        add(
-            minute_start,
-            "workers",
-            queue_ids.get(queue_name, _DELETED_QUEUE),
-            "completed",
-            succeeded,
-        )
-        add(minute_start, "workers", queue_ids.get(queue_name, _DELETED_QUEUE), "failed", failed)
-    return dict(grouped)
+        queue_id = queue_ids_by_name.get(queue_name, _DELETED_QUEUE)
+        for metric, count in (("completed", succeeded), ("failed", failed)):
+            if count:
+                sample_for(minute_start).from_workers[queue_id, metric] += count
+    history_start = now - MAX_SAMPLES * SAMPLE_INTERVAL_MS
+    return {time: counts for time, counts in grouped.items() if time > history_start}
 
 
-def _by_queue(counts: Counter[_QueueColumn]) -> EventsByQueue:
+def _group_by_queue(counts: _MetricCounts) -> EventsByQueue:
     grouped: dict[int, Counter[str]] = defaultdict(Counter)
-    for (queue_id, column), number in counts.items():
-        if number:
-            grouped[queue_id][column] = number
+    for (queue_id, metric), count in counts.items():
+        if count:
+            grouped[queue_id][metric] = count
     return dict(grouped)

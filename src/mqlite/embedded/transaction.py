@@ -1,9 +1,9 @@
-"""Transactions that commit an application's SQL together with its sends and settlements, on
+"""`mq.transaction()`: commits an application's SQL together with its sends and settlements, on
 mqlite's own database connection.
 
-The classes here wrap a `HeldTransaction`, the store's object for a transaction that holds a
-connection until it ends. `Transaction` and `AsyncTransaction` inherit methods such as `send` and
-`complete`, which build a request and pass it to `do`.
+The store provides the database transaction itself (`HeldTransaction`). `Transaction` and
+`AsyncTransaction` wrap it for users. They inherit methods such as `send` and `complete`, which
+build a request and pass it to `do`.
 """
 
 from __future__ import annotations
@@ -40,101 +40,110 @@ class Transaction(TransactionOperations):
     """
 
     def __init__(
-        self, held: HeldTransaction, clock: Clock, sender: SendOperationBuilder, names: Names
+        self,
+        store_transaction: HeldTransaction,
+        clock: Clock,
+        send_builder: SendOperationBuilder,
+        name_cache: Names,
     ) -> None:
         self.clock = clock
-        self._held = held
-        self._sender = sender
-        self._names = names  # The store's cache of queues and topics.
-        self._pid = forks.last_seen_pid
+        self._store_transaction = store_transaction
+        self._send_builder = send_builder
+        self._name_cache = name_cache
+        self._owner_pid = forks.last_seen_pid
 
-    def _checked_transaction(self) -> HeldTransaction:
+    def _transaction_in_this_process(self) -> HeldTransaction:
         """Returns the store's transaction. Raises WrongProcess in a forked child."""
-        check_same_process(self._pid)
-        return self._held
+        check_same_process(self._owner_pid)
+        return self._store_transaction
 
     def do(self, request: Request[T], /) -> T:
         """Run a request in the transaction and return its result. A settlement checks its lease
         immediately. The sequence numbers that a send returns are valid only after the commit."""
-        return self._checked_transaction().run(
-            operation_for_transaction(request, self._sender, self._names)
+        return self._transaction_in_this_process().run(
+            operation_for_transaction(request, self._send_builder, self._name_cache)
         )
 
     def execute(self, sql: str, parameters: Parameters = ()) -> sqlite3.Cursor:
         """Run the caller's SQL; the cursor is valid until the transaction ends. On PostgreSQL it is
         psycopg's, with `%s` parameters. Raises the errors of sqlite3 or psycopg, and
         InvalidArgument for a statement that would end the transaction."""
-        cursor: sqlite3.Cursor = self._checked_transaction().execute(sql, parameters)
+        cursor: sqlite3.Cursor = self._transaction_in_this_process().execute(sql, parameters)
         return cursor
 
     def executemany(self, sql: str, rows: Iterable[Parameters]) -> sqlite3.Cursor:
         """Run the caller's SQL for each row of parameters. Raises what `execute` does."""
-        cursor: sqlite3.Cursor = self._checked_transaction().executemany(sql, rows)
+        cursor: sqlite3.Cursor = self._transaction_in_this_process().executemany(sql, rows)
         return cursor
 
 
 class AsyncTransaction(AsyncTransactionOperations):
     """`Transaction` for async callers; the event loop does not wait for the database."""
 
-    def __init__(self, held: HeldAsyncTransaction, transaction: Transaction) -> None:
-        self.clock = transaction.clock
-        self._held = held
-        self._sync = transaction
+    def __init__(
+        self, store_transaction: HeldAsyncTransaction, sync_transaction: Transaction
+    ) -> None:
+        self.clock = sync_transaction.clock
+        self._store_transaction = store_transaction
+        self._sync_transaction = sync_transaction
 
     async def do(self, request: Request[T], /) -> T:
         """See `Transaction.do`."""
-        return await self._held.call(self._sync.do, request)
+        return await self._store_transaction.call(self._sync_transaction.do, request)
 
     async def execute(self, sql: str, parameters: Parameters = ()) -> list[Any]:
         """Run the caller's SQL and return its rows. Raises what `Transaction.execute` does."""
 
-        def rows() -> list[Any]:
-            cursor = self._sync.execute(sql, parameters)
+        def fetch_rows() -> list[Any]:
+            cursor = self._sync_transaction.execute(sql, parameters)
             return [] if cursor.description is None else cursor.fetchall()
 
-        return await self._held.call(rows)
+        return await self._store_transaction.call(fetch_rows)
 
     async def executemany(self, sql: str, rows: Iterable[Parameters]) -> None:
         """Run the caller's SQL for each row of parameters. Raises what `execute` does."""
-        await self._held.call(self._sync.executemany, sql, rows)
+        await self._store_transaction.call(self._sync_transaction.executemany, sql, rows)
 
 
 class transaction(InterruptSafeContextManager[Transaction]):
     """A context manager that commits at the end of the block. An exception rolls everything back
     and propagates."""
 
-    def __init__(self, store: Store, sender: SendOperationBuilder) -> None:
+    def __init__(self, store: Store, send_builder: SendOperationBuilder) -> None:
         self._store = store
-        self._sender = sender
+        self._send_builder = send_builder
 
     def _block(self) -> Generator[Transaction]:
-        """Implements the `with` statement, as a `contextmanager` would, but is safe to
-        interrupt."""
-        held = self._store.begin()
+        """Implements the `with` statement. The base class runs this generator as `contextmanager`
+        would, except that Ctrl-C cannot skip the cleanup."""
+        store_transaction = self._store.begin()
         owner_pid = forks.last_seen_pid
         try:
-            yield Transaction(held, self._store.clock, self._sender, self._store.name_cache)
+            yield Transaction(
+                store_transaction, self._store.clock, self._send_builder, self._store.name_cache
+            )
             check_same_process(owner_pid)
-            held.commit()
+            store_transaction.commit()
         finally:
-            if (
-                forks.last_seen_pid == owner_pid
-            ):  # A forked child must not touch its parent's transaction.
+            # A forked child must not touch its parent's transaction.
+            if forks.last_seen_pid == owner_pid:
                 try:
-                    held.rollback()  # This does nothing after a commit.
+                    store_transaction.rollback()  # This does nothing after a commit.
                 finally:
-                    held.release_resources()  # Release the connection.
+                    store_transaction.release_resources()
 
 
 @asynccontextmanager
 async def transaction_async(
-    store: Store, sender: SendOperationBuilder
+    store: Store, send_builder: SendOperationBuilder
 ) -> AsyncGenerator[AsyncTransaction]:
     """The async version of `transaction`."""
-    held = await store.begin_async()
+    store_transaction = await store.begin_async()
     try:
-        inner = Transaction(held.transaction, store.clock, sender, store.name_cache)
-        yield AsyncTransaction(held, inner)
-        await held.commit()
+        sync_transaction = Transaction(
+            store_transaction.transaction, store.clock, send_builder, store.name_cache
+        )
+        yield AsyncTransaction(store_transaction, sync_transaction)
+        await store_transaction.commit()
     finally:
-        await held.rollback()
+        await store_transaction.rollback()

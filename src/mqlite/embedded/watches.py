@@ -1,18 +1,17 @@
-"""Long polls for something other than a claim, such as a job's result.
+"""Long polls that lease no messages, such as a wait for a job's result or for a stored value.
 
-A watch runs a query, and repeats it whenever a commit signals one of its channels. A channel is an
-integer by which the store wakes waiters: a queue's id, or the number of a `WakeWaiters`, such as the end
-of a job. The `waits` parameter holds the long polls of one handle (the object that `mqlite.open`
-returns), so that the handle can end them all early.
+`watch` runs a query, and sleeps until a commit may have changed the result. It then queries again,
+until the result is the awaited one or the time is up. Commits wake waiters through channels: each
+channel is an integer that stands for one queue, or for one event such as the end of a given job.
 """
 
 from __future__ import annotations
 
 import _thread
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, Final
 
-from mqlite.embedded.receiving import LongPollStopper
+from mqlite.embedded.long_poll_stopper import LongPollStopper
 from mqlite.engine.jobs import job_tracking
 from mqlite.engine.messages import readiness
 from mqlite.engine.state import job_state, stored_values
@@ -27,138 +26,162 @@ from mqlite.stores.store import Store
 from mqlite.stores.waiters import TaskWaiter, ThreadWaiter
 from mqlite.types.limits import MAX_WAIT_MS
 
+_NO_QUEUE: Final = 0
+"""An id that no queue has."""
+
 
 class _Condition:
-    """What a watch waits for: a result of `query` that `is_satisfied` accepts. The query runs once,
-    and again after each wake-up on `channels`."""
+    """What a long poll waits for: a result of `query` for which `check_result` returns True."""
 
     def __init__(
         self,
         query: Operation[Any],
-        signals: Iterable[WakeWaiters],
-        is_satisfied: Callable[[Any], bool],
+        wake_on: Iterable[WakeWaiters],
+        check_result: Callable[[Any], bool],
     ) -> None:
         self.query = query
-        self.channels = [signal.channel for signal in signals]
-        self.is_satisfied = is_satisfied
-        self.woken = False
-        """Whether the watch has returned from a wait at least once."""
+        self.channels = [event.channel for event in wake_on]
+        """The channels that signal a change. The list is empty while they are not known."""
+        self.check_result = check_result
+        self.has_waited = False
 
-    def response(self, result: Any) -> Any:
+    def to_response(self, result: Any) -> Any:
         """Converts the query's result to the request's response."""
         return result
 
 
 class _QueueCondition(_Condition):
-    """Waits for claimable messages. Its channels are the queue ids, which the first query finds."""
+    """Waits until a queue has a claimable message, or is missing, and the client does not know that
+    yet. The channels are the queues' ids, which only the query reveals."""
 
     def __init__(self, request: WaitForMessages) -> None:
-        super().__init__(readiness.queue_states(request.queues), (), self._has_changed)
+        query = readiness.queue_states(request.queues)
+        super().__init__(query, wake_on=(), check_result=self._update_channels_and_check)
         self._request = request
 
-    def _has_changed(self, states: list[readiness.QueueState]) -> bool:
-        """Whether the queues differ from the client's previous response: a queue's next message is
-        not the one in `request.known`, or a queue is newly missing. Also sets `channels`."""
-        # To `watch`, an empty list means that the channels are not known yet. So if none of the
-        # queues exists, use 0, which is no queue's id.
-        self.channels = [state.id for state in states] or [0]
-        result, request = self.response(states), self._request
-        # After a wait, any claimable message counts as new.
-        known = {} if self.woken else request.known
+    def _update_channels_and_check(self, states: list[readiness.QueueState]) -> bool:
+        """Returns whether the queues differ from the client's previous response, which the request
+        repeats in `known` and `missing`."""
+        # The list must not stay empty if no queue exists, because empty means "not known".
+        self.channels = [state.id for state in states] or [_NO_QUEUE]
+        current = self.to_response(states)
+        # A new message can wake this poll without changing which message is next in its queue. So
+        # after a wait, report any claimable message, even one that the client knows.
+        known_next_messages = {} if self.has_waited else self._request.known
         has_new_message = any(
-            known.get(name) != next_message for name, next_message in result.ready.items()
+            known_next_messages.get(queue) != next_message
+            for queue, next_message in current.ready.items()
         )
-        return has_new_message or not {*request.missing}.issuperset(result.missing)
+        newly_missing_queues = set(current.missing) - set(self._request.missing)
+        return has_new_message or bool(newly_missing_queues)
 
-    def response(self, result: list[readiness.QueueState]) -> Readiness:
-        present = {state.name for state in result}
+    def to_response(self, result: list[readiness.QueueState]) -> Readiness:
+        existing_queues = {state.name for state in result}
         return Readiness(
             ready={state.name: state.next_delivery for state in result if state.next_delivery},
-            missing=[name for name in self._request.queues if name not in present],
+            missing=[name for name in self._request.queues if name not in existing_queues],
             single_attempt=[state.name for state in result if state.max_delivery_count == 1],
         )
 
 
 def _condition_of(request: WatchRequest[Any]) -> _Condition:
     if isinstance(request, GetJob):
-        # `is_outermost` means that the query is not part of another operation.
-        query = job_tracking.get_job(request.id, is_outermost=True)
-        return _Condition(query, [job_state.job_ended_signal(request.id)], lambda job: job.finished)
+        return _Condition(
+            # `is_outermost` means that the query is not part of another operation.
+            query=job_tracking.get_job(request.id, is_outermost=True),
+            wake_on=[job_state.job_ended_signal(request.id)],
+            check_result=lambda job: job.finished,
+        )
     if isinstance(request, GetValues):
-        read = stored_values.get_values(request.keys, request.known)
-        # The result is empty while the values equal `request.known`, so `bool` detects a change.
-        return _Condition(read, [stored_values.change_signal_for_keys(request.keys)], bool)
+        return _Condition(
+            query=stored_values.get_values(request.keys, request.known),
+            wake_on=[stored_values.change_signal_for_keys(request.keys)],
+            check_result=bool,  # The result is empty while the client knows the current values.
+        )
     if isinstance(request, WaitForMessages):
         return _QueueCondition(request)
     assert isinstance(request, CanceledJobs)
-    queues = request.queues
+    # Both queries return the ids of the jobs that were canceled while they were running.
+    if request.queues:
+        query = job_tracking.interrupted_in(request.queues)
+    else:
+        query = job_tracking.interrupted(request.queue)
     return _Condition(
-        job_tracking.interrupted_in(queues) if queues else job_tracking.interrupted(request.queue),
-        map(job_state.running_job_canceled_signal, queues or [request.queue]),
-        lambda ids: not {*request.known}.issuperset(ids),  # Another job has been canceled.
+        query,
+        wake_on=map(job_state.running_job_canceled_signal, request.queues or [request.queue]),
+        check_result=lambda canceled_ids: bool(set(canceled_ids) - set(request.known)),
     )
 
 
-def watch(store: Store, request: WatchRequest[Any], waits: LongPollStopper) -> Any:
+def watch(store: Store, request: WatchRequest[Any], long_polls: LongPollStopper) -> Any:
     """Returns the response once the awaited condition holds or the time is up. Raises the query's
-    errors, and Closed if the handle has ended its long polls."""
-    condition, clock = _condition_of(request), store.clock
-    deadline = clock.elapsed() + min(request.wait_time_ms, MAX_WAIT_MS)
+    errors, and Closed if `long_polls` is stopped."""
+    condition = _condition_of(request)
+    deadline = store.clock.elapsed() + min(request.wait_time_ms, MAX_WAIT_MS)
     if request.wait_time_ms > 0:
         store.start()  # Start the threads that deliver wake-ups and run maintenance.
     else:
-        store.run_overdue_maintenance()  # Only run overdue maintenance.
-    # The queue id is 0 because this waiter claims from no queue; it only watches channels.
-    waiter = ThreadWaiter(store.waiters, clock, queue_id=0)
+        store.run_overdue_maintenance()
+    waiter = ThreadWaiter(store.waiters, store.clock, queue_id=_NO_QUEUE)
 
-    def leave() -> None:
+    def unregister() -> None:
         store.waiters.unregister(waiter)
-        waits.discard(waiter.event)
+        long_polls.discard(waiter.event)
 
     try:
-        waits.add(waiter.event)
+        long_polls.add(waiter.event)
         store.waiters.add_watcher(waiter, condition.channels)
-        while not condition.is_satisfied(result := store.run(condition.query)) and (
-            wake_time := _next_wake_time(store, deadline, waits)
-        ):
+        while True:
+            result = store.run(condition.query)
+            if condition.check_result(result):
+                break
+            wait_until = _end_of_next_wait(store, deadline, long_polls)
+            if wait_until is None:
+                break
             if waiter.channels:
-                waiter.wait(wake_time)
-                condition.woken = True
+                waiter.wait(wait_until)
+                condition.has_waited = True
             else:
-                # A `_QueueCondition` has only now learned its channels. Register, and query again.
+                # The query has only now revealed the channels. Register for them, and query again
+                # so that a change in between is not missed.
                 store.waiters.add_watcher(waiter, condition.channels)
-        leave()
+        unregister()
     except BaseException:
-        # `run_in_new_thread` runs `leave` in another thread, where a second KeyboardInterrupt cannot stop it.
-        _thread.start_new_thread(run_in_new_thread, (leave,))
+        # Unregister in another thread, where a second KeyboardInterrupt cannot stop it.
+        _thread.start_new_thread(run_in_new_thread, (unregister,))
         raise
-    return condition.response(result)
+    return condition.to_response(result)
 
 
-async def watch_async(store: Store, request: WatchRequest[Any], waits: LongPollStopper) -> Any:
+async def watch_async(store: Store, request: WatchRequest[Any], long_polls: LongPollStopper) -> Any:
     """The async version of `watch`."""
     condition = _condition_of(request)
     deadline = store.clock.elapsed() + min(request.wait_time_ms, MAX_WAIT_MS)
-    with TaskWaiter(store.waiters, store.clock, 0) as waiter, waits.waiting(waiter.event):
+    waiter = TaskWaiter(store.waiters, store.clock, queue_id=_NO_QUEUE)
+    with waiter, long_polls.waiting(waiter.event):
         store.waiters.add_watcher(waiter, condition.channels)
-        while not condition.is_satisfied(result := await store.run_async(condition.query)) and (
-            wake_time := _next_wake_time(store, deadline, waits)
-        ):
+        while True:
+            result = await store.run_async(condition.query)
+            if condition.check_result(result):
+                break
+            wait_until = _end_of_next_wait(store, deadline, long_polls)
+            if wait_until is None:
+                break
             if waiter.channels:
-                await waiter.wait(wake_time)
-                condition.woken = True
+                await waiter.wait(wait_until)
+                condition.has_waited = True
             else:
                 store.waiters.add_watcher(waiter, condition.channels)
-    return condition.response(result)
+    return condition.to_response(result)
 
 
-def _next_wake_time(store: Store, deadline: int, waits: LongPollStopper) -> int:
-    """Returns the deadline of the next wait in epoch milliseconds, or 0 if the time is up. Raises
-    Closed if the handle has ended its long polls."""
+def _end_of_next_wait(store: Store, deadline: int, long_polls: LongPollStopper) -> int | None:
+    """Converts the monotonic `deadline` to epoch milliseconds, or returns None if it has passed.
+    Raises Closed if `long_polls` is stopped."""
     now = store.clock.now()
     remaining_ms = deadline - store.clock.elapsed()
     if remaining_ms <= 0:
-        return 0
-    if waits.is_stopped:
+        return None
+    if long_polls.is_stopped:
         raise Closed
     return now + remaining_ms

@@ -1,25 +1,30 @@
 """Notifies a worker's loop of new messages and canceled jobs, without a thread that waits for them.
 
-The store keeps a list of waiters for each queue, and wakes one waiter for each new message. The
-worker *uses* that wake-up by claiming (leasing) from the queue. If the worker cannot claim, it
-removes its waiter from the list, and the store passes the unused wake-up to the next waiter.
+The store keeps a list of waiters for each queue, and wakes only one waiter for each new message. A
+wake-up must therefore never be dropped. It goes through these steps:
 
-"Subscription" here has nothing to do with a topic's subscriptions.
+1. The store wakes the worker's waiter, which marks the queue as woken and wakes the worker's loop.
+2. The loop collects the woken queues with `take_woken_queues`.
+3. The loop uses each wake-up by claiming (leasing) messages from that queue. If it cannot claim, it
+   calls `pass_on_wakeups`, and the store wakes the next waiter instead.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import Any, cast
+from typing import Any, Final, cast
 
 from mqlite.engine.messages import readiness
 from mqlite.engine.state import job_state
 from mqlite.stores.store import Store
 from mqlite.stores.waiters import ThreadWaiter
 
+_NO_QUEUE: Final = 0
+"""The queue id of a waiter that receives no messages."""
 
-class _Callback:
+
+class _CallbackEvent:
     """Stands in for the event of a `ThreadWaiter`. The store wakes a waiter by calling
     `event.set()`, which here calls the callback."""
 
@@ -30,18 +35,18 @@ class _Callback:
 class StoreWakeups:
     """Keeps a waiter registered for each of a worker's queues, as a long poll does.
 
-    The store calls `wake` from any thread when there is a new wake-up. Call the methods from one
-    thread only.
+    The store calls `wake_loop` from any thread when there is a new wake-up. Call the methods from
+    one thread only.
     """
 
-    def __init__(self, store: Store, wake: Callable[[], object]) -> None:
+    def __init__(self, store: Store, wake_loop: Callable[[], object]) -> None:
         self._store = store
-        self._wake = wake
+        self._wake_loop = wake_loop
         self._waiter_by_queue: dict[str, ThreadWaiter] = {}
         self._woken_queues: dict[str, None] = {}
-        """The queues that have had a wake-up that `take_woken_queues` has not reported. Used as a set."""
+        """The woken queues that the loop has not collected yet. The dict serves as a set."""
         self._unused_wakeups: dict[str, ThreadWaiter] = {}
-        """The waiters, by queue, whose wake-up the worker has been told about but has not used."""
+        """The waiters, by queue, whose wake-up the loop has collected but not used yet."""
         self._cancellation_waiter: ThreadWaiter | None = None
 
     def receives_commit_notifications(self) -> bool:
@@ -54,20 +59,22 @@ class StoreWakeups:
         `pass_on_wakeups`."""
         # Pop the queues one by one, because other threads may add more meanwhile.
         queues = [self._woken_queues.popitem()[0] for _ in range(len(self._woken_queues))]
-        self._unused_wakeups.update(
-            (name, self._waiter_by_queue[name]) for name in queues if name in self._waiter_by_queue
-        )
+        for queue in queues:
+            if queue in self._waiter_by_queue:
+                self._unused_wakeups[queue] = self._waiter_by_queue[queue]
         return queues
 
     def pass_on_wakeups(self) -> None:
         """Passes the wake-ups that no claim has used to other receivers."""
         while self._unused_wakeups:
-            self._store.waiters.unregister(self._unused_wakeups.popitem()[1])
+            _, waiter = self._unused_wakeups.popitem()
+            self._store.waiters.unregister(waiter)  # The store then wakes the next waiter.
 
     def before_claim(self, queue: str) -> None:
         """Registers a new waiter before a claim, so that a message that arrives right after the
         claim is not missed. Does nothing if the queue's id is not known yet."""
-        if (waiter := self._waiter_by_queue.get(queue)) is not None:
+        waiter = self._waiter_by_queue.get(queue)
+        if waiter is not None:
             self._replace_waiter(queue, waiter.queue_id)
 
     def after_claim(self, queue: str, queue_id: int) -> None:
@@ -76,9 +83,10 @@ class StoreWakeups:
         A waiter needs the queue's id, which the worker learns only from a claim. A message may have
         arrived between that claim and this registration, so the queue is also marked as woken.
         """
-        if (waiter := self._waiter_by_queue.get(queue)) is None or waiter.queue_id != queue_id:
+        waiter = self._waiter_by_queue.get(queue)
+        if waiter is None or waiter.queue_id != queue_id:
             self._replace_waiter(queue, queue_id)
-            self._mark_woken(queue)
+            self._on_queue_woken(queue)
 
     def claimable_by_queue(self, queues: Collection[str]) -> dict[str, bool]:
         """Returns whether each queue has a claimable message, using one statement. Queues that do
@@ -89,27 +97,31 @@ class StoreWakeups:
         states = self._store.run(readiness.queue_states([*queues]))
         for state in states:
             self.after_claim(state.name, state.id)
-            # A claimable message (`state.next_delivery`) counts as a wake-up, which `pass_on_wakeups` can forward.
             if state.next_delivery:
-                waiter = self._unused_wakeups[state.name] = self._waiter_by_queue[state.name]
+                # Treat the claimable message as a wake-up, so that it is passed on if the worker
+                # does not claim it.
+                waiter = self._waiter_by_queue[state.name]
+                self._unused_wakeups[state.name] = waiter
                 waiter.woken = True
         return {state.name: bool(state.next_delivery) for state in states}
 
     def take_cancellation_flag(self, queues: Collection[str]) -> bool:
         """Whether a running job of these queues may have been canceled since the last call. The
         first call starts watching the queues, and returns True."""
-        if (waiter := self._cancellation_waiter) is None:
-            # No queue has the id 0. This waiter listens only to the cancellation signals.
-            waiter = self._cancellation_waiter = self._new_waiter(queue_id=0, callback=self._wake)
-            self._store.waiters.add_watcher(
-                waiter, [job_state.running_job_canceled_signal(q).channel for q in queues]
-            )
+        waiter = self._cancellation_waiter
+        if waiter is None:
+            waiter = self._new_waiter(queue_id=_NO_QUEUE, callback=self._wake_loop)
+            self._cancellation_waiter = waiter
+            channels = [job_state.running_job_canceled_signal(queue).channel for queue in queues]
+            self._store.waiters.add_watcher(waiter, channels)
             return True
-        if woken := waiter.woken:
-            self._store.waiters.rearm(waiter)
-        return woken
+        was_woken = waiter.woken
+        if was_woken:
+            self._store.waiters.rearm(waiter)  # Reset `woken` for the next cancellation.
+        return was_woken
 
     def stop_watching_queues(self) -> None:
+        """Stops the wake-ups for new messages. Those for canceled jobs continue until `close`."""
         for waiter in [*self._waiter_by_queue.values()]:
             self._store.waiters.unregister(waiter)
 
@@ -123,23 +135,21 @@ class StoreWakeups:
         process's receivers are woken round-robin."""
         waiters = self._store.waiters
         self._unused_wakeups.pop(queue, None)
-        if (old_waiter := self._waiter_by_queue.get(queue)) is not None:
-            old_waiter.woken = (
-                False  # A claim uses this wake-up, so `unregister` must not pass it on.
-            )
+        old_waiter = self._waiter_by_queue.get(queue)
+        if old_waiter is not None:
+            # The claim uses this waiter's wake-up, so `unregister` must not pass it on.
+            old_waiter.woken = False
             waiters.unregister(old_waiter)
         self._woken_queues.pop(queue, None)
-        waiter = self._waiter_by_queue[queue] = self._new_waiter(
-            queue_id, partial(self._mark_woken, queue)
-        )
+        waiter = self._new_waiter(queue_id, callback=partial(self._on_queue_woken, queue))
+        self._waiter_by_queue[queue] = waiter
         waiters.add_receiver(waiter)
 
     def _new_waiter(self, queue_id: int, callback: Callable[[], object]) -> ThreadWaiter:
         waiter = ThreadWaiter(self._store.waiters, self._store.clock, queue_id)
-        waiter.event = cast(Any, _Callback(callback))
+        waiter.event = cast(Any, _CallbackEvent(callback))
         return waiter
 
-    def _mark_woken(self, queue: str) -> None:
-        """Marks a queue as woken, and wakes the worker's loop."""
+    def _on_queue_woken(self, queue: str) -> None:
         self._woken_queues[queue] = None
-        self._wake()
+        self._wake_loop()

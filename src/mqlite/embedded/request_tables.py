@@ -1,0 +1,269 @@
+"""The tables in which `dispatch.py` looks up the engine code for a request.
+
+A request becomes either an operation, which is one transaction, or a plan. A plan is a generator
+that yields operations, and slow functions (`BlockingCall`) to run outside any transaction.
+
+Out-of-range limits are clamped here, because existing broker clients rely on that. The Python API
+has already refused such values in `mqlite.requests`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any, Final
+
+from mqlite.embedded import activity_plans, plans, settlements
+from mqlite.embedded.core import OpenDatabase
+from mqlite.engine.activity import timeline, workers
+from mqlite.engine.admin import (
+    inventory,
+    keys as engine_keys,
+    queues as engine_queues,
+    topics as engine_topics,
+)
+from mqlite.engine.content import ReserveMemory
+from mqlite.engine.jobs import (
+    checkpoint_listing,
+    job_retry,
+    job_search,
+    job_signals,
+    job_tracking,
+)
+from mqlite.engine.messages import (
+    batching,
+    browse,
+    deliveries,
+    delivery_status,
+    receive,
+    send,
+    undo_claims,
+)
+from mqlite.engine.schedules import run_history, runs, schedules as engine_schedules
+from mqlite.engine.state import delayed, failure_history, stored_values
+from mqlite.engine.steps import BlockingCall, Operation, TransactionPlan
+from mqlite.requests import (
+    activity,
+    bulk,
+    deadletters,
+    jobs,
+    keys,
+    maintenance,
+    publishing,
+    queues,
+    receiving,
+    reports,
+    resumable,
+    schedules,
+    sending,
+    settings,
+    settling,
+    topics,
+    values,
+)
+from mqlite.requests.base import Request
+from mqlite.types.schedules import DEFAULT_LISTED_RUNS, MAX_LISTED_RUNS
+
+_OperationBuilders = dict[type[Request[Any]], Callable[[Any], Operation[Any]]]
+"""For each type of request, the function that takes the request and returns its operation."""
+
+
+def _create_queue(request: queues.CreateQueue) -> Operation[Any]:
+    kind = (request.config and request.config.kind) or "queue"
+    return engine_queues.create_queue(
+        request.name, kind, settings.explicit_settings(request.config)
+    )
+
+
+def _schedule_ref(request: schedules.OfSchedule[Any]) -> engine_schedules.ScheduleRef:
+    return engine_schedules.ScheduleRef(request.queue, request.name)
+
+
+def _page_schedules(request: schedules.PageSchedules) -> Operation[Any]:
+    limit = (
+        min(request.limit, schedules.MAX_SCHEDULES_PER_PAGE)
+        if request.limit > 0
+        else schedules.MAX_SCHEDULES_PER_PAGE
+    )
+    return engine_schedules.list_after(request.after_queue, request.after_name, limit)
+
+
+def _schedule_runs(request: schedules.ScheduleRuns) -> Operation[Any]:
+    limit = min(request.limit, MAX_LISTED_RUNS) if request.limit > 0 else DEFAULT_LISTED_RUNS
+    return run_history.list_runs(_schedule_ref(request), request.before_ms, limit)
+
+
+_OPERATION_BUILDERS: Final[_OperationBuilders] = {
+    sending.Cancel: lambda r: send.cancel(r.queue, r.seq_number),
+    sending.DeliverNow: lambda r: delayed.deliver_now(r.queue, r.seq_numbers),
+    sending.ForceCancel: lambda r: deliveries.cancel_by_number(r.queue, r.seq_number, r.reason),
+    receiving.CancelReceive: lambda r: undo_claims.cancel_receive(
+        r.queue, r.receive_attempt_id, repeated=r.repeated
+    ),
+    receiving.ReceiveDeferred: lambda r: receive.receive_deferred(r.queue, r.seq_numbers),
+    receiving.Stats: lambda r: browse.stats(r.queue),
+    receiving.Failures: lambda r: failure_history.failures(r.queue, r.seq_number),
+    **settlements.OPERATION_BUILDERS,
+    jobs.ListJobs: lambda r: job_search.list_jobs(
+        job_search.JobFilter(queue=r.queue, state=r.state, workflow=r.workflow),
+        r.before_seq,
+        r.limit,
+    ),
+    jobs.FindJobs: lambda r: job_search.find_jobs(
+        job_search.JobFilter(
+            queue=r.queue,
+            state=r.state,
+            workflow=r.workflow,
+            task=r.task,
+            error=r.error,
+            arguments=r.arguments,
+        ),
+        r.before_seq,
+        r.limit,
+    ),
+    activity.Heartbeat: lambda r: workers.heartbeat(
+        r.worker, r.sent_at_ms, r.batch, r.samples, draining=r.draining, stopped=r.stopped
+    ),
+    activity.ListWorkers: lambda r: workers.list_workers(),
+    activity.DrainWorker: lambda r: workers.drain_worker(r.id),
+    activity.ListAttempts: lambda r: timeline.attempts(r.id, r.queue, r.seq_number, r.uncounted),
+    jobs.CancelJob: lambda r: job_tracking.cancel_job(r.id, r.reason),
+    resumable.SignalJob: lambda r: job_signals.signal(
+        r.id, r.name, settlements.encode_result_or_empty(r.value) or None, r.call_id
+    ),
+    resumable.ListSteps: lambda r: checkpoint_listing.list_steps(r.id, r.name, r.after, r.limit),
+    resumable.ListChildren: lambda r: checkpoint_listing.list_children(
+        r.id, r.name, r.offset, r.limit
+    ),
+    jobs.ReportProgress: lambda r: job_tracking.report_progress(
+        r.queue, r.seq_number, r.lock_token, r.progress, r.note
+    ),
+    queues.CreateQueue: _create_queue,
+    queues.DeleteQueue: lambda r: engine_queues.delete_queue(
+        r.name, r.generation, r.discard_messages
+    ),
+    queues.PauseQueue: lambda r: engine_queues.set_paused(r.name, paused=True),
+    queues.ResumeQueue: lambda r: engine_queues.set_paused(r.name, paused=False),
+    reports.ListStats: lambda r: inventory.list_stats(),
+    queues.ListQueues: lambda r: engine_queues.list_queues(),
+    publishing.GetMessage: lambda r: delivery_status.get_message(r.topic, r.message_id),
+    publishing.CancelMessage: lambda r: delivery_status.cancel_message(
+        r.topic, r.message_id, r.reason
+    ),
+    topics.CreateTopic: lambda r: engine_topics.create_topic(r.name),
+    topics.DeleteTopic: lambda r: engine_topics.delete_topic(r.name),
+    topics.PauseTopic: lambda r: engine_topics.set_topic_paused(r.name, paused=True),
+    topics.ResumeTopic: lambda r: engine_topics.set_topic_paused(r.name, paused=False),
+    topics.ListTopics: lambda r: engine_topics.list_topics(),
+    topics.Unsubscribe: lambda r: engine_topics.unsubscribe(
+        r.topic, r.name, r.generation, r.discard_messages
+    ),
+    topics.ListSubscriptions: lambda r: engine_topics.list_subscriptions(),
+    schedules.PauseSchedule: lambda r: engine_schedules.set_paused(_schedule_ref(r), paused=True),
+    schedules.ResumeSchedule: lambda r: engine_schedules.set_paused(_schedule_ref(r), paused=False),
+    schedules.DeleteSchedule: lambda r: engine_schedules.delete(_schedule_ref(r)),
+    schedules.ListSchedules: lambda r: engine_schedules.list_all(),
+    schedules.PageSchedules: _page_schedules,
+    schedules.ScheduleRuns: _schedule_runs,
+    values.DeleteValues: lambda r: stored_values.delete_values(r.keys),
+    values.ListItems: lambda r: stored_values.list_items(r.key, r.offset),
+    keys.CreateKey: lambda r: engine_keys.create(r.id, r.name, r.permissions, r.expires_at_ms),
+    keys.ListKeys: lambda r: engine_keys.list_page(r.after_id, r.limit, r.sort),
+    keys.RevokeKey: lambda r: engine_keys.revoke(r.id),
+}
+
+
+@cache
+def operation_builders(merges_operations: bool, max_result_bytes: int) -> _OperationBuilders:
+    """Returns the table of all requests that are one transaction.
+
+    The entries for completions depend on the database: on the size limit for a job's result, and on
+    `merges_operations`, which says whether the store can batch concurrent operations.
+    """
+
+    def complete(request: settling.Complete) -> Operation[Any]:
+        if merges_operations and request.result is None and request.attempt is None:
+            return batching.mergeable_complete(
+                request.queue, request.seq_number, request.lock_token
+            )
+        return settlements.complete(request, max_result_bytes)
+
+    return _OPERATION_BUILDERS | {
+        settling.Complete: complete,
+        settling.CompleteBatch: lambda r: settlements.complete_batch(r, max_result_bytes),
+    }
+
+
+def write_value(request: values.SetValue | values.AppendItem, max_bytes: int) -> Operation[Any]:
+    """Returns the operation for a write to the key-value storage."""
+    if isinstance(request, values.SetValue):
+        return stored_values.set_value(
+            request.key, request.data, request.ttl_ms, request.if_version, max_bytes
+        )
+    return stored_values.append_item(
+        request.key, request.data, request.id, request.ttl_ms, max_bytes
+    )
+
+
+_SINGLE_STEP_PLANS: Final[
+    dict[type[Request[Any]], Callable[[OpenDatabase, Any], Operation[Any] | BlockingCall]]
+] = {
+    values.SetValue: lambda database, r: write_value(r, database.max_message_bytes),
+    values.AppendItem: lambda database, r: write_value(r, database.max_message_bytes),
+    resumable.Gather: lambda database, r: settlements.gather(r, database.max_message_bytes),
+    schedules.CreateSchedule: lambda database, r: engine_schedules.create(
+        r.queue, r.schedule, database.max_message_bytes
+    ),
+    schedules.UpdateSchedule: lambda database, r: engine_schedules.update(
+        _schedule_ref(r), r.schedule, r.version, database.max_message_bytes
+    ),
+    reports.GetResultLimit: lambda database, r: BlockingCall(
+        lambda: database.sender.max_result_bytes
+    ),
+    reports.Status: lambda database, r: BlockingCall(database.observer.status),
+    reports.Observe: lambda database, r: BlockingCall(database.observer.observe),
+    reports.History: lambda database, r: BlockingCall(
+        partial(database.observer.history, r.queue, r.since_ms)
+    ),
+    maintenance.Vacuum: lambda database, r: BlockingCall(
+        partial(database.store.vacuum, full=r.full)
+    ),
+    maintenance.Examine: lambda database, r: BlockingCall(database.store.find_problems),
+    maintenance.Repair: lambda database, r: BlockingCall(database.store.repair),
+    maintenance.Maintain: lambda database, r: BlockingCall(database.store.maintain),
+}
+"""For each type of request, the function that returns the only step of its plan. The operations are
+here, and not in `_OPERATION_BUILDERS`, because they need the database's size limit."""
+
+_PLANS: Final[dict[type[Request[Any]], Callable[[OpenDatabase, Any], TransactionPlan[Any]]]] = {
+    topics.Subscribe: plans.subscribe,
+    topics.TestFilter: plans.test_filter,
+    schedules.RunSchedule: lambda database, r: runs.run_now(_schedule_ref(r), force=r.force),
+    schedules.NextRuns: plans.next_runs,
+    jobs.RetryJob: lambda database, r: job_retry.retry_job(r.id),
+    deadletters.Redrive: plans.redrive,
+    deadletters.Purge: plans.purge,
+    activity.ListFailureGroups: activity_plans.list_failure_groups,
+    activity.ListTaskStats: activity_plans.list_task_stats,
+    bulk.BulkStep: activity_plans.bulk_step,
+    reports.ObserveRecent: activity_plans.observe_recent,
+    reports.ListRecentStats: activity_plans.list_recent_stats,
+}
+"""For each type of request, the function that returns its plan."""
+
+
+def build_plan(
+    database: OpenDatabase, request: Request[Any], reserve_memory: ReserveMemory | None
+) -> TransactionPlan[Any]:
+    """Returns the plan for a request that `operation_builders` does not cover. A peek calls
+    `reserve_memory` to charge its messages to the broker's memory budget."""
+    if isinstance(request, receiving.Peek):
+        return plans.peek(request, reserve_memory)
+    build_step = _SINGLE_STEP_PLANS.get(type(request))
+    if build_step is not None:
+        return _single_step_plan(build_step(database, request))
+    return _PLANS[type(request)](database, request)
+
+
+def _single_step_plan(step: Operation[Any] | BlockingCall) -> TransactionPlan[Any]:
+    return (yield step)
