@@ -27,17 +27,17 @@ start_directory = ""
 
 
 def watch_django_connections() -> None:
-    """Watches for new Django connections. They must be configured from the site's first request on,
-    even if that sends no task."""
+    """Configures each new Django connection to a SQLite file that Celery uses too. This must start
+    with the project's first request, even if that sends no task."""
     if "django" in sys.modules:
         from django.db.backends.signals import connection_created
 
-        connection_created.connect(_connected)
+        connection_created.connect(_on_django_connection)
 
 
-def _connected(connection: Any, **_: Any) -> None:
+def _on_django_connection(connection: Any, **_: Any) -> None:
     if connection.vendor == "sqlite" and "celery.app.base" in sys.modules:
-        import_module(f"{_INTEGRATION}.django_site").prepare_if_shared(connection)
+        import_module(f"{_INTEGRATION}.django_site").configure_if_shared(connection)
 
 
 def _register() -> None:

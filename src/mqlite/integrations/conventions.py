@@ -13,7 +13,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from mqlite.receiver.outcomes import Abandon, Outcome, Reject
-from mqlite.receiver.replies import REPLY_QUEUE_PREFIX as REPLIES
+from mqlite.receiver.replies import REPLY_QUEUE_PREFIX
 from mqlite.requests import settling
 from mqlite.requests.base import Request
 from mqlite.requests.hooks import HandlerCall
@@ -27,7 +27,7 @@ from mqlite.types.messages import TRACE_PROPERTIES, MessageData, OutMessage, Pub
 M = TypeVar("M", bound=OutMessage)
 SpanAttributes = dict[str, str | int]
 
-_SETTLEMENTS: Final[dict[type, str]] = {
+_SETTLEMENT_NAME_BY_REQUEST_TYPE: Final[dict[type, str]] = {
     settling.Complete: "complete",
     settling.CompleteBatch: "complete",
     settling.Abandon: "abandon",
@@ -47,23 +47,21 @@ _ATTRIBUTE_BY_FIELD: Final = {
 
 
 class SpanDescription(NamedTuple):
-    """The operation that a span describes.
-
-    `destination` is the queue or topic, or empty if there are several. `messages` holds the
-    operation's messages. For a *settlement*, an operation such as "complete" that ends the leases
-    of messages, it holds those leases.
-    """
+    """The operation that a span describes."""
 
     type: Literal["send", "receive", "process", "settle"]
+    """To settle a message is to end its lease, for example by completing or rejecting it."""
     name: str
     destination: str
+    """The queue or topic; empty if there are several."""
     messages: Sequence[Any] = ()
+    """One object for each message, from which `message_id_attributes` reads the ids. For "settle"
+    it is the message's lease, and otherwise the message itself."""
 
     @property
     def span_name(self) -> str:
-        """The operation and its destination. A reply queue, whose name starts with `REPLIES`, is
-        omitted because the rest of its name is random."""
-        shows_destination = self.destination and not self.destination.startswith(REPLIES)
+        """The operation and its destination. A reply queue is omitted: its name is random."""
+        shows_destination = self.destination and not self.destination.startswith(REPLY_QUEUE_PREFIX)
         return f"{self.name} {self.destination}" if shows_destination else self.name
 
     @property
@@ -76,7 +74,7 @@ class SpanDescription(NamedTuple):
         }
         if self.destination:
             common["messaging.destination.name"] = self.destination
-        if self.destination.startswith(REPLIES):
+        if self.destination.startswith(REPLY_QUEUE_PREFIX):
             common["messaging.destination.temporary"] = True
         if len(self.messages) == 1:
             return common | message_id_attributes(self.messages[0])
@@ -85,7 +83,7 @@ class SpanDescription(NamedTuple):
 
 def describe_request(request: Request[Any]) -> SpanDescription | None:
     """Describes a request; returns None unless it sends, receives or settles messages."""
-    settlement_name = _SETTLEMENTS.get(type(request))
+    settlement_name = _SETTLEMENT_NAME_BY_REQUEST_TYPE.get(type(request))
     match request:
         case Send(queue=str(queue)):
             return SpanDescription("send", "send", queue, request.messages)
@@ -98,6 +96,7 @@ def describe_request(request: Request[Any]) -> SpanDescription | None:
         case Receive(queue=str(queue)) | ReceiveDeferred(queue=str(queue)):
             return SpanDescription("receive", "receive", queue)
         case settling.Settlement(queue=str(queue)) if settlement_name:
+            # The request has the fields of the lease that it settles.
             return SpanDescription("settle", settlement_name, queue, [request])
         case settling.CompleteBatch() | settling.ReleaseBatch() if settlement_name:
             return SpanDescription("settle", settlement_name, request.queue, request.messages)
@@ -141,21 +140,22 @@ def with_trace_context(request: Request[Any], context: Mapping[str, str]) -> Req
     match request:
         case Send() | Publish() if context:
             return replace(
-                request, messages=[_with_trace_context(each, context) for each in request.messages]
+                request,
+                messages=[_message_with_trace_context(each, context) for each in request.messages],
             )
         case Enqueue() | Gather() if context:
             jobs = [
-                replace(job, message=_with_trace_context(job.message, context))
+                replace(job, message=_message_with_trace_context(job.message, context))
                 for job in request.jobs
             ]
             return replace(request, jobs=jobs)
     return request
 
 
-def _with_trace_context(message: M, context: Mapping[str, str]) -> M:
-    if (message.properties.keys() & context.keys()) - {"baggage"}:
-        # The message already has one of the context's properties, so the sender has set its own
-        # trace context. Keep it. "baggage" alone does not count: another tracer may have set it.
+def _message_with_trace_context(message: M, context: Mapping[str, str]) -> M:
+    # "baggage" alone does not show that the sender has set a context: another tracer may add it.
+    has_own_context = (message.properties.keys() & context.keys()) - {"baggage"}
+    if has_own_context:
         return message
     if isinstance(message, Publication) and message.idempotency_key:
         # A repeated publish has a different trace context, but its properties may differ only in
@@ -167,18 +167,19 @@ def _with_trace_context(message: M, context: Mapping[str, str]) -> M:
 def handler_exceptions(call: HandlerCall) -> list[BaseException]:
     """Returns the distinct exceptions with which a handler failed.
 
-    An `Abandon` or `Reject` counts as a failure; if it was raised `from` another exception, that
-    cause is returned in its place. Other outcomes, and the interruption of a canceled job, are not
-    failures.
+    A handler's outcomes are exceptions too. Of those, `Abandon` and `Reject` count as failures; if
+    one was raised `from` another exception, that cause is returned in its place. The interruption
+    of a canceled job is not a failure.
     """
     errors_by_id: dict[int, BaseException] = {}
-    # `outcomes` has each message's outcome, such as `Abandon`, or the handler's exception.
     for message, outcome in zip(call.messages, call.outcomes, strict=True):
         if isinstance(outcome, Abandon | Reject):
-            outcome = outcome.__cause__ or outcome
+            error = outcome.__cause__ or outcome
         elif isinstance(outcome, Outcome) or getattr(message, "canceled", False):
             continue
-        errors_by_id[id(outcome)] = outcome
+        else:
+            error = outcome
+        errors_by_id[id(error)] = error
     return [*errors_by_id.values()]
 
 

@@ -28,7 +28,7 @@ _SPAN_KINDS: Final = {
     "process": SpanKind.CONSUMER,
     "settle": SpanKind.CLIENT,
 }
-_MAX_REMEMBERED: Final = 10_000
+_MAX_REMEMBERED_SPANS: Final = 10_000
 """The maximum number of unsettled messages whose span is remembered. A limit is needed because a
 message whose lease is lost is never settled."""
 
@@ -36,39 +36,39 @@ message whose lease is lost is never settled."""
 def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
     """Trace all handles of this process, and the handlers of receivers that start from now on, with
     this provider or the global one. A second call replaces the first."""
-    hooks.install(_Spans(trace.get_tracer("mqlite", __version__, tracer_provider)))
+    hooks.install(_TracingHook(trace.get_tracer("mqlite", __version__, tracer_provider)))
 
 
 def uninstrument() -> None:
     """Undo `instrument`, if it was called."""
-    hooks.uninstall(_Spans)
+    hooks.uninstall(_TracingHook)
 
 
-class _Spans:
+class _TracingHook:
     """The hook that mqlite calls around each request (`around_request`) and each handler call
     (`around_handler`). The request or handler runs at the `yield` of the context managers below."""
 
     def __init__(self, tracer: trace.Tracer) -> None:
         self._tracer = tracer
-        self._unsettled: OrderedDict[str, SpanContext] = OrderedDict()
-        """By lock token, the span to which each unsettled message's settlement will link: the
-        handler's span, or the sender's if no handler has run. A receiver settles on another thread,
-        so the token is the only way to find that span."""
+        self._span_by_lock_token: OrderedDict[str, SpanContext] = OrderedDict()
+        """The span to which each message's settlement (such as "complete") will link: the handler's
+        span, or the sender's if no handler has run. A receiver settles on another thread, where
+        only the lock token of the message's lease identifies that span."""
 
     def around_request(self, call: RequestCall) -> AbstractContextManager[None]:
-        activity = conventions.describe_request(call.request)
-        if activity is None:
+        description = conventions.describe_request(call.request)
+        if description is None:
             return nullcontext()
         methods_by_type = {
-            "send": self._sending,
-            "receive": self._receiving,
-            "settle": self._settling,
+            "send": self._trace_send,
+            "receive": self._trace_receive,
+            "settle": self._trace_settlement,
         }
-        return methods_by_type[activity.type](activity, call)
+        return methods_by_type[description.type](description, call)
 
     @contextmanager
-    def _sending(self, activity: SpanDescription, call: RequestCall) -> Generator[None]:
-        with self._span(activity) as span:
+    def _trace_send(self, description: SpanDescription, call: RequestCall) -> Generator[None]:
+        with self._start_span(description) as span:
             carrier: dict[str, str] = {}
             propagate.inject(carrier)
             call.request = conventions.with_trace_context(call.request, carrier)
@@ -77,15 +77,16 @@ class _Spans:
             _mark_error(span, call.error)
 
     @contextmanager
-    def _receiving(self, activity: SpanDescription, call: RequestCall) -> Generator[None]:
+    def _trace_receive(self, description: SpanDescription, call: RequestCall) -> Generator[None]:
         """Creates the span after the receive has returned, so that empty polls create none."""
         start_time_ns = time.time_ns()
         yield
         messages = call.result or ()
         failed = isinstance(call.error, Exception) and not isinstance(call.error, Closed)
         if messages or failed:
-            activity = activity._replace(messages=messages)
-            with self._span(activity, self._link(messages), start_time_ns=start_time_ns) as span:
+            description = description._replace(messages=messages)
+            links = self._link_and_remember_senders(messages)
+            with self._start_span(description, links, start_time_ns=start_time_ns) as span:
                 _mark_error(span, call.error)
 
     @contextmanager
@@ -94,49 +95,50 @@ class _Spans:
         when the receiver started, perhaps days ago."""
         messages = call.messages
         parent = _sender_context(messages[0]) if len(messages) == 1 else Context()
-        with self._span(
-            conventions.describe_handler_call(call), self._link(messages), parent
-        ) as span:
+        description = conventions.describe_handler_call(call)
+        links = self._link_and_remember_senders(messages)
+        with self._start_span(description, links, parent) as span:
             for message in messages:
-                # This replaces the sender's span, which `_link` has just remembered.
-                self._remember(message, span.get_span_context())
+                # From now on, the settlement links to the handler's span instead of the sender's.
+                self._remember_for_settlement(message, span.get_span_context())
             yield
-            _mark_error(span, next(iter(conventions.handler_exceptions(call)), None))
+            errors = conventions.handler_exceptions(call)
+            _mark_error(span, errors[0] if errors else None)
 
     @contextmanager
-    def _settling(self, activity: SpanDescription, call: RequestCall) -> Generator[None]:
+    def _trace_settlement(self, description: SpanDescription, call: RequestCall) -> Generator[None]:
         links = [
             Link(span_context, conventions.message_id_attributes(lease))
-            for lease in activity.messages
-            if (span_context := self._unsettled.pop(lease.lock_token, None))
+            for lease in description.messages
+            if (span_context := self._span_by_lock_token.pop(lease.lock_token, None))
         ]
         parent = None
         has_no_current_span = not trace.get_current_span().get_span_context().is_valid
         # Outside any span, make the settlement a child of its messages' span, if they share one.
         if has_no_current_span and len({link.context.span_id for link in links}) == 1:
             parent = trace.set_span_in_context(NonRecordingSpan(links[0].context))
-        with self._span(activity, links, parent) as span:
+        with self._start_span(description, links, parent) as span:
             yield
             # A batch settlement reports a lost lease in its list of results instead of raising.
             lease_lost = isinstance(call.result, list) and not all(each.ok for each in call.result)
             _mark_error(span, LockLost() if lease_lost else call.error)
 
     @contextmanager
-    def _span(
+    def _start_span(
         self,
-        activity: SpanDescription,
+        description: SpanDescription,
         links: Sequence[Link] = (),
         parent: Context | None = None,
         start_time_ns: int | None = None,
     ) -> Generator[Span]:
         """Starts a span and makes it current for the block, with the baggage of its parent."""
         span = self._tracer.start_span(
-            activity.span_name,
-            parent,
-            _SPAN_KINDS[activity.type],
-            activity.attributes,
-            links,
-            start_time_ns,
+            description.span_name,
+            context=parent,
+            kind=_SPAN_KINDS[description.type],
+            attributes=description.attributes,
+            links=links,
+            start_time=start_time_ns,
         )
         token = context.attach(trace.set_span_in_context(span, parent))
         try:
@@ -145,7 +147,7 @@ class _Spans:
             context.detach(token)
             span.end()
 
-    def _link(self, messages: Sequence[MessageData]) -> list[Link]:
+    def _link_and_remember_senders(self, messages: Sequence[MessageData]) -> list[Link]:
         """Returns links to the spans that sent these messages, and remembers those spans for the
         settlement."""
         links = []
@@ -153,13 +155,13 @@ class _Spans:
             sender = trace.get_current_span(_sender_context(message)).get_span_context()
             if sender.is_valid:
                 links.append(Link(sender, conventions.message_id_attributes(message)))
-                self._remember(message, sender)
+                self._remember_for_settlement(message, sender)
         return links
 
-    def _remember(self, message: MessageData, span: SpanContext) -> None:
-        self._unsettled[message.lock_token] = span
-        if len(self._unsettled) > _MAX_REMEMBERED:
-            self._unsettled.popitem(last=False)
+    def _remember_for_settlement(self, message: MessageData, span: SpanContext) -> None:
+        self._span_by_lock_token[message.lock_token] = span
+        if len(self._span_by_lock_token) > _MAX_REMEMBERED_SPANS:
+            self._span_by_lock_token.popitem(last=False)  # the oldest
 
 
 def _sender_context(message: MessageData) -> Context:

@@ -48,7 +48,7 @@ class MqliteIntegration(Integration):
 
     @staticmethod
     def setup_once() -> None:
-        add_global_event_processor(partial(_without_variables, "mqlite."))
+        add_global_event_processor(partial(_remove_local_variables, "mqlite."))
 
 
 class _SentryHook:
@@ -56,29 +56,28 @@ class _SentryHook:
     the current Sentry client has the integration."""
 
     def around_request(self, call: RequestCall) -> AbstractContextManager[None]:
-        activity = conventions.describe_request(call.request)
-        if activity and activity.type == "send" and _integration():
-            return _sending(activity, call)
+        description = conventions.describe_request(call.request)
+        if description and description.type == "send" and _current_integration():
+            return _trace_send(description, call)
         return nullcontext()
 
     def around_handler(self, call: HandlerCall) -> AbstractContextManager[None]:
-        integration = _integration()
-        return _handling(call, integration) if integration else nullcontext()
+        integration = _current_integration()
+        return _trace_handler(call, integration) if integration else nullcontext()
 
 
-def _integration() -> MqliteIntegration | None:
-    installed_integration: MqliteIntegration | None = sentry_sdk.get_client().get_integration(
-        MqliteIntegration
-    )
-    return installed_integration
+def _current_integration() -> MqliteIntegration | None:
+    client = sentry_sdk.get_client()
+    integration: MqliteIntegration | None = client.get_integration(MqliteIntegration)
+    return integration
 
 
 @contextmanager
-def _sending(activity: SpanDescription, call: RequestCall) -> Generator[None]:
-    """Propagates the trace. As in Sentry's own integrations, a send gets a span only inside another
-    span."""
+def _trace_send(description: SpanDescription, call: RequestCall) -> Generator[None]:
+    """Adds the trace context to the messages, which are sent at the `yield`. As in Sentry's own
+    integrations, a send gets a span only inside another span."""
     inside_span = sentry_sdk.get_current_span() is not None
-    with _span(activity, "queue.publish") if inside_span else nullcontext() as span:
+    with _start_span(description, "queue.publish") if inside_span else nullcontext() as span:
         headers = dict(sentry_sdk.get_current_scope().iter_trace_propagation_headers())
         call.request = conventions.with_trace_context(call.request, headers)
         yield
@@ -89,24 +88,24 @@ def _sending(activity: SpanDescription, call: RequestCall) -> Generator[None]:
 
 
 @contextmanager
-def _handling(call: HandlerCall, integration: MqliteIntegration) -> Generator[None]:
+def _trace_handler(call: HandlerCall, integration: MqliteIntegration) -> Generator[None]:
     """Gives a handler call its own scope and span, and reports its failures. The handler runs at
     the `yield`."""
-    activity = conventions.describe_handler_call(call)
+    description = conventions.describe_handler_call(call)
     with sentry_sdk.isolation_scope() as scope:
         scope.clear_breadcrumbs()
-        scope.set_tag("mqlite.queue", activity.destination)
-        scope.set_context("mqlite", activity.attributes)
+        scope.set_tag("mqlite.queue", description.destination)
+        scope.set_context("mqlite", description.attributes)
         if not integration.local_variables:
             # The empty prefix matches every module.
-            scope.add_event_processor(partial(_without_variables, ""))
+            scope.add_event_processor(partial(_remove_local_variables, ""))
         # Drop the span that was current when the receiver started.
         sentry_sdk.get_current_scope().span = None
         sentry_sdk.new_trace()
         # A batch may have several senders, so only a single message continues its sender's trace.
         if len(call.messages) == 1:
             sentry_sdk.continue_trace(call.messages[0].properties)
-        with _span(activity, "queue.process") as span:
+        with _start_span(description, "queue.process") as span:
             retries = max(message.delivery_count for message in call.messages) - 1
             span.set_attribute("messaging.message.retry.count", retries)
             waited_ms = time.time() * 1000 - min(each.enqueued_at_ms for each in call.messages)
@@ -119,9 +118,9 @@ def _handling(call: HandlerCall, integration: MqliteIntegration) -> Generator[No
                     sentry_sdk.capture_event(event, hint)
 
 
-def _span(activity: SpanDescription, op: str) -> Span:
-    attributes = {"sentry.op": op, "sentry.origin": "auto.queue.mqlite", **activity.attributes}
-    return sentry_sdk.start_span(name=activity.span_name, attributes=attributes)
+def _start_span(description: SpanDescription, op: str) -> Span:
+    attributes = {"sentry.op": op, "sentry.origin": "auto.queue.mqlite", **description.attributes}
+    return sentry_sdk.start_span(name=description.span_name, attributes=attributes)
 
 
 def _is_unexpected(error: BaseException) -> bool:
@@ -135,7 +134,7 @@ def _is_unexpected(error: BaseException) -> bool:
     return isinstance(error, Exception | asyncio.CancelledError)
 
 
-def _without_variables(module_prefix: str, event: Event, hint: Hint) -> Event:
+def _remove_local_variables(module_prefix: str, event: Event, hint: Hint) -> Event:
     """Removes local variables from the frames of modules with this name prefix. mqlite's own frames
     hold bodies and tokens."""
     for part in (event.get("exception", {}), event.get("threads", {})):

@@ -1,5 +1,9 @@
-"""Celery's result backend, which keeps results in mqlite's key-value store and waits for them with
-long polls."""
+"""Celery's result backend, which keeps task results in mqlite's key-value store.
+
+A caller that waits for a result long-polls its key. `ChordCounter` implements chords: groups of
+tasks with a callback. Most methods here override those of Celery's `KeyValueStoreBackend`, which
+dictates their names and signatures.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ from kombu.utils.encoding import bytes_to_str
 from vine import promise
 
 from mqlite.errors import InTransaction, MessageTooLarge, MqliteError, VersionConflict
-from mqlite.integrations.celery import chords, redis_options, settings
+from mqlite.integrations.celery import chords, redis_options, settings, urls
 from mqlite.integrations.celery.database import (
     SharedDatabase,
     is_transient,
@@ -43,8 +47,7 @@ _READ_ALL_INTERVAL_S: Final = 1.0
 
 
 class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
-    """Stores task results and chords (groups of tasks with a callback). Raises ImproperlyConfigured
-    for an invalid URL or option."""
+    """Raises ImproperlyConfigured for an invalid URL or option."""
 
     supports_autoexpire = True
     supports_native_join = True
@@ -54,13 +57,13 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def __init__(self, url: str | None = None, **kwargs: Any) -> None:
         super().__init__(url=url, expires_type=float, **kwargs)
         conf = self.app.conf
-        self._address = settings.parse_url(url)
+        self._address = urls.parse_url(url)
         transport_options = conf.result_backend_transport_options or {}
         self.options = redis_options.supported_backend_options(self._address, transport_options)
         settings.check_backend_options(self._address, self.options)
         broker_url = str(conf.broker_write_url)
         self._shares_broker_database = (
-            broker_url.startswith("mqlite") and settings.parse_url(broker_url) == self._address
+            broker_url.startswith("mqlite") and urls.parse_url(broker_url) == self._address
         )
         if self._shares_broker_database:
             # Inherit the options with which Celery's broker opens the database. With equal options,
@@ -75,7 +78,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def as_uri(self, include_password: bool = False) -> str:
         url = self.url if self.url.startswith("mqlite") else f"mqlite+{self.url}"
-        return str(url) if include_password else settings.mask_url_secrets(url)
+        return str(url) if include_password else urls.mask_url_secrets(url)
 
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
         return is_transient(exc)
@@ -87,25 +90,22 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         return shared_database(self._address, self.options)
 
     def call_with_retries(self, call: Callable[[MQ | Outbox], T]) -> T:
-        """Calls `call` with the *handle* (the result of `mqlite.open` or `mqlite.connect`), and
-        retries transient errors according to the retry policy.
+        """Calls `call` with the open database, and retries transient errors by the retry policy.
 
-        Inside an application's transaction, `call` instead gets an `Outbox` that writes in that
-        transaction, and is not retried.
+        Inside the application's transaction there are no retries, and `call` gets an `Outbox`,
+        which reads and writes in that transaction.
         """
         database = self._database
-        # `django_connection_holding_lock` finds a Django transaction that holds the write lock of the results' SQLite
-        # file. We must join it, because a separate connection would wait for that lock.
-        # `app_transaction_connection` also finds a connection that was passed to this package's `transaction`.
-        # That one belongs to the broker's database, so it is usable only if the results are there.
-        connection = (
-            database.app_transaction_connection()
-            if self._shares_broker_database
-            else database.django_connection_holding_lock()
-        )
+        if self._shares_broker_database:
+            connection = database.app_transaction_connection()
+        else:
+            # A transaction on the broker's database cannot store results. But a Django transaction
+            # may have locked the results' SQLite file. Join it, or we would wait for its lock.
+            connection = database.django_connection_holding_lock()
         if connection is not None:
             return call(database.outbox_or_handle(connection))
-        policy, retries = self.retry_policy, 0
+        policy = self.retry_policy
+        retries = 0
         while True:
             try:
                 return call(self._database.mq)
@@ -128,7 +128,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def ttl_seconds(self, setting: str = "result_expires") -> float | None:
         """Returns the Celery expiry setting with this name in seconds, or None for no expiry.
 
-        If the setting is not set, `result_expires` applies, which Celery keeps in `self.expires`.
+        The default for any setting is `result_expires`, which Celery keeps in `self.expires`.
         """
         value = None if setting == "result_expires" else self.app.conf.get(setting)
         seconds = self.expires if value is None else self.prepare_expires(value, float)
@@ -205,7 +205,9 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         **_: Any,
     ) -> Any:
         self._ensure_not_eager()
-        for _id, meta in self.get_many([result.id], timeout, 0, True, on_message, on_interval):
+        for _id, meta in self.get_many(
+            [result.id], timeout, on_message=on_message, on_interval=on_interval
+        ):
             result._maybe_set_cache(meta)
         if on_interval is not None:
             # Celery's `on_interval` raises the error of a failed parent task. Call it before
@@ -216,7 +218,8 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def wait_for(
         self, task_id: str, timeout: float | None = None, *_: Any, **options: Any
     ) -> ResultMeta:
-        return next(self.get_many([task_id], timeout, on_interval=options.get("on_interval")))[1]
+        _id, meta = next(self.get_many([task_id], timeout, on_interval=options.get("on_interval")))
+        return meta
 
     def iter_native(self, result: Any, **options: Any) -> Iterator[tuple[str, Any]]:
         self._ensure_not_eager()
@@ -246,35 +249,21 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
     ) -> Iterator[tuple[str, ResultMeta]]:
         """Yields each result when it is ready. `on_message` is called for every state that is read.
 
-        Each round makes one of two kinds of read. If `_READ_ALL_INTERVAL_S` has passed since the
-        last full read, it reads all pending keys without waiting. Otherwise it long-polls the first
-        `_MAX_POLLED_KEYS` of them. `interval` and `no_ack` belong to Celery's signature and are
-        ignored.
+        `interval` and `no_ack` belong to Celery's signature and are ignored.
         """
         pending = {self.get_key_for_task(task_id): task_id for task_id in task_ids}
         seen_versions: dict[str, int] = {}
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
-        next_full_read_at, rounds = 0.0, 0
+        next_full_read_at = 0.0
+        rounds = 0
         while pending:
-            now, wait = time.monotonic(), 0.0
+            now = time.monotonic()
             if now >= next_full_read_at:
-                keys, next_full_read_at = [*pending], now + _READ_ALL_INTERVAL_S
+                next_full_read_at = now + _READ_ALL_INTERVAL_S
+                changed = self._read_changed([*pending], seen_versions, wait_s=0.0)
             else:
-                keys = [*islice(pending, _MAX_POLLED_KEYS)]
-                # Keep the poll short if a full read or a call of `on_interval` is needed soon.
-                needs_periodic_wakeup = len(pending) > _MAX_POLLED_KEYS or _has_callback(
-                    on_interval
-                )
-                wait = min(
-                    max(deadline - now, 0),
-                    _READ_ALL_INTERVAL_S if needs_periodic_wakeup else MAX_WAIT_MS / 1000,
-                )
-                if wait and self._database.django_connection_holding_lock() is not None:
-                    raise InTransaction(
-                        "no worker can store the result while this atomic block holds SQLite's"
-                        " write lock; wait for it after the block"
-                    )
-            for key, value in self._changed_values(keys, seen_versions, wait).items():
+                changed = self._long_poll(pending, seen_versions, deadline - now, on_interval)
+            for key, value in changed.items():
                 seen_versions[key] = value.version
                 meta = self.decode_result(value.data)
                 if on_message is not None:
@@ -289,11 +278,31 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
             if time.monotonic() >= deadline:
                 raise ResultTimeout("The operation timed out.")
 
-    def _changed_values(
-        self, keys: list[str], known: dict[str, int], wait: float
+    def _long_poll(
+        self,
+        keys: Collection[str],
+        seen_versions: dict[str, int],
+        remaining_s: float,
+        on_interval: Callable[[], object] | None,
     ) -> dict[str, Any]:
-        """Returns the stored values whose versions differ from the `known` ones, waiting up to
-        `wait` seconds for a change.
+        """Waits for a change to one of the first `_MAX_POLLED_KEYS` keys, and returns the changed
+        values."""
+        # Keep the poll short if the other keys must be read, or `on_interval` must be called.
+        must_return_soon = len(keys) > _MAX_POLLED_KEYS or _has_callback(on_interval)
+        max_wait_s = _READ_ALL_INTERVAL_S if must_return_soon else MAX_WAIT_MS / 1000
+        wait_s = min(max(remaining_s, 0), max_wait_s)
+        if wait_s and self._database.django_connection_holding_lock() is not None:
+            raise InTransaction(
+                "no worker can store the result while this atomic block holds SQLite's"
+                " write lock; wait for it after the block"
+            )
+        return self._read_changed([*islice(keys, _MAX_POLLED_KEYS)], seen_versions, wait_s)
+
+    def _read_changed(
+        self, keys: list[str], seen_versions: dict[str, int], wait_s: float
+    ) -> dict[str, Any]:
+        """Returns the stored values whose versions differ from `seen_versions`, waiting up to
+        `wait_s` for a change.
 
         During an outage it returns what it has read so far instead of raising, so that `get_many`
         keeps waiting until its timeout.
@@ -301,12 +310,14 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         stored_values: dict[str, Any] = {}
         try:
             for chunk in _chunks(keys):
-                stored_values |= self._database.mq.get_values(chunk, known=known, wait=wait)
+                stored_values |= self._database.mq.get_values(
+                    chunk, known=seen_versions, wait=wait_s
+                )
         except MqliteError as error:
             if not is_transient(error):
                 raise
             logger.warning("the result backend is unavailable; retrying: %s", error)
-            time.sleep(min(wait, _READ_ALL_INTERVAL_S))
+            time.sleep(min(wait_s, _READ_ALL_INTERVAL_S))
         return stored_values
 
     # Chords

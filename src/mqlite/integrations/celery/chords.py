@@ -12,7 +12,7 @@ last part does send it if the first run died before doing so.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 from uuid import uuid4
 
 from celery import states
@@ -51,15 +51,28 @@ def result_too_large_error(error: MessageTooLarge) -> Exception:
     return failure
 
 
+class _FinishedPart(NamedTuple):
+    """An item of a chord's list. It is stored as a list of these fields."""
+
+    index_in_header: int | None
+    task_id: str
+    state: str
+    result: Any
+
+
 class ChordCounter:
     def __init__(self, backend: ChordBackend) -> None:
         self._backend = backend
 
-    def _keys(self, group_id: str) -> tuple[str, str]:
-        """Returns the chord's key, and a second key whose list has one item for each part that was
-        added to the running chord."""
-        key_for = self._backend.get_key_for_chord
-        return key_for(group_id), key_for(group_id, ".added")
+    def _chord_key(self, group_id: str) -> str:
+        key: str = self._backend.get_key_for_chord(group_id)
+        return key
+
+    def _added_parts_key(self, group_id: str) -> str:
+        """Returns the key whose list has one item for each part that was added to the chord while
+        it was running."""
+        key: str = self._backend.get_key_for_chord(group_id, ".added")
+        return key
 
     @property
     def _ttl(self) -> float | None:
@@ -77,14 +90,15 @@ class ChordCounter:
             self._backend.call_with_retries(lambda mq: mq.set_value(key, data, ttl=self._ttl))
 
     def set_size(self, group_id: str, size: int) -> None:
-        chord_key = self._keys(group_id)[0]
+        chord_key = self._chord_key(group_id)
         self._backend.call_with_retries(
             lambda mq: mq.set_value(chord_key, str(size), ttl=self._ttl)
         )
 
     def add_part(self, group_id: str) -> None:
         """Counts a part that was added to the running chord."""
-        added_key, item_id = self._keys(group_id)[1], str(uuid4())
+        added_key = self._added_parts_key(group_id)
+        item_id = str(uuid4())
         self._backend.call_with_retries(
             lambda mq: mq.append_item(added_key, b"", id=item_id, ttl=self._ttl)
         )
@@ -94,23 +108,23 @@ class ChordCounter:
         if not request.group or not request.id:
             return
         backend = self._backend
-        chord_key, added_key = keys = self._keys(request.group)
-        position = self._append(chord_key, request, state, result)
+        chord_key = self._chord_key(request.group)
+        added_key = self._added_parts_key(request.group)
+        keys = (chord_key, added_key)
+        position = self._append_result(chord_key, request, state, result)
         values = backend.call_with_retries(lambda mq: mq.get_values(keys))
         if chord_key not in values or not values[chord_key].data:
             return  # the header is still being sent, or the chord has finished
-        # This part is the last if its position equals the header's size plus the number of parts
-        # that were added later.
-        if position == int(values[chord_key].data) + (
-            values[added_key].item_count if added_key in values else 0
-        ):
+        header_size = int(values[chord_key].data)
+        added_count = values[added_key].item_count if added_key in values else 0
+        if position == header_size + added_count:
             self._send_callback(request.group, maybe_signature(request.chord, app=backend.app))
             backend.call_with_retries(lambda mq: mq.delete_values(keys))
 
-    def _append(self, key: str, request: Any, state: str, result: Any) -> int:
-        """Appends `[index, task id, state, result]` to the chord's list, and returns its position,
-        counted from 1."""
-        backend, index = self._backend, request.group_index
+    def _append_result(self, key: str, request: Any, state: str, result: Any) -> int:
+        """Appends a `_FinishedPart` to the chord's list, and returns its position, from 1."""
+        backend = self._backend
+        index = request.group_index
         data = backend.encode([index, request.id, state, backend.encode_result(result, state)])
         # The item's id includes the part's index, because a header may contain a task id twice.
         item_id = backend.get_key_for_task(request.id, f".{index}")
@@ -123,14 +137,13 @@ class ChordCounter:
                 raise result_too_large_error(error) from None
             # The part has failed and its exception is too large, so record this short error
             # instead.
-            return self._append(key, request, state, result_too_large_error(error))
+            return self._append_result(key, request, state, result_too_large_error(error))
 
     def _send_callback(self, group_id: str, callback: Any) -> None:
-        """Sends the callback with the parts' results, or fails the chord. `stage` tells the error
-        message whether collecting the results ("Join") or sending the callback failed."""
-        stage = "Join"
+        """Sends the callback with the parts' results, or fails the chord."""
+        stage = "Join"  # for the error message; a join is Celery's word for collecting results
         try:
-            results = self._results(group_id)
+            results = self._collect_results(group_id)
             stage = "Callback"
             callback.delay(results)
         except Exception as error:
@@ -139,27 +152,32 @@ class ChordCounter:
             failure = error if is_chord_error else ChordError(f"{stage} error: {error!r}")
             self._backend.chord_error_from_stack(callback, failure)
 
-    def _results(self, group_id: str) -> Any:
+    def _collect_results(self, group_id: str) -> Any:
         """Returns the results of all parts. Raises ChordError if a part has failed."""
         backend = self._backend
         # `save_header_if_nested` has saved the header only if it has nested groups.
         if (header := backend.restore_group(group_id, cache=False)) is not None:
             with allow_join_result():
                 return header.get(timeout=backend.app.conf.result_chord_join_timeout)
-        chord_key = self._keys(group_id)[0]
+        chord_key = self._chord_key(group_id)
         parts = [
-            backend.decode(item)
+            _FinishedPart(*backend.decode(item))
             for item in backend.call_with_retries(lambda mq: mq.list_items(chord_key))
         ]
         if backend.options.get("result_chord_ordered", True):
-            # Each part is `[index, task id, state, result]`. Parts without an index go last.
-            parts.sort(key=lambda part: float("inf") if part[0] is None else part[0])
-        return [self._result_or_raise(*part[1:]) for part in parts]
+            parts.sort(key=_header_order)
+        return [self._result_or_raise(part) for part in parts]
 
-    def _result_or_raise(self, task_id: str, state: str, value: Any) -> Any:
-        if state in states.EXCEPTION_STATES:
+    def _result_or_raise(self, part: _FinishedPart) -> Any:
+        value = part.result
+        if part.state in states.EXCEPTION_STATES:
             value = self._backend.exception_to_python(value)
-        if state in states.PROPAGATE_STATES:
+        if part.state in states.PROPAGATE_STATES:
             cause = value if isinstance(value, BaseException) else None
-            raise ChordError(f"Dependency {task_id} raised {value!r}") from cause
+            raise ChordError(f"Dependency {part.task_id} raised {value!r}") from cause
         return value
+
+
+def _header_order(part: _FinishedPart) -> float:
+    """The sort key that restores the header's order. Parts without an index go last."""
+    return float("inf") if part.index_in_header is None else part.index_in_header

@@ -23,6 +23,10 @@ class CommandTracker:
         consumes."""
         self._changed = threading.Condition()
 
+    def track_queue(self, queue: str) -> None:
+        """Starts to track a command queue, none of whose commands has been handled yet."""
+        self.record_handled(queue, seq_number=0)
+
     def record_handled(self, queue: str, seq_number: int) -> None:
         """Records that a queue's commands up to this sequence number have been handled."""
         with self._changed:
@@ -35,7 +39,7 @@ class CommandTracker:
             self._changed.notify_all()
 
     def wait_for_commands(self) -> None:
-        """Wait briefly until the commands that have been sent so far are handled."""
+        """Waits briefly until the commands that have been sent so far are handled."""
         for queue in self._handled.copy():
             with suppress(MqliteError):
                 mq = self._database.mq
@@ -49,4 +53,4 @@ class CommandTracker:
             self._changed.wait_for(lambda: self._handled.get(queue, number) >= number, _MAX_WAIT_S)
 
     def close(self) -> None:
-        """Does nothing; `SharedDatabase` calls it on each of its helpers."""
+        """Does nothing; `SharedDatabase` calls it on each of its services."""

@@ -1,8 +1,8 @@
-"""The mqlite handle that all Celery connections of a process share, and the application's
-transaction.
+"""Opens the mqlite database that all Celery connections of a process share.
 
-The *handle* is the result of `mqlite.open` or `mqlite.connect`. An `Outbox` has the same sending
-methods, but writes in a transaction of the application's own connection.
+A send normally uses the database's *handle*, the result of `mqlite.open` or `mqlite.connect`.
+Inside the application's transaction it uses an `Outbox` instead, which has the same sending methods
+but writes through the application's own connection.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from mqlite.errors import Closed, InvalidArgument, OutcomeUnknown, Unavailable
 from mqlite.integrations import celery_plugin
 from mqlite.integrations.celery import django_site
 from mqlite.integrations.celery.directories import patch_celery_path_resolution
-from mqlite.integrations.celery.settings import DatabaseAddress, select_open_options
+from mqlite.integrations.celery.settings import select_open_options
+from mqlite.integrations.celery.urls import DatabaseAddress
 from mqlite.runtime import forks
 from mqlite.runtime.locks import new_lock
 from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
@@ -65,18 +66,17 @@ def is_transient(error: BaseException) -> bool:
 
 
 class SharedDatabase:
-    """One database or broker, opened at its first use and closed when the process exits."""
+    """One database or mqlite server, opened at its first use and closed when the process exits."""
 
     def __init__(self, address: DatabaseAddress, options: Mapping[str, Any]) -> None:
         self.address = address
         self.random_process_tag = secrets.token_hex(4)
-        """A random id, not the operating system's, that makes the name of this process's
-        remote-control queue unique."""
+        """Makes the name of this process's remote-control queue unique."""
         self._options = options
         self._mq: MQ | None = None
         self._open_lock = new_lock()
         self._services: dict[Callable[..., Any], Any] = {}
-        """The helper objects that `get_or_create_service` has created, by class."""
+        """The instances that `get_or_create_service` has created, by class."""
         if address.kind == "sqlite":
             celery_plugin.watch_django_connections()
             django_site.register_celery_file(address.location)
@@ -96,13 +96,13 @@ class SharedDatabase:
     def django_connection_holding_lock(self) -> Any:
         """Returns this thread's Django connection if the database is a SQLite file and the
         connection's transaction holds its write lock; otherwise None."""
-        on_file = self.address.kind == "sqlite"
-        return (
-            django_site.find_connection_with_write_lock(self.address.location) if on_file else None
-        )
+        if self.address.kind != "sqlite":
+            return None
+        return django_site.find_connection_with_write_lock(self.address.location)
 
     def app_transaction_connection(self) -> Any:
-        """The application's connection whose transaction a send joins, or None."""
+        """Returns the application's connection whose transaction a send must join, or None. That is
+        the one passed to `transaction`, or else a Django connection that holds the write lock."""
         connection = _transaction_connection.get()
         return self.django_connection_holding_lock() if connection is None else connection
 
@@ -125,10 +125,12 @@ class SharedDatabase:
         outbox = mqlite.outbox(connection, schema=self.address.schema, max_message_bytes=limit)
         return cast("Outbox", outbox)
 
-    def get_or_create_service(self, kind: Callable[[SharedDatabase], S]) -> S:
-        """Returns this database's single instance of a helper class. The instance is closed before
-        the handle."""
-        instance: S = self._services.get(kind) or self._services.setdefault(kind, kind(self))
+    def get_or_create_service(self, service_class: Callable[[SharedDatabase], S]) -> S:
+        """Returns this database's single instance of a service class. `close` closes the
+        instance before the handle."""
+        instance: S = self._services.get(service_class) or self._services.setdefault(
+            service_class, service_class(self)
+        )
         return instance
 
     def close(self) -> None:
@@ -141,18 +143,24 @@ class SharedDatabase:
 def shared_database(
     address: DatabaseAddress, transport_options: Mapping[str, Any]
 ) -> SharedDatabase:
-    forks.reset_if_forked_and_get_pid()  # clears `_databases` if this process is a new fork
+    _forget_inherited_databases()
     options = select_open_options(address, transport_options)
-    # Connections share a database object only if their handle options are equal too.
+    # Connections share a database object only if they open it with equal options.
     key = (address, *sorted(options.items()))
     return _databases.get(key) or _databases.setdefault(key, SharedDatabase(address, options))
 
 
 @atexit.register
 def close_databases() -> None:
-    forks.reset_if_forked_and_get_pid()  # clears `_databases` in a new fork, which must not close its parent's
+    _forget_inherited_databases()
     while _databases:
-        _databases.popitem()[1].close()
+        _key, database = _databases.popitem()
+        database.close()
+
+
+def _forget_inherited_databases() -> None:
+    """In a new fork, runs the `on_fork` callbacks, one of which clears `_databases`."""
+    forks.reset_if_forked_and_get_pid()
 
 
 # A forked child must not renew, settle or delete what its parent holds.

@@ -1,7 +1,7 @@
 """Resolves a relative SQLite path against the directory in which the Celery app was created.
 
 Celery parses its URLs again for each new connection and thread, and by then the current directory
-may have changed. Celery does not tell a transport which app it serves, so `patch_celery_path_resolution` patches
+may have changed. Celery does not tell a transport which app it serves, so this module patches
 the class `Celery` instead.
 """
 
@@ -14,7 +14,7 @@ from celery import Celery
 from celery._state import _get_active_apps
 
 from mqlite.integrations import celery_plugin
-from mqlite.integrations.celery.settings import absolute_url
+from mqlite.integrations.celery.urls import absolute_url
 from mqlite.stores.relative_paths import current_directory, using_base_directory
 
 
@@ -44,15 +44,15 @@ def patch_celery_path_resolution() -> None:
         init(app, *arguments, **options)
 
     @wraps(connection)
-    def anchored_connection(app: Any, url: Any, *arguments: Any, **options: Any) -> Any:
+    def connection_with_absolute_url(app: Any, url: Any, *arguments: Any, **options: Any) -> Any:
         if isinstance(url, str):
             url = absolute_url(url, app_directory(app))
         return connection(app, url, *arguments, **options)
 
     @wraps(backend)
-    def anchored_backend(app: Any) -> Any:
+    def backend_in_app_directory(app: Any) -> Any:
         with using_base_directory(app_directory(app)):
             return backend(app)
 
-    Celery.__init__, Celery._connection = init_with_directory, anchored_connection
-    Celery._get_backend = anchored_backend
+    Celery.__init__, Celery._connection = init_with_directory, connection_with_absolute_url
+    Celery._get_backend = backend_in_app_directory

@@ -1,4 +1,8 @@
-"""Renews the leases of the messages that a process holds, and settles them in batches."""
+"""Renews the leases of the messages that a Celery process holds, and settles them in batches.
+
+A lease keeps other workers from receiving a message. It lapses unless it is renewed, so the
+messages of a dead worker return to their queues.
+"""
 
 from __future__ import annotations
 
@@ -38,12 +42,12 @@ class _HeldMessage:
     renew_at: float
     """When to renew the lease, on the clock of `LeaseKeeper._now`."""
     still_needed: Callable[[], bool] | None = None
-    """Set by `keep_renewing_while`. None means that the lease is renewed until the message is settled."""
+    """Set by `keep_renewing_while`. None means renewing until the message is settled."""
 
 
 class LeaseKeeper:
-    """Renews and settles on one thread for all channels. The thread outlives the channels, and
-    retries during a database outage."""
+    """Renews and settles on one thread for all of kombu's channels. The thread outlives the
+    channels, and retries during a database outage."""
 
     def __init__(self, database: SharedDatabase) -> None:
         self._database = database
@@ -102,7 +106,7 @@ class LeaseKeeper:
             self._thread.join(_CLOSE_TIMEOUT_S)
         # First only send the pending settlements. If some remain unsent, their messages are still
         # in `_held`, and releasing everything there would settle them twice.
-        self.settle_now("release", ())
+        self.settle_now("release", messages=())
         if not self._settlements:
             self.settle_now("release", [held.message for held in list(self._held.values())])
 

@@ -1,105 +1,41 @@
-"""Creates, purges and deletes queues, and removes the temporary queues of dead processes."""
+"""Creates, purges and deletes the mqlite queues that Celery declares.
+
+Temporary queues, such as those for a worker's remote-control commands, must not outlive their
+process. A consumer therefore refreshes a heartbeat for each, and a queue whose heartbeat has
+expired is deleted.
+"""
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Mapping
+from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field
-from hashlib import sha256
-from typing import Any, Final
+from typing import Any
 
-from celery.exceptions import ImproperlyConfigured
 from msgspec.structs import asdict
 
 from mqlite.errors import NotFound, QueueChanged
-from mqlite.integrations.celery.database import SharedDatabase, logger
+from mqlite.integrations.celery.database import SharedDatabase
+from mqlite.integrations.celery.declarations import QueueDeclaration
+from mqlite.integrations.celery.heartbeats import (
+    QueueHeartbeats,
+    _mark_key as _mark_key,  # MOVED
+)
 from mqlite.integrations.celery.routing import RoutingTable
 from mqlite.requests.base import run_requests
 from mqlite.requests.queues import CreateQueue, create_queue
 from mqlite.requests.settings import ConfigFields
-from mqlite.runtime.locks import new_lock
-from mqlite.runtime.threads import new_daemon_thread
 from mqlite.types.limits import MAX_PEEK_MESSAGES, MAX_RECEIVE_BATCH
-from mqlite.types.queues import QueueConfig, QueueSettings
-from mqlite.types.values import MAX_KEYS
-from mqlite.wire.celery import QUEUE_IN_USE_KEY_PREFIX, ExchangeBinding
-
-_SUPPORTED_ARGUMENTS: Final = (
-    "x-expires",
-    "x-message-ttl",
-    "x-max-priority",
-    "x-queue-type",
-    "x-queue-mode",
-)
-"""The supported queue arguments. The last three are accepted but have no effect."""
-
-
-@dataclass(eq=False)
-class QueueDeclaration:
-    """A connection's declaration of a queue, kept so that the queue can be recreated.
-
-    A `is_temporary` queue is deleted when its mark expires (see `QueueAdmin`). An `expires_when_unused` one gets
-    its mark when it is declared, and any other when it gets a consumer or a fanout binding. An
-    `exclusive` queue is also deleted as soon as its consumer stops.
-    """
-
-    name: str
-    lease_ms: int
-    ttl_ms: int = 0
-    """How long a message may wait in the queue (`x-message-ttl`); 0 means no limit."""
-    expires_ms: int = 0
-    """How long the queue may be unused before it is deleted (`x-expires`); 0 if not given."""
-    exclusive: bool = False
-    auto_delete: bool = False
-    bindings: set[ExchangeBinding] = field(default_factory=set)
-
-    @classmethod
-    def from_amqp_arguments(
-        cls, name: str, lease_ms: int | None, arguments: Mapping[str, Any], **flags: bool
-    ) -> QueueDeclaration:
-        """Builds a declaration from AMQP queue arguments. Raises ImproperlyConfigured for an
-        unsupported one."""
-        if unknown := sorted(arguments.keys() - _SUPPORTED_ARGUMENTS):
-            raise ImproperlyConfigured(
-                f"queue {name!r}: mqlite does not support the argument {unknown[0]!r};"
-                f" it accepts {', '.join(_SUPPORTED_ARGUMENTS)}"
-            )
-        ttl = arguments.get("x-message-ttl")
-        return cls(
-            name,
-            lease_ms or QueueConfig().lock_duration_ms,
-            ttl_ms=0 if ttl is None else max(int(ttl), 1),
-            expires_ms=int(arguments.get("x-expires") or 0),
-            exclusive=flags.get("exclusive", False),
-            auto_delete=flags.get("auto_delete", False),
-        )
-
-    @property
-    def expires_when_unused(self) -> bool:
-        return self.exclusive or self.expires_ms > 0
-
-    @property
-    def is_temporary(self) -> bool:
-        return self.expires_when_unused or self.auto_delete
+from mqlite.types.messages import MessageData
+from mqlite.types.queues import QueueSettings
 
 
 class QueueAdmin:
-    """Manages Celery's queues.
-
-    A temporary queue has a *mark*: a stored value with a TTL, which shows that the queue is in use.
-    A process that consumes temporary queues refreshes their marks in a thread. That thread also
-    deletes any queue whose mark has expired, unless it holds tasks for one particular worker.
-    """
+    """Manages the queues of one database, for all channels of this process."""
 
     def __init__(self, database: SharedDatabase) -> None:
         self._database = database
         self._routing = database.get_or_create_service(RoutingTable)
-        self._in_use: list[QueueDeclaration] = []
-        """The temporary queues that this process consumes, and whose marks it refreshes."""
-        self._closed = threading.Event()
-        self._thread_lock = new_lock()
-        self._thread: threading.Thread | None = None
+        self.heartbeats = QueueHeartbeats(database, on_expired=self._delete_expired)
 
     def create(self, queue: QueueDeclaration) -> None:
         # The delivery limit counts only failures, so that a task can requeue itself indefinitely.
@@ -107,8 +43,9 @@ class QueueAdmin:
         if queue.ttl_ms:
             settings["default_ttl"] = f"{queue.ttl_ms}ms"
         settings["dead_letter_on_expire"] = not queue.is_temporary
-        # `outbox_or_handle()` makes the request part of the application's transaction, if there is one.
-        run_requests(self._database.outbox_or_handle(), create_queue(queue.name, **settings))
+        request = create_queue(queue.name, **settings)
+        # The request joins the application's transaction, if there is one.
+        run_requests(self._database.outbox_or_handle(), request)
 
     def create_if_missing(self, queue: QueueDeclaration) -> int:
         """Creates the queue if it is missing, and returns its number of ready messages. An
@@ -122,7 +59,7 @@ class QueueAdmin:
     def recreate_with_bindings(self, queue: QueueDeclaration) -> None:
         """Recreates a queue and its bindings, after it was deleted while it had a consumer."""
         if queue.is_temporary:
-            self.write_heartbeat(queue)
+            self.heartbeats.write(queue)
         self.create_if_missing(queue)
         self._routing.add(queue.bindings)
 
@@ -131,40 +68,28 @@ class QueueAdmin:
         mq = self._database.mq
         for existing in mq.list_queues():
             if existing.name == queue.name and existing.config.lock_duration_ms != queue.lease_ms:
-                config = asdict(existing.config) | {"lock_duration_ms": queue.lease_ms}
-                mq.do(
-                    CreateQueue(name=queue.name, config=ConfigFields(kind=existing.kind, **config))
-                )
+                settings = asdict(existing.config) | {"lock_duration_ms": queue.lease_ms}
+                config = ConfigFields(kind=existing.kind, **settings)
+                mq.do(CreateQueue(name=queue.name, config=config))  # updates an existing queue
 
     def purge(self, name: str) -> int:
         """Deletes the ready and scheduled messages, and returns their number."""
-        mq, count = self._database.mq, 0
+        mq = self._database.mq
+        deleted_count = 0
         with suppress(NotFound):
             # Stop once the current backlog is deleted, so that new messages cannot prolong the
             # purge.
             backlog = mq.stats(name).active
-            while count < backlog and (
-                deleted := mq.receive(
-                    name, max_messages=MAX_RECEIVE_BATCH, mode="receive_and_delete"
-                )
-            ):
-                count += len(deleted)
-            start = 0
-            while True:
-                page = mq.peek(
-                    name,
-                    state="scheduled",
-                    from_seq=start,
-                    max_messages=MAX_PEEK_MESSAGES,
-                    body_bytes=1,
-                )
-                for message in page:
-                    with suppress(NotFound):  # the message is no longer scheduled
-                        mq.cancel(name, message.seq_number)
-                        count += 1
-                if not (start := page.next_from_seq):
+            while deleted_count < backlog:
+                batch = mq.receive(name, max_messages=MAX_RECEIVE_BATCH, mode="receive_and_delete")
+                if not batch:
                     break
-        return count
+                deleted_count += len(batch)
+            for message in self._peek_all(name, state="scheduled"):
+                with suppress(NotFound):  # the message is no longer scheduled
+                    mq.cancel(name, message.seq_number)
+                    deleted_count += 1
+        return deleted_count
 
     def delete(self, name: str) -> None:
         # Delete the queue before removing it from the routing table. If this process dies in
@@ -173,78 +98,37 @@ class QueueAdmin:
             self._database.mq.delete_queue(name, discard_messages=True)
         self._routing.remove(lambda binding: binding.queue == name, temporary_queue=name)
 
-    def write_heartbeat(self, queue: QueueDeclaration) -> None:
-        """Creates or refreshes the queue's mark, and lists the queue as temporary in the routing
-        table."""
-        ttl_ms = max(queue.expires_ms, queue.lease_ms)
-        self._database.outbox_or_handle().set_value(_mark_key(queue.name), b"", ttl=f"{ttl_ms}ms")
-        self._routing.add(queue.bindings, [queue.name])
-
-    def start_heartbeat(self, queue: QueueDeclaration) -> None:
-        """Refreshes the queue's mark until `stop_heartbeat`."""
-        # An expiring queue was already marked when it was declared.
-        if not queue.expires_when_unused:
-            self.write_heartbeat(queue)
-        self._in_use.append(queue)
-        with self._thread_lock:
-            if self._thread is None:
-                self._thread = new_daemon_thread(
-                    lambda: self._run(queue.lease_ms), "mqlite celery queues"
-                )
-                self._thread.start()
-
-    def stop_heartbeat(self, queue: QueueDeclaration) -> None:
-        self._in_use.remove(queue)
-
     def close(self) -> None:
-        self._closed.set()
-        if self._thread is not None:
-            self._thread.join(1)
+        self.heartbeats.close()
 
-    def _run(self, lease_ms: int) -> None:
-        successful_rounds = 0
-        # A mark lasts at least one lease. Wait a quarter of the shortest lease, in seconds.
-        while not self._closed.wait(min([lease_ms, *(q.lease_ms for q in self._in_use)]) / 4000):
-            try:
-                for queue in self._in_use.copy():
-                    self.write_heartbeat(queue)
-                successful_rounds += 1
-                # Marks also expire during an outage. So delete queues only from the third
-                # successful round in a row, when other processes have had time to refresh marks.
-                if self._in_use and successful_rounds > 2:
-                    self._delete_unmarked()
-            except Exception as error:
-                if successful_rounds and not self._closed.is_set():
-                    logger.warning("cannot refresh temporary queues; retrying: %s", error)
-                successful_rounds = 0
-
-    def _delete_unmarked(self) -> None:
-        names = sorted(self._routing.temporary_queues())
-        for start in range(0, len(names), MAX_KEYS):
-            names_by_key = {_mark_key(name): name for name in names[start : start + MAX_KEYS]}
-            for key in names_by_key.keys() - self._database.mq.get_values(names_by_key).keys():
-                if not self._has_direct_tasks(names_by_key[key]):
-                    self.delete(names_by_key[key])
+    def _delete_expired(self, name: str) -> None:
+        """Deletes a temporary queue whose heartbeat has expired. Tasks that were sent to one
+        particular worker keep the queue alive until that worker comes back."""
+        if not self._has_direct_tasks(name):
+            self.delete(name)
 
     def _has_direct_tasks(self, name: str) -> bool:
-        """Returns whether the queue has tasks that were sent to one particular worker. Such a queue
-        must be kept until that worker comes back. Broadcast tasks do not count."""
+        """Returns whether the queue holds tasks, and is not a queue for broadcasts."""
         for binding in self._routing.bindings():
             if binding.queue == name and binding.exchange_type == "fanout":
                 return False
         with suppress(NotFound):
-            start = 0
-            while True:
-                page = self._database.mq.peek(
-                    name, from_seq=start, max_messages=MAX_PEEK_MESSAGES, body_bytes=1
-                )
-                # Only tasks have a subject.
-                if any(message.subject for message in page):
-                    return True
-                if not (start := page.next_from_seq):
-                    break
+            # Only a task has a subject: its name.
+            return any(message.subject for message in self._peek_all(name))
         return False
 
-
-def _mark_key(name: str) -> str:
-    return QUEUE_IN_USE_KEY_PREFIX + sha256(name.encode()).hexdigest()[:32]
+    def _peek_all(self, name: str, **criteria: Any) -> Iterator[MessageData]:
+        """Yields the queue's messages that match the `criteria` of `mq.peek`, page by page."""
+        from_seq = 0
+        while True:
+            page = self._database.mq.peek(
+                name,
+                from_seq=from_seq,
+                max_messages=MAX_PEEK_MESSAGES,
+                body_bytes=1,  # the bodies are not needed, and 0 would return them whole
+                **criteria,
+            )
+            yield from page
+            from_seq = page.next_from_seq
+            if not from_seq:
+                return

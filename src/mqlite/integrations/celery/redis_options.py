@@ -11,7 +11,7 @@ from celery._state import _get_active_apps
 from celery.exceptions import ImproperlyConfigured
 
 from mqlite.integrations.celery.directories import app_directory
-from mqlite.integrations.celery.settings import DatabaseAddress, parse_url
+from mqlite.integrations.celery.urls import DatabaseAddress, parse_url
 from mqlite.stores.relative_paths import using_base_directory
 
 _IGNORED: Final = frozenset(
@@ -71,7 +71,7 @@ def supported_broker_options(
     address: DatabaseAddress, options: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Returns the broker's options without the ignored ones."""
-    supported = _without(address, options, _ignored_by_broker(options))
+    supported = _drop_with_warning(address, options, _ignored_by_broker(options))
     # `priority_steps` shows that the application expects Redis's order, in which 0 is highest.
     if "priority_steps" in options:
         supported.setdefault("priority_order", "low_first")
@@ -82,10 +82,10 @@ def supported_backend_options(
     address: DatabaseAddress, options: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Returns the result backend's options without the ignored ones."""
-    return _without(address, options, _ignored_by_backend(options))
+    return _drop_with_warning(address, options, _ignored_by_backend(options))
 
 
-def _without(
+def _drop_with_warning(
     address: DatabaseAddress, options: Mapping[str, Any], names: set[str]
 ) -> dict[str, Any]:
     _warn_once(address, names)

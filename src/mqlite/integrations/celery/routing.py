@@ -1,10 +1,14 @@
-"""The exchanges' bindings and the list of temporary queues, kept in one stored value."""
+"""The routing table: the bindings of Celery's exchanges, and the names of its temporary queues.
+
+All processes share the table, which is one versioned entry in mqlite's key-value store. Inside the
+application's transaction, the table is read and written in that transaction.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -15,26 +19,35 @@ from mqlite.wire.celery import ROUTES_KEY, CeleryRoutes, ExchangeBinding
 EXCHANGE_TYPES: Final = frozenset({"direct", "topic", "fanout"})
 
 
+class _VersionedRoutes(NamedTuple):
+    version: int
+    """The version of the key-value entry; 0 if there is no entry."""
+    routes: CeleryRoutes
+
+
+_NO_ROUTES: Final = _VersionedRoutes(version=0, routes=CeleryRoutes())
+
+
 class RoutingTable:
-    """Reads and updates the routes. Each lookup checks the stored value's version, so it sees
+    """Reads and updates the routes. Each lookup checks the entry's version, so it sees
     changes by other processes."""
 
     def __init__(self, database: SharedDatabase) -> None:
         self._database = database
-        self._cached = (0, CeleryRoutes())
+        self._cached = _NO_ROUTES
 
     def queues_for(self, exchange: str, routing_key: str) -> set[str]:
         return {
             binding.queue
-            for binding in self._read()[1].bindings
+            for binding in self._read().routes.bindings
             if binding.exchange == exchange and binding.matches(routing_key)
         }
 
     def bindings(self) -> frozenset[ExchangeBinding]:
-        return self._read()[1].bindings
+        return self._read().routes.bindings
 
     def temporary_queues(self) -> frozenset[str]:
-        return self._read()[1].temporary
+        return self._read().routes.temporary
 
     def add(
         self, bindings: Collection[ExchangeBinding] = (), temporary_queues: Collection[str] = ()
@@ -46,40 +59,39 @@ class RoutingTable:
         )
 
     def remove(
-        self, unwanted: Callable[[ExchangeBinding], bool], temporary_queue: str = ""
+        self, is_unwanted: Callable[[ExchangeBinding], bool], temporary_queue: str = ""
     ) -> None:
-        """Removes the unwanted bindings, and the queue named `temporary` from the temporary
-        queues."""
+        """Removes the unwanted bindings, and takes `temporary_queue` off the temporary queues."""
 
         def without(old: CeleryRoutes) -> CeleryRoutes:
-            kept = frozenset(binding for binding in old.bindings if not unwanted(binding))
+            kept = frozenset(binding for binding in old.bindings if not is_unwanted(binding))
             return CeleryRoutes(kept, old.temporary - {temporary_queue})
 
         self._update(without)
 
     def close(self) -> None:
-        """Does nothing; `SharedDatabase` calls it on each of its helpers."""
+        """Does nothing; `SharedDatabase` calls it on each of its services."""
 
-    def _read(self, *, cached: bool = True) -> tuple[int, CeleryRoutes]:
-        """Returns the stored value's version and the routes. Version 0 means that nothing is
-        stored."""
-        version, routes = self._cached if cached else (0, CeleryRoutes())
-        changed_values = self._database.outbox_or_handle().get_values(
-            [ROUTES_KEY], known={ROUTES_KEY: version}
+    def _read(self, *, use_cache: bool = True) -> _VersionedRoutes:
+        known = self._cached if use_cache else _NO_ROUTES
+        # `get_values` omits the entry if it still has the known version.
+        changed_entries = self._database.outbox_or_handle().get_values(
+            [ROUTES_KEY], known={ROUTES_KEY: known.version}
         )
-        if changed_values:
-            version = changed_values[ROUTES_KEY].version
-            routes = msgspec.json.decode(changed_values[ROUTES_KEY].data, type=CeleryRoutes)
-            # Do not cache inside a transaction, which may roll back.
-            if not self._database.in_app_transaction():
-                self._cached = version, routes
-        return version, routes
+        if not changed_entries:
+            return known
+        entry = changed_entries[ROUTES_KEY]
+        latest = _VersionedRoutes(entry.version, msgspec.json.decode(entry.data, type=CeleryRoutes))
+        # Do not cache inside a transaction, which may roll back.
+        if not self._database.in_app_transaction():
+            self._cached = latest
+        return latest
 
     def _update(self, transform: Callable[[CeleryRoutes], CeleryRoutes]) -> None:
         """Replaces the routes with `transform(routes)`, and retries if another process wrote
         first."""
         while True:
-            version, old = self._read(cached=False)
+            version, old = self._read(use_cache=False)
             new = transform(old)
             if new == old:
                 return

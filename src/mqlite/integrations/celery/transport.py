@@ -1,7 +1,8 @@
-"""The kombu transport: a connection, whose channels pass their messages to the consumer's thread.
+"""The kombu transport, which represents one Celery connection to mqlite.
 
-Each channel receives in a background thread. When it has messages, it rings the connection's
-`Doorbell`, which wakes the consumer's thread or event loop.
+Each channel of the connection receives messages in a background thread. When it has some, it rings
+the connection's `Doorbell`. That wakes Celery's thread or event loop, which calls this transport to
+deliver the messages.
 """
 
 from __future__ import annotations
@@ -14,16 +15,16 @@ from kombu.exceptions import ChannelError
 from kombu.transport import base
 
 import mqlite
-from mqlite.integrations.celery import redis_options, settings
+from mqlite.integrations.celery import redis_options, settings, urls
 from mqlite.integrations.celery.channel import KombuChannel
 from mqlite.integrations.celery.database import (
     TRANSIENT_ERRORS,
     SharedDatabase,
     shared_database,
 )
+from mqlite.integrations.celery.declarations import QueueDeclaration
 from mqlite.integrations.celery.directories import default_directory
 from mqlite.integrations.celery.doorbell import Doorbell
-from mqlite.integrations.celery.queues import QueueDeclaration
 from mqlite.integrations.celery.routing import EXCHANGE_TYPES, RoutingTable
 from mqlite.runtime import forks
 from mqlite.stores.relative_paths import using_base_directory
@@ -39,7 +40,10 @@ class _Bindings(base.Management):  # type: ignore[misc]
     def get_bindings(self) -> list[dict[str, str]]:
         bindings = self.transport.database.get_or_create_service(RoutingTable).bindings()
         rows = sorted((each.queue, each.exchange, each.pattern) for each in bindings)
-        return [{"destination": q, "source": e, "routing_key": key} for q, e, key in rows]
+        return [
+            {"destination": queue, "source": exchange, "routing_key": pattern}
+            for queue, exchange, pattern in rows
+        ]
 
 
 class KombuTransport(base.Transport):  # type: ignore[misc]
@@ -54,34 +58,33 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
 
     def __init__(self, client: Any, **_: Any) -> None:
         super().__init__(client)
-        self._url = _take_url(client)
-        # mqlite patches Celery to make a relative SQLite path absolute. If this very connection
-        # made Celery load mqlite, the patch came too late for it, so resolve the path here.
+        self._unmasked_url = _extract_url_and_hide_secret(client)
+        # A relative SQLite path is normally absolute by now, because importing this package patches
+        # Celery to resolve it. But the connection that triggers the import predates that patch.
         with using_base_directory(default_directory()):
-            self._address = settings.parse_url(self._url)
-        self._transport_options = redis_options.supported_broker_options(
+            self._address = urls.parse_url(self._unmasked_url)
+        self._raw_options = redis_options.supported_broker_options(
             self._address, client.transport_options
         )
-        self.options = settings.parse_broker_options(self._address, self._transport_options)
+        """`broker_transport_options` as a dictionary, without those that only Redis needs."""
+        self.options = settings.parse_broker_options(self._address, self._raw_options)
         self.doorbell = Doorbell()
         self.channels: list[KombuChannel] = []
         self.declarations: dict[str, QueueDeclaration] = {}
         self.exchange_types: dict[str, str] = {}
         self._database: SharedDatabase | None = None
-        # `_pid` is the process that obtained `_database`, or 0 before the first use.
-        # `_next_channel` is the round-robin counter of `_deliver_next`.
-        self._pid = self._next_channel = 0
+        self._database_pid = 0
+        """The process that obtained `_database`, or 0 before the first use."""
+        self._round_robin_counter = 0
         self._loop: Any = None
 
     @property
     def database(self) -> SharedDatabase:
         """This process's database object. A forked child gets a new one, because it must not use
         its parent's handle."""
-        if self._database is None or self._pid != forks.reset_if_forked_and_get_pid():
-            self._database, self._pid = (
-                shared_database(self._address, self._transport_options),
-                forks.reset_if_forked_and_get_pid(),
-            )
+        if self._database is None or self._database_pid != forks.reset_if_forked_and_get_pid():
+            database = shared_database(self._address, self._raw_options)
+            self._database, self._database_pid = database, forks.reset_if_forked_and_get_pid()
         return self._database
 
     @property
@@ -92,33 +95,37 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
         return mqlite.__version__
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
-        url = self._url if self._url.startswith("mqlite") else f"mqlite+{self._url}"
-        return url if include_password else settings.mask_url_secrets(url, mask)
+        url = (
+            self._unmasked_url
+            if self._unmasked_url.startswith("mqlite")
+            else f"mqlite+{self._unmasked_url}"
+        )
+        return url if include_password else urls.mask_url_secrets(url, mask)
 
     def establish_connection(self) -> KombuTransport:
         if not self.database.in_app_transaction():
-            self.database.get_or_create_service(
-                RoutingTable
-            ).bindings()  # raises if the database is unreachable
+            # Any read will do: it raises if the database is unreachable.
+            self.database.get_or_create_service(RoutingTable).bindings()
         return self
 
     def close_connection(self, connection: Any) -> None:
         for channel in self.channels.copy():
             channel.close()
-        # a forked child must not change the poller that it shares with its parent
-        if self._pid == forks.reset_if_forked_and_get_pid():
+        # A forked child must not change the poller that it shares with its parent.
+        if self._database_pid == forks.reset_if_forked_and_get_pid():
             self.unregister_from_event_loop(connection, self._loop)
         self.doorbell.close()
 
     def create_channel(self, connection: Any) -> KombuChannel:
-        self.channels.append(channel := KombuChannel(self))
+        channel = KombuChannel(self)
+        self.channels.append(channel)
         return channel
 
     def close_channel(self, channel: KombuChannel) -> None:
         channel.close()
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
-        """Deliver one message. Raises TimeoutError."""
+        """Waits for one message and delivers it. Raises TimeoutError."""
         deadline = None if timeout is None else monotonic() + timeout
         while True:
             self._reset_doorbell_and_fetch()
@@ -134,8 +141,8 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         self._loop = loop
         loop.add_reader(self.doorbell.wakeup_socket(), self._on_readable)
-        # Make the loop call `_on_readable` once. `ring` does nothing if the doorbell has already
-        # rung, perhaps before it had the socket that the loop watches, so clear it first.
+        # Make the loop call `_on_readable` once. Clear the doorbell first, because `ring` does not
+        # write to the socket while an earlier ring is pending.
         self.doorbell.clear()
         self.doorbell.ring()
 
@@ -146,9 +153,10 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
 
     def _on_readable(self) -> None:
         self._reset_doorbell_and_fetch()
-        deadline_for_slice, drained = monotonic() + _TIME_SLICE_S, False
+        slice_deadline = monotonic() + _TIME_SLICE_S
+        drained = False
         try:
-            while not drained and monotonic() < deadline_for_slice:
+            while not drained and monotonic() < slice_deadline:
                 drained = not self._deliver_next()
         finally:
             if not drained:
@@ -159,25 +167,26 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
         priority; the other channels are served round-robin."""
         channels = self.channels.copy()
         for channel in channels:
-            if channel.consumes_control_commands and channel.deliver_next():
+            if channel.consumers.has_command_queue and channel.consumers.deliver_next():
                 return True
         for _ in channels:
-            self._next_channel += 1
-            if channels[self._next_channel % len(channels)].deliver_next():
+            self._round_robin_counter += 1
+            channel = channels[self._round_robin_counter % len(channels)]
+            if channel.consumers.deliver_next():
                 return True
         return False
 
     def _reset_doorbell_and_fetch(self) -> None:
         self.doorbell.clear()
         for channel in self.channels:
-            channel.start_fetching()
+            channel.consumers.start_fetching()
 
 
-def _take_url(client: Any) -> str:
-    """Returns the connection's URL.
+def _extract_url_and_hide_secret(client: Any) -> str:
+    """Returns the URL of kombu's connection `client`, which keeps it in `hostname`.
 
-    A URL that contains a secret is moved to `password`, the only field that Celery omits from
-    `inspect stats`. Clones of the connection read it from there.
+    If the URL contains a secret, this masks `hostname` and moves the full URL to `password`, the
+    only field that Celery omits from `inspect stats`. Clones of the connection read it from there.
     """
     # kombu splits a URL at ";" into failover URLs, which it keeps in `alt`.
     if client.alt and len(client.alt) > 1:
@@ -189,6 +198,6 @@ def _take_url(client: Any) -> str:
             "mqlite does not support broker_user, broker_password or broker_use_ssl; use the URL"
         )
     url = str(client.hostname or "")
-    if (masked_url := settings.mask_url_secrets(url)) != url:
+    if (masked_url := urls.mask_url_secrets(url)) != url:
         client.hostname, client.password = masked_url, url
     return url

@@ -1,7 +1,10 @@
-"""The Django app's configuration. It sets up locking on connections to the SQLite files that hold
-tasks, and makes `migrate` create mqlite's tables and queues.
+"""The Django app's configuration, which makes `migrate` create mqlite's tables and queues.
 
-A *backend* is an mqlite entry in the setting TASKS, and an *alias* is a key of DATABASES.
+It also configures connections to a SQLite file that holds tasks, so that their transactions take
+the write lock early. Otherwise SQLite would refuse a transaction's write whenever a worker had
+committed since the transaction's first read.
+
+A backend is an mqlite entry in the setting TASKS. Its `config.database` is an alias in DATABASES.
 """
 
 from __future__ import annotations
@@ -39,8 +42,8 @@ class MqliteConfig(AppConfig):  # type: ignore[misc]  # Django has no types
 
     def ready(self) -> None:
         connection_created.connect(_configure_connection)
-        # Record that Django's connections have mqlite's locking, even while none is open. Otherwise
-        # an idle worker would assume that the commits of web requests are made without it.
+        # Tell mqlite that this process has connections that lock early, even while none is open.
+        # This object stands in for the SQLAlchemy engine that the function expects.
         mark_engine_configured(self)
         # `pre_migrate` is needed because migrations and other apps' `post_migrate` receivers may
         # enqueue tasks. `post_migrate` is needed because Django's `flush` sends only that signal.
@@ -61,7 +64,8 @@ def _configure_existing_databases() -> None:
     A file that does not exist yet gets its absolute path at the first connection.
     """
     for backend in all_backends():
-        if (file := _sqlite_file_of(backend.config.database)) and file.exists():
+        file = _sqlite_file_of(backend.config.database)
+        if file and file.exists():
             for settings in connections.settings.values():
                 if settings["NAME"] and sqlite_path_of(settings).resolve() == file:
                     make_sqlite_name_absolute(settings)
@@ -72,18 +76,16 @@ def _configure_existing_databases() -> None:
 
 def _sqlite_file_of(alias: str) -> Path | None:
     """The resolved path of the database, if it is a SQLite file."""
-    if alias in connections and connections[alias].vendor == "sqlite":
-        connection = connections[alias]
-        return (
-            sqlite_path_of(connection.settings_dict).resolve()
-            if is_supported_database(connection)
-            else None
-        )
-    return None
+    if alias not in connections:
+        return None
+    connection = connections[alias]
+    if connection.vendor != "sqlite" or not is_supported_database(connection):
+        return None
+    return sqlite_path_of(connection.settings_dict).resolve()
 
 
 def _configure_connection(connection: Any, **_: Any) -> None:
-    """Sets up locking for a new connection to a SQLite file that holds tasks.
+    """Makes a new connection take the write lock early, if it is to a SQLite file that holds tasks.
 
     That includes other aliases for the same file, because the workers' commits affect them too.
     """
@@ -96,11 +98,12 @@ def _configure_connection(connection: Any, **_: Any) -> None:
             or _sqlite_file_of(backend.config.database) == file
         ):
             make_sqlite_name_absolute(connection.settings_dict)
-            thread_connections = partial(connections.all, initialized_only=True)
-            # The locking needs the file, whether a backend stores its tasks through this alias,
-            # and a function that lists the thread's connections.
-            aliases = AliasContext(file, bool(backends_stored_in(connection)), thread_connections)
-            configure_app_locking(connection, backend.config.sqlite_lock, aliases)
+            alias_context = AliasContext(
+                file=file,
+                is_queue_alias=bool(backends_stored_in(connection)),
+                list_thread_connections=partial(connections.all, initialized_only=True),
+            )
+            configure_app_locking(connection, backend.config.sqlite_lock, alias_context)
             return
 
 
@@ -110,14 +113,14 @@ def _migrate(using: str, **_: Any) -> None:
     for backend in backends_stored_in(connections[using]):
         # Opening creates or updates the tables and queues.
         backend.open().close()
-        settings = connections[using].settings_dict
-        file, test_database_name = _sqlite_file_of(using), settings["TEST"]["NAME"]
-        if (
-            file
-            and test_database_name
-            and file == sqlite_path_of({"NAME": test_database_name}).resolve()
-        ):
+        file = _sqlite_file_of(using)
+        if file and _is_test_database(file, connections[using].settings_dict):
             atexit.register(_remove_lock_files, file)
+
+
+def _is_test_database(file: Path, settings: dict[str, Any]) -> bool:
+    test_name = settings["TEST"]["NAME"]
+    return bool(test_name) and file == sqlite_path_of({"NAME": test_name}).resolve()
 
 
 def _remove_lock_files(database: Path) -> None:

@@ -1,6 +1,8 @@
 """A backend for Django's Tasks framework, which stores each task as a job in Django's own database.
 
-The job's `subject` is the task's import path, by which a worker finds the task.
+The application enqueues tasks and reads their results through Django's connection. A worker calls
+`open` to get its own connection, and finds each job's task by the import path in the job's
+`subject`.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from importlib import import_module
-from typing import Annotated, Any, Final, cast
+from typing import Any, Final
 
 import msgspec
 from django.apps import apps
@@ -29,53 +31,26 @@ from mqlite.integrations.django.compat import (
     signals,
     task_backends,
 )
+from mqlite.integrations.django.config import build_task_rules, parse_backend_options
+from mqlite.integrations.django.enqueue_checks import refuse_huge_arguments, require_importable
 from mqlite.integrations.django.results import TaskCall, TaskRecord
 from mqlite.integrations.django.task_class import DjangoTask
-from mqlite.receiver.options import ReceiverOptions, validate_receiver_options
 from mqlite.receiver.routes import Route
 from mqlite.requests.base import RequestGenerator
-from mqlite.requests.checks import to_positive_ms
-from mqlite.requests.queues import create_queue
-from mqlite.requests.settings import to_stored_settings as stored_settings
+from mqlite.requests.settings import to_stored_settings
 from mqlite.runtime.safe_logging import get_logger
-from mqlite.serialization.encoders import check_estimated_size, check_size
-from mqlite.stores.sqlite.transactions.django_setup import AtomicLock
 from mqlite.tasks import periodic
 from mqlite.tasks.connection import size_limits
 from mqlite.tasks.execution import (
-    DEFAULT_UNKNOWN_WAIT,
     QUEUE_SETTINGS,
     UnknownTasks,
     build_task_route,
 )
-from mqlite.tasks.retries import MAX_ATTEMPTS
 from mqlite.tasks.rules import TaskRules
-from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
 from mqlite.types.queues import QueueInfo
 
 _APP: Final = "mqlite.integrations.django"
-_SPARE_CRASHES: Final = 2
-"""By default, a task that does not set `retries` survives this many worker crashes."""
 _log: Final = get_logger("mqlite.receiver")
-
-
-class BackendOptions(msgspec.Struct, rename="upper", forbid_unknown_fields=True):
-    """The OPTIONS of the backend, whose keys are these names in upper case."""
-
-    database: str = "default"
-    """The alias in Django's DATABASES."""
-    schema: str = "public"
-    attempts: Annotated[int, msgspec.Meta(ge=1, le=MAX_ATTEMPTS)] = 1
-    retain: Any = "1d"
-    """How long a finished task's result is kept."""
-    unknown_wait: Any = DEFAULT_UNKNOWN_WAIT
-    """How long a task that this worker cannot import waits for a worker that can."""
-    queue: dict[str, Any] = {}
-    """The settings of each queue, as for `create_queue`."""
-    worker: dict[str, Any] = {}
-    """The `ReceiverOptions` of each queue's worker."""
-    sqlite_lock: AtomicLock = "first_query"
-    """When an `atomic` block takes the write lock of a SQLite file."""
 
 
 class MqliteBackend(BaseTaskBackend):
@@ -89,34 +64,22 @@ class MqliteBackend(BaseTaskBackend):
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
-        self._rules: dict[Any, TaskRules] = {}
-        """Each task's validated mqlite options, such as retries and timeouts, by its function."""
-        self._routes: dict[str, Route] = {}
-        """Each task's `Route`, which tells a worker how to run it, by the task's import path."""
-        setting_name = f"TASKS[{alias!r}]"
-        try:
-            self.config = msgspec.convert(self.options, BackendOptions)
-        except msgspec.ValidationError as error:
-            known = ", ".join(BackendOptions.__struct_fields__).upper()
-            raise ImproperlyConfigured(
-                f"OPTIONS of {setting_name}: {error}; known are {known}"
-            ) from None
-        try:
-            to_positive_ms(self.config.retain, "RETAIN")
-            self._unknown_tasks = UnknownTasks(self.config.unknown_wait, "UNKNOWN_WAIT")
-            # These two calls only validate the options: the request is built but never sent.
-            create_queue(alias, **self.config.queue)
-            validate_receiver_options(alias, cast(ReceiverOptions, self.config.worker))
-        except mqlite.InvalidArgument as error:
-            raise ImproperlyConfigured(f"OPTIONS of {setting_name}: {error}") from None
-        if {"batch", "type"} & self.config.worker.keys():
-            raise ImproperlyConfigured(f"WORKER of {setting_name} cannot have batch or type")
+        self.config = parse_backend_options(alias, self.options)
+        """The validated OPTIONS of this backend."""
+        self._validate_queues(params)
         self._queue_settings: Any = QUEUE_SETTINGS | self.config.queue
+        self._unknown_tasks = UnknownTasks(self.config.unknown_wait, "UNKNOWN_WAIT")
+        self._rules_by_function: dict[Any, TaskRules] = {}
+        self._routes_by_path: dict[str, Route] = {}
+
+    def _validate_queues(self, params: dict[str, Any]) -> None:
+        setting_name = f"TASKS[{self.alias!r}]"
         if not self.queues or isinstance(params.get("QUEUES"), str):
             raise ImproperlyConfigured(
                 f"QUEUES of {setting_name} must name the queues to create, in a list"
             )
-        if self.config.queue.get("max_delivery_count", self.config.attempts) < self.config.attempts:
+        attempts = self.config.attempts
+        if self.config.queue.get("max_delivery_count", attempts) < attempts:
             raise ImproperlyConfigured(
                 f"max_delivery_count of {setting_name} must be at least ATTEMPTS"
             )
@@ -129,40 +92,39 @@ class MqliteBackend(BaseTaskBackend):
         """Enqueues the task in Django's current transaction, if there is one: workers see the
         task after the commit, and never after a rollback. Raises TypeError or ValueError for
         arguments that are not JSON."""
-        new_job, call = self._prepare(task, args, kwargs)
-        with self._outbox() as outbox:
+        new_job, call = self._build_job(task, args, kwargs)
+        with self._open_outbox() as outbox:
             [job] = outbox.enqueue_batch([new_job])
         result = results.build_task_result(self.alias, job, TaskRecord(call))
         signals.task_enqueued.send(type(self), task_result=result)
         return result
 
-    def _prepare(
+    def _build_job(
         self, task: base.Task[..., Any], args: Any, kwargs: Any
     ) -> tuple[mqlite.OutJob, TaskCall]:
         """Validates a task and its arguments. Returns the job to enqueue, and the `TaskCall` that
         is encoded in the job's body."""
         self.validate_task(task)
-        if not _is_same_function(results.import_task(task.module_path).func, task.func):
-            raise mqlite.InvalidArgument(
-                f"{task.module_path} names another task, which a worker would run instead; give "
-                "each function its own name"
-            )
-        _refuse_oversized(args, kwargs)
-        due = task.run_after
+        require_importable(task)
+        refuse_huge_arguments(args, kwargs)
+        run_after = task.run_after
         call = TaskCall(
-            results.round_trip_json(args), results.round_trip_json(kwargs), int(task.priority), due
+            args=results.round_trip_json(args),
+            kwargs=results.round_trip_json(kwargs),
+            priority=int(task.priority),
+            run_after=run_after,
         )
-        aware_due = timezone.make_aware(due) if due and timezone.is_naive(due) else due
-        # The template holds the job's options, and `build_job` adds the body to make the job.
+        if run_after and timezone.is_naive(run_after):
+            run_after = timezone.make_aware(run_after)
         template = self._rules_of(task).build_job_template(
-            {"queue": task.queue_name, "priority": call.priority, "at": aware_due}
+            {"queue": task.queue_name, "priority": call.priority, "at": run_after}
         )
-        return template.build_job(msgspec.json.encode(call), call.args, call.kwargs), call
+        body = msgspec.json.encode(call)
+        return template.build_job(body, call.args, call.kwargs), call
 
     @contextmanager
-    def _outbox(self) -> Iterator[mqlite.Outbox]:
-        """Yields an `Outbox`, which enqueues jobs in a transaction of Django's connection. If a
-        table or queue is missing, the error gets a note that recommends `migrate`."""
+    def _open_outbox(self) -> Iterator[mqlite.Outbox]:
+        """Yields an `Outbox`, which enqueues jobs in a transaction of Django's connection."""
         with (
             database.add_migrate_hint_on_error(
                 self.config.database, mqlite.NotFound, mqlite.SchemaMismatch
@@ -176,10 +138,11 @@ class MqliteBackend(BaseTaskBackend):
         """Returns a task's result. Raises TaskResultDoesNotExist for an unknown id, and for a
         result that is no longer retained."""
         try:
-            stored = database.read_job(self.config.database, self.config.schema, str(result_id))
-            return results.build_task_result(
-                self.alias, stored[0], results.build_task_record(*stored)
+            job, message, attempts = database.read_job(
+                self.config.database, self.config.schema, str(result_id)
             )
+            record = results.build_task_record(job, message, attempts)
+            return results.build_task_result(self.alias, job, record)
         except (mqlite.NotFound, ImportError, msgspec.DecodeError) as error:
             raise exceptions.TaskResultDoesNotExist(result_id) from error
 
@@ -194,20 +157,19 @@ class MqliteBackend(BaseTaskBackend):
         config = self.config
         # Do not prefetch by default: short and long tasks share a queue, so a prefetched task could
         # wait behind a long one.
-        run_options: Any = {"prefetch": 0} | config.worker
-        # Inside `atomic`, `add_atomic_hint_on_error` adds advice to the error for a lock timeout.
+        worker_options: Any = {"prefetch": 0} | config.worker
         with database.add_atomic_hint_on_error(config.database), ExitStack() as on_failure:
             mq = mqlite.open(
                 database.mqlite_location_of(config.database, config.schema), **size_limits()
             )
             on_failure.callback(mq.close)
-            mq.workers = TaskWorkers(self._set_up_periodic_tasks)
+            mq.workers = TaskWorkers(self._sync_periodic_schedules)
             # Write only if something has changed. A running task may hold a SQLite file's write
             # lock for a long time, and a write would have to wait for it.
             for queue in self._outdated_queues(mq.list_queues()):
                 mq.create_queue(queue, **self._queue_settings)
             for queue in sorted(self.queues):
-                mq.workers.route(queue, self._route, uses_loop=False, **run_options)
+                mq.workers.route(queue, self._route_for, uses_loop=False, **worker_options)
             on_failure.pop_all()
         return mq
 
@@ -224,7 +186,7 @@ class MqliteBackend(BaseTaskBackend):
         current_settings = {
             each.name: msgspec.structs.asdict(each.config) for each in existing_queues
         }
-        wanted_settings = stored_settings(self._queue_settings).items()
+        wanted_settings = to_stored_settings(self._queue_settings).items()
         return [
             name
             for name in sorted(self.queues)
@@ -233,56 +195,41 @@ class MqliteBackend(BaseTaskBackend):
 
     def run_task(self, message: mqlite.Delivery) -> Any:
         """Runs the task that the message names. Use it as a queue's handler."""
-        return self._route(message).handler(message)
+        return self._route_for(message).handler(message)
 
     def _rules_of(self, task: base.Task[..., Any]) -> TaskRules:
-        """Returns a task's rules: its `task_options`, with the backend's OPTIONS as defaults."""
-        if task.func not in self._rules:
-            config, task_options = self.config, options.options_of(task.func)
-            merged: Any = {"retries": config.attempts - 1, "retain": config.retain, **task_options}
-            if "retries" not in task_options or "retry_initial_delay" in config.queue:
-                merged.setdefault("backoff", 0)  # the queue's retry policy decides
-            # Each attempt is one delivery. If the queue allows more than ATTEMPTS, the extra ones
-            # (`extra_attempts_after_crash`) are only for crashes. A task with its own `retries` gets no extras.
-            max_deliveries = config.queue.get(
-                "max_delivery_count", config.attempts + _SPARE_CRASHES
-            )
-            self._rules[task.func] = TaskRules(
-                task.module_path,
-                options.without_context_parameter(task.func, task.takes_context),
-                merged,
-                extra_attempts_after_crash=0
-                if "retries" in task_options
-                else max_deliveries - config.attempts,
-            )
-        return self._rules[task.func]
+        """Returns the rules for enqueueing and retrying a task."""
+        if task.func not in self._rules_by_function:
+            self._rules_by_function[task.func] = build_task_rules(task, self.config)
+        return self._rules_by_function[task.func]
 
-    def _route(self, message: BaseMessage) -> Route:
-        """Returns the route for a message's task, and imports the task at its first message."""
+    def _route_for(self, message: BaseMessage) -> Route:
+        """Returns the `Route` that tells a worker how to run the message's task. The task is
+        imported at its first message."""
         path = message.subject
-        if path not in self._routes:
+        if path not in self._routes_by_path:
             try:
                 rules = self._rules_of(results.import_task(path))
             except results.NotATask as error:
-                return Route(partial(_reject, str(error)))
+                return Route(partial(_reject_unknown_task, str(error)))
             except Exception as error:  # importing runs the project's code
                 return self._unknown_tasks.route(f"cannot import task {path[:255]!r}: {error}")
-            retry = rules.retry_policy
-            self._routes[path] = build_task_route(
-                rules,
-                partial(execution.run_task, self, retry),
-                decode_result=lambda job: msgspec.convert(job.result, TaskRecord).return_value,
-                # Only timeouts and crashes reach this callback; `execution.run_task` handles the
-                # task's own exceptions. `max_attempts_with_crashes` exceeds `attempts` if the task has extra
-                # attempts for crashes. `counts_as_crash` then counts a timeout as a crash, so it can use them.
-                failure_to_outcome=partial(
-                    retry.outcome_of_failure,
-                    counts_as_crash=retry.max_attempts_with_crashes > retry.max_attempts,
-                ),
-            )
-        return self._routes[path]
+            self._routes_by_path[path] = self._build_route(rules)
+        return self._routes_by_path[path]
 
-    def _set_up_periodic_tasks(self, _: object) -> RequestGenerator[None]:
+    def _build_route(self, rules: TaskRules) -> Route:
+        retry = rules.retry_policy
+        # A task may have extra attempts that only crashes can use. Let timeouts use them too.
+        has_extra_attempts = retry.max_attempts_with_crashes > retry.max_attempts
+        on_timeout_or_crash = partial(retry.outcome_of_failure, counts_as_crash=has_extra_attempts)
+        return build_task_route(
+            rules,
+            partial(execution.run_task, self, retry),  # handles the task's own exceptions
+            decode_result=lambda job: msgspec.convert(job.result, TaskRecord).return_value,
+            failure_to_outcome=on_timeout_or_crash,
+        )
+
+    def _sync_periodic_schedules(self, _: object) -> RequestGenerator[None]:
         """Yields the requests that make the stored schedules match this backend's periodic
         tasks."""
         _import_task_modules()
@@ -294,9 +241,9 @@ class MqliteBackend(BaseTaskBackend):
             for task in tasks
             if task.backend == self.alias
         }
-        yield from periodic.sync_schedules(schedules, self.queues, self._has_loaded)
+        yield from periodic.sync_schedules(schedules, self.queues, self._has_imported_task)
 
-    def _has_loaded(self, path: str) -> bool:
+    def _has_imported_task(self, path: str) -> bool:
         """Returns whether this process has imported a task of this backend with this path."""
         module, _, name = path.rpartition(".")
         task = getattr(sys.modules.get(module), name, None)
@@ -318,33 +265,7 @@ def backends_stored_in(connection: Any) -> list[MqliteBackend]:
     return backends if backends and database.is_supported_database(connection) else []
 
 
-def _refuse_oversized(args: Any, kwargs: Any) -> None:
-    """Rejects huge arguments before Django normalizes them, which takes many times the memory of
-    their JSON.
-
-    The size is only an estimate, because Django encodes some types differently. So the estimate is
-    allowed to reach twice the limit; the exact size is checked later.
-    """
-    check_estimated_size((args, kwargs), lambda: DEFAULT_MAX_MESSAGE_BYTES)
-    try:
-        size = len(msgspec.json.encode((args, kwargs)))
-    except (TypeError, ValueError, OverflowError):
-        return  # Django decides which types are accepted
-    if size > 2 * DEFAULT_MAX_MESSAGE_BYTES:
-        check_size(size, DEFAULT_MAX_MESSAGE_BYTES)
-
-
-def _is_same_function(imported: Any, enqueued: Any) -> bool:
-    """Returns whether two functions are the same, allowing for a module reload, which creates new
-    functions with equal code. Equal code is not enough for a closure, which may have captured
-    different values."""
-    imported_code, enqueued_code = (
-        getattr(each, "__code__", each) for each in (imported, enqueued)
-    )
-    return imported is enqueued or (imported_code == enqueued_code and not enqueued.__closure__)
-
-
-def _reject(problem: str, _: object) -> mqlite.Reject:
+def _reject_unknown_task(problem: str, _: object) -> mqlite.Reject:
     return mqlite.Reject("UnknownTask", problem)
 
 

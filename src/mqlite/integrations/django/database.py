@@ -1,6 +1,7 @@
 """Accesses mqlite's tables through Django's database connections.
 
-An `alias` is a key of Django's DATABASES setting.
+Using those connections lets the application enqueue tasks in its own transactions, and see them
+before it commits. An `alias` is a key of Django's DATABASES setting.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 from urllib.parse import quote, urlencode, urlsplit
 from urllib.request import url2pathname
 
@@ -44,9 +45,13 @@ T = TypeVar("T")
 _COUNT_MIGRATIONS: Final = Sql.no_lock("SELECT count(*) FROM mqlite_ledger")
 """`mqlite_ledger` has a row for each of mqlite's migrations that has been applied."""
 
-StoredJob = tuple[Job, MessageData | None, list[JobAttempt]]
-"""A job, its message if that still exists, and its attempts, which are read only if one of them
-might have failed."""
+
+class StoredJob(NamedTuple):
+    job: Job
+    message: MessageData | None
+    """The job's message, if that still exists."""
+    attempts: list[JobAttempt]
+    """The job's attempts. They are read only if one of them might have failed."""
 
 
 def is_supported_database(connection: Any) -> bool:
@@ -54,7 +59,7 @@ def is_supported_database(connection: Any) -> bool:
     return bool(is_sqlite_file or connection.vendor == "postgresql")
 
 
-def _connection(alias: str) -> Any:
+def _supported_connection(alias: str) -> Any:
     if alias not in connections or not is_supported_database(connections[alias]):
         raise ImproperlyConfigured(
             f"mqlite keeps tasks in DATABASES[{alias!r}], which must be PostgreSQL or a SQLite file;"
@@ -63,7 +68,7 @@ def _connection(alias: str) -> Any:
     return connections[alias]
 
 
-def _check_driver(connection: Any) -> None:
+def _refuse_psycopg2(connection: Any) -> None:
     if connection.Database.__name__ == "psycopg2":
         raise ImproperlyConfigured(
             "mqlite needs psycopg 3, and this project uses psycopg2. Install the postgres extra:"
@@ -83,19 +88,21 @@ def make_sqlite_name_absolute(settings: dict[str, Any]) -> None:
     Django reconnects after each request and task, so after a `chdir` a relative NAME would no
     longer refer to the file that holds the tasks.
     """
-    name, file = str(settings["NAME"]), sqlite_path_of(settings)
+    name = str(settings["NAME"])
+    file = sqlite_path_of(settings)
     if name and not file.is_absolute():
-        file, query = file.absolute(), urlsplit(name).query
+        file = file.absolute()
+        query = urlsplit(name).query
         settings["NAME"] = f"{file.as_uri()}?{query}" if name.startswith("file:") else str(file)
 
 
 def mqlite_location_of(alias: str, schema: str) -> str:
     """Returns the location of this database for `mqlite.open`. It might contain a password."""
-    connection = _connection(alias)
+    connection = _supported_connection(alias)
     if connection.vendor == "sqlite":
         make_sqlite_name_absolute(connection.settings_dict)
         return str(connection.settings_dict["NAME"])
-    _check_driver(connection)
+    _refuse_psycopg2(connection)
     with factory.explain_missing_postgres_extra():
         from psycopg import pq
 
@@ -114,7 +121,7 @@ def mqlite_location_of(alias: str, schema: str) -> str:
 @contextmanager
 def ensure_transaction(alias: str) -> Generator[Any]:
     """Yields the connection, in its open transaction or else in a new one for the block."""
-    connection = _connection(alias)
+    connection = _supported_connection(alias)
     connection.validate_no_broken_transaction()
     autocommit = connection.get_autocommit()
     # On SQLite, another connection of this thread might hold the write lock although it has only
@@ -134,7 +141,7 @@ def _read_committed(connection: Any) -> Generator[None]:
     if connection.vendor != "postgresql":
         yield
         return
-    _check_driver(connection)
+    _refuse_psycopg2(connection)
     with factory.explain_missing_postgres_extra():
         from psycopg import Error, IsolationLevel
 
@@ -150,10 +157,10 @@ def _read_committed(connection: Any) -> Generator[None]:
 
 
 @contextmanager
-def _for_reading(alias: str) -> Generator[Any]:
+def _connection_for_reading(alias: str) -> Generator[Any]:
     """Yields a connection that sees both this thread's uncommitted tasks and the workers'
     commits."""
-    connection = _connection(alias)
+    connection = _supported_connection(alias)
     if connection.vendor != "sqlite":
         with ensure_transaction(alias):
             yield connection
@@ -164,7 +171,8 @@ def _for_reading(alias: str) -> Generator[Any]:
         # The open transaction has written nothing, so it has no uncommitted tasks to show. Use a
         # separate connection: a read in that transaction would take the write lock, and block the
         # workers.
-        file = SqliteLocation(main_database_path(strip_tracing_proxies(connection.connection)))
+        raw_connection = strip_tracing_proxies(connection.connection)
+        file = SqliteLocation(main_database_path(raw_connection))
         with delay_forks(), closing(open_reader(file)) as reader:
             yield reader
     else:
@@ -207,32 +215,25 @@ def add_atomic_hint_on_error(alias: str) -> Generator[None]:
 
 
 def read_job(alias: str, schema: str, job_id: str) -> StoredJob:
-    """Reads a job. Raises NotFound, also for an invalid id.
-
-    It uses Django's connection, so the application sees its own uncommitted tasks, and a web
-    process need not call `mqlite.open`.
-    """
+    """Reads a job. Raises NotFound, also for an invalid id."""
     try:
         check_name(job_id, "id")
     except InvalidArgument as error:
         raise NotFound(str(error)) from None
     with add_migrate_hint_on_error(alias, SchemaMismatch):
-        return _read(alias, schema, _read_job(job_id))
+        return _run_read(alias, schema, _read_job(job_id))
 
 
 def read_queues(alias: str, schema: str) -> list[QueueInfo]:
     """Lists the queues without writing. Raises SchemaMismatch if the tables are missing or out of
     date."""
-    return _read(alias, schema, _read_queues())
+    return _run_read(alias, schema, _read_queues())
 
 
-def _read(alias: str, schema: str, read: Operation[T]) -> T:
-    """Runs an operation on Django's connection, and returns its result.
-
-    The `@operation` functions are generators that yield SQL statements and receive their rows. One
-    operation runs another with `yield from other().start()`.
-    """
-    with _for_reading(alias) as connection:
+def _run_read(alias: str, schema: str, read: Operation[T]) -> T:
+    """Runs one of the `@operation` generators below on Django's connection: executes the SQL
+    statements that it yields, sends it their rows, and returns its result."""
+    with _connection_for_reading(alias) as connection:
         joined_transaction = factory.join_transaction(connection, SystemClock(), schema)
         assert not isinstance(joined_transaction, AsyncJoinedTransaction)
         return joined_transaction.run(read)
@@ -250,19 +251,18 @@ def _read_queues() -> OperationSteps[list[QueueInfo]]:
 def _read_job(job_id: str) -> OperationSteps[StoredJob]:
     job = yield from job_tracking.get_job(job_id).create_steps()
     may_have_failed = job.attempts > 1 or job.error
-    # The job is identified by its id, so the queue name ("") and sequence number (0) are unset.
-    attempts = (
-        (yield from timeline.attempts(job_id, "", 0).create_steps()) if may_have_failed else []
-    )
+    attempts: list[JobAttempt] = []
+    if may_have_failed:
+        attempts = yield from timeline.attempts(job_id, queue_name="", seq=0).create_steps()
     if job.state in ("completed", "canceled"):
-        return job, None, attempts
-    # Read one message, starting at the job's sequence number; an empty `PeekCriteria` matches any. If the
-    # job's message is gone, this may be a later one, so compare the job id.
-    for message in (
-        yield from browse.look(job.queue, browse.PeekCriteria(), job.seq_number, 1).create_steps()
-    ):
-        if message.job_id == job_id:
-            return job, message, attempts
+        return StoredJob(job, message=None, attempts=attempts)
+    any_message = browse.PeekCriteria()
+    peek = browse.look(job.queue, any_message, from_seq=job.seq_number, limit=1)
+    messages = yield from peek.create_steps()
+    # If the job's message is gone, the peek may return a later one.
+    if messages and messages[0].job_id == job_id:
+        return StoredJob(job, messages[0], attempts)
     # The message is gone: its dead letter was purged or, on PostgreSQL, the job has finished since
     # it was read. So read the job again.
-    return (yield from job_tracking.get_job(job_id).create_steps()), None, attempts
+    job = yield from job_tracking.get_job(job_id).create_steps()
+    return StoredJob(job, message=None, attempts=attempts)

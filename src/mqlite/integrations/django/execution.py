@@ -1,4 +1,8 @@
-"""Runs one attempt of a Django task, and sends Django's task signals."""
+"""Runs one attempt of a Django task in an mqlite worker.
+
+The worker passes the job's message to `run_task`. That calls the task, settles the message (marks
+it as completed, to be retried or failed), and sends Django's `task_started` and `task_finished`.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ from mqlite.integrations.django.results import TaskAttempt, TaskRecord
 from mqlite.integrations.django.task_class import DjangoTask
 from mqlite.receiver.execution.results import encode_result
 from mqlite.receiver.outcomes import InvalidPayload
-from mqlite.requests.jobs import report_progress
+from mqlite.requests.jobs import report_progress as build_progress_request
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.tasks.resumable import is_only_parked
 from mqlite.tasks.retries import RetryPolicy, error_type_and_text
@@ -34,7 +38,7 @@ def run_task(backend: Any, retry: RetryPolicy, message: mqlite.Delivery) -> None
     close_old_connections()
     _ProgressAfterCommit(backend.config.database, message).install(mqlite.current_task())
     try:
-        _Execution(backend, retry, message).run()
+        _AttemptRunner(backend, retry, message).run()
     finally:
         close_old_connections()
 
@@ -56,33 +60,37 @@ class _ProgressAfterCommit:
         if not database.may_hold_sqlite_write_lock(self._alias):
             message.report_progress(progress, note)
             return
-        # Only validate the arguments: unlike the method above, this function sends nothing.
-        report_progress(message.queue, *message.lease, progress, note)
+        # Building the request validates the arguments now; it is not sent.
+        build_progress_request(message.queue, *message.lease, progress, note)
         if message.lost:
             raise mqlite.LockLost("the task was canceled, has timed out, or has lost its lease")
         self._latest_report = progress, note
         connection = connections[self._alias]
-        # Register `_store` only once per transaction.
-        if all(callback != self._store for _, callback, _ in connection.run_on_commit):
-            connection.on_commit(self._store)
+        # Register the callback only once per transaction.
+        if all(
+            callback != self._store_latest_report for _, callback, _ in connection.run_on_commit
+        ):
+            connection.on_commit(self._store_latest_report)
 
-    def _store(self) -> None:
+    def _store_latest_report(self) -> None:
         # The task's transaction has committed, so a failed report must not fail the task.
         with suppress(mqlite.LockLost, mqlite.Unavailable):
             self._message.report_progress(*self._latest_report)
 
 
-class _Execution:
-    """One attempt. It settles the message itself, so that `task_finished` is sent only after the
-    outcome is committed."""
+class _AttemptRunner:
+    """Runs one attempt. It settles the message itself instead of leaving that to the worker, so
+    that `task_finished` is sent only after the outcome is committed."""
 
     def __init__(self, backend: Any, retry: RetryPolicy, message: mqlite.Delivery) -> None:
         self._backend = backend
-        self._retry = retry
+        self._retry_policy = retry
         self._message = message
-        self._attempt = TaskAttempt(f"{socket.gethostname()}:{os.getpid()}", message.mq.clock.now())
+        attempt = TaskAttempt(
+            worker=f"{socket.gethostname()}:{os.getpid()}", started_at_ms=message.mq.clock.now()
+        )
         self._job = mqlite.Job(
-            # a message from a plain schedule has no job id
+            # A schedule can send a message without creating a job, and then there is no job id.
             id=message.job_id or str(message.seq_number),
             queue=message.queue,
             seq_number=message.seq_number,
@@ -90,51 +98,45 @@ class _Execution:
             subject=message.subject,
             attempts=message.delivery_count,
             enqueued_at_ms=message.enqueued_at_ms,
-            # We keep the attempt's worker and start time in the job's progress note, from which
-            # `results.build_task_result` reads them.
-            note=msgspec.json.encode(self._attempt).decode(),
+            # A job has no fields for the worker and start time, so its free-text note holds them.
+            note=msgspec.json.encode(attempt).decode(),
         )
         self._record = TaskRecord()
+        """Collects the task's arguments, errors and return value for Django's `TaskResult`."""
 
     def run(self) -> None:
-        """Calls the task, and settles its message unless the task snoozes or parks.
+        """Calls the task and settles its message.
 
-        A task *parks* when it gives up its worker to wait for a time, a signal or child jobs. It
-        does so by raising an internal exception, and is run again later.
+        If the task snoozes or parks, the worker handles the message instead. A task *parks* when it
+        gives up its worker to wait, as in `current_task().sleep`: that call raises an internal
+        exception, and the task is run again later.
         """
-        task_result, pid, mqlite_context = self._start(), os.getpid(), mqlite.current_task()
-        context_args = (
-            [base.TaskContext(task_result=task_result)] if task_result.task.takes_context else []
-        )
+        task_result = self._start()
+        worker_pid = os.getpid()
+        mqlite_context = mqlite.current_task()
+        task = task_result.task
+        context_args = [base.TaskContext(task_result=task_result)] if task.takes_context else []
         try:
-            task_return_value = _original_call_method(task_result.task)(
-                *context_args, *task_result.args, **task_result.kwargs
-            )
+            call_task = _original_call_method(task)
+            return_value = call_task(*context_args, *task_result.args, **task_result.kwargs)
             if mqlite_context._park_request:  # the task caught the exception that parks it
                 return
-            self._record.return_value = results.round_trip_json(task_return_value)
+            self._record.return_value = results.round_trip_json(return_value)
             encoded_result = encode_result(self._message, self._record.for_storage())
         except mqlite.Snooze:
             raise
         except BaseException as error:  # a task that calls sys.exit must not end the worker
-            # Record no failure in a process that the task has forked, or if the task is only
-            # parking.
-            if os.getpid() != pid or (mqlite_context._park_request and is_only_parked(error)):
+            is_forked_child = os.getpid() != worker_pid
+            is_parking = mqlite_context._park_request and is_only_parked(error)
+            if is_forked_child or is_parking:
                 raise
-            # If a timed-out wait, a signal or failed child jobs caused the error, mark them, so
-            # that a retry of the job or a new signal can replace them.
-            mqlite_context._mark_records_that_caused(error)
-            # A step is a call whose result is saved for later attempts. If that result could not be
-            # stored, a retry would fail too, so `_rejection_for_unstorable_result` returns a `Reject` to prevent it.
-            raise self._fail(
-                mqlite_context._rejection_for_unstorable_result(error) or error
-            ) from error
-        if os.getpid() == pid:  # if the task forked, only the original process settles
+            raise self._handle_task_error(mqlite_context, error) from error
+        if os.getpid() == worker_pid:  # if the task forked, only the original process settles
             self._message.complete(result=encoded_result)
-            self._finish("completed")
+            self._send_task_finished("completed")
 
     def _start(self) -> base.TaskResult[Any]:
-        """Reads the call and the errors of earlier attempts, sends `task_started`, and returns
+        """Reads the arguments and the errors of earlier attempts, sends `task_started`, and returns
         Django's result object for the running task."""
         message = self._message
         if message.delivery_count > 1:
@@ -152,35 +154,47 @@ class _Execution:
         signals.task_started.send_robust(type(self._backend), task_result=task_result)
         return task_result
 
-    def _fail(self, error: BaseException) -> mqlite.Outcome:
-        """Settles a failed attempt, and returns its outcome: `Abandon` retries the task, and
-        `Reject` fails it permanently.
+    def _handle_task_error(
+        self, mqlite_context: mqlite.TaskContext, error: BaseException
+    ) -> mqlite.Outcome:
+        """Settles the attempt as failed, and returns the outcome to raise to the worker.
 
         Call this inside the `except` block, because mqlite's attempt history and Django's logging
         read the current exception.
         """
+        # A job saves the results of its waits, and later attempts replay them. Flag those that
+        # caused this error, such as a timed-out wait, so that retrying the job can replace them.
+        mqlite_context._mark_records_that_caused(error)
+        # If the result of a `current_task().step` could not be saved, a retry would fail too.
+        rejection = mqlite_context._rejection_for_unstorable_result(error)
+        return self._retry_or_reject(rejection or error)
+
+    def _retry_or_reject(self, error: BaseException) -> mqlite.Outcome:
+        """Settles the message, and returns how: `Abandon` retries the task, and `Reject` fails it
+        permanently."""
         message = self._message
         outcome: mqlite.Abandon | mqlite.Reject
         if isinstance(error, mqlite.Reject):
             outcome = mqlite.Reject(error.reason, error.description)
         elif isinstance(error, mqlite.Abandon):
-            outcome = self._retry.outcome_of_requested_retry(message, error)
+            outcome = self._retry_policy.outcome_of_requested_retry(message, error)
         else:
-            outcome = self._retry.outcome_of_failure(message, error)
+            outcome = self._retry_policy.outcome_of_failure(message, error)
         if isinstance(outcome, mqlite.Abandon):
             text = "%s failed, and is retried (job %s)"
             _log.warning(text, message.subject, message.job_id, exc_info=error)
             message.abandon(outcome.delay, error=outcome.error)
             return outcome
         message.reject(outcome.reason, outcome.description)
-        self._record.errors.append(
-            results.format_error(error_type_and_text(error)[0], "".join(format_exception(error)))
-        )
-        self._finish("failed")
+        error_type, _ = error_type_and_text(error)
+        traceback_text = "".join(format_exception(error))
+        self._record.errors.append(results.format_error(error_type, traceback_text))
+        self._send_task_finished("failed")
         return outcome
 
-    def _finish(self, state: JobState) -> None:
-        self._job.state, self._job.finished_at_ms = state, self._message.mq.clock.now()
+    def _send_task_finished(self, state: JobState) -> None:
+        self._job.finished_at_ms = self._message.mq.clock.now()
+        self._job.state = state
         task_result = results.build_task_result(self._backend.alias, self._job, self._record)
         signals.task_finished.send_robust(type(self._backend), task_result=task_result)
 

@@ -14,9 +14,9 @@ from mqlite.tasks.rules import TaskRules
 
 T = TypeVar("T")
 
-_ATTRIBUTE: Final = "_mqlite_options"
+_OPTIONS_ATTRIBUTE: Final = "_mqlite_options"
 periodic_task_paths: Final[dict[str, None]] = {}
-"""The paths of the periodic tasks that have been imported."""
+"""The dotted paths of the periodic tasks that have been imported. The dict is an ordered set."""
 
 
 def task_options(**options: Unpack[TaskBehavior]) -> Callable[[T], T]:
@@ -25,22 +25,25 @@ def task_options(**options: Unpack[TaskBehavior]) -> Callable[[T], T]:
     checks.check_known_keys(options, TaskBehavior, "option")
 
     def decorate(decorated: T) -> T:
+        # Above `@task`, this gets Django's task object, which keeps the function in `func`.
         function: Any = (
             decorated if inspect.isfunction(decorated) else getattr(decorated, "func", decorated)
         )
         path = f"{function.__module__}.{function.__qualname__}"
-        takes_context = [each.name for each in parameters_of(function)][:1] == ["context"]
+        first_parameter = next((each.name for each in parameters_of(function)), None)
+        takes_context = first_parameter == "context"
         # Building the rules also validates the options.
-        if TaskRules(path, without_context_parameter(function, takes_context), options).cron:
+        rules = TaskRules(path, without_context_parameter(function, takes_context), options)
+        if rules.cron:
             periodic_task_paths[path] = None
-        setattr(function, _ATTRIBUTE, options)
+        setattr(function, _OPTIONS_ATTRIBUTE, options)
         return decorated
 
     return decorate
 
 
 def options_of(function: Callable[..., Any]) -> TaskBehavior:
-    options: TaskBehavior = getattr(function, _ATTRIBUTE, TaskBehavior())
+    options: TaskBehavior = getattr(function, _OPTIONS_ATTRIBUTE, TaskBehavior())
     return options
 
 

@@ -1,8 +1,9 @@
-"""Converts between jobs and Django's `TaskResult`.
+"""Builds Django's `TaskResult` from an mqlite job, and defines what a job stores for that.
 
-A job's subject is the task's path, its body is a `TaskCall`, and its note is the latest
-`TaskAttempt`. Its result is a `TaskRecord`, which repeats the call because the message is deleted
-when the job completes.
+- The job's `subject` is the task's import path.
+- The body of its message is a `TaskCall`, with the arguments.
+- Its `note`, a free-text field for progress reports, is the latest `TaskAttempt`.
+- Its `result`, once it has completed, is a `TaskRecord`, with the return value.
 """
 
 from __future__ import annotations
@@ -47,20 +48,19 @@ class TaskAttempt(msgspec.Struct):
 
 
 class TaskRecord(msgspec.Struct, omit_defaults=True):
-    """What Django's `TaskResult` shows of a job besides its state. A completed job stores it as its
-    result.
-
-    `for_storage` omits `errors`, so `build_task_record` reads them from the job's attempts unless the
-    stored record has some.
-    """
+    """The data that Django's `TaskResult` needs besides the job's own fields."""
 
     call: TaskCall = msgspec.field(default_factory=TaskCall)
+    """A copy of the message's body, because the message is deleted when the job completes."""
     errors: list[str] = []
     return_value: Any = None
 
     def for_storage(self) -> TaskRecord:
-        """Returns the record to store. The arguments are omitted if they would make the result too
-        large."""
+        """Returns the record to store as the job's `result`.
+
+        It omits the errors, which the job's attempt history already has. It also omits the call if
+        that would make the record too large.
+        """
         record = TaskRecord(self.call, return_value=self.return_value)
         if len(msgspec.json.encode(record)) <= DEFAULT_MAX_RESULT_BYTES:
             return record
@@ -101,7 +101,8 @@ def build_task_record(
 
 
 def attempt_errors(attempts: list[JobAttempt]) -> list[str]:
-    """Returns the error of each failed attempt since the last redrive.
+    """Returns the error of each failed attempt since the job was last redriven (requeued after
+    it had failed).
 
     A delivery that was rejected because no attempts were left does not count as an attempt.
     """
@@ -110,17 +111,22 @@ def attempt_errors(attempts: list[JobAttempt]) -> list[str]:
         (index for index, each in enumerate(attempts) if each.number == 1), default=0
     )
     return [
-        format_error(each.error_type, each.traceback or each.error)
-        if each.error_type
-        else each.error
+        _error_text_of(each)
         for each in attempts[latest_restart:]
         if each.outcome in ("failed", "rejected") and NO_ATTEMPTS_LEFT not in each.error
     ]
 
 
-def format_error(kind: str, traceback: str) -> str:
-    """Returns "module.ExceptionClass: traceback", the format that `_task_error` parses."""
-    return f"{kind if '.' in kind else f'builtins.{kind}'}: {traceback}"
+def _error_text_of(attempt: JobAttempt) -> str:
+    if not attempt.error_type:
+        return attempt.error
+    return format_error(attempt.error_type, attempt.traceback or attempt.error)
+
+
+def format_error(error_type: str, traceback: str) -> str:
+    """Returns "module.ExceptionClass: traceback", the format that `_parse_task_error` parses."""
+    class_path = error_type if "." in error_type else f"builtins.{error_type}"
+    return f"{class_path}: {traceback}"
 
 
 def import_task(path: str) -> base.Task[..., Any]:
@@ -134,36 +140,39 @@ def import_task(path: str) -> base.Task[..., Any]:
     return imported
 
 
-def build_task_result(backend: str, job: Job, record: TaskRecord) -> base.TaskResult[Any]:
+def build_task_result(backend_alias: str, job: Job, record: TaskRecord) -> base.TaskResult[Any]:
     """Builds Django's result object for a job. Raises ImportError or msgspec.DecodeError."""
     call = record.call
-    attempt = _attempt_of(job)
-    started_at = _time(attempt.started_at_ms if attempt else 0)
+    attempt = _latest_attempt_of(job)
+    started_at = _to_datetime(attempt.started_at_ms if attempt else 0)
     # Django expects one worker id for each attempt, but the note has only the latest.
     workers = [_UNKNOWN_WORKER] * job.attempts
     if attempt:
-        workers[-1:] = [attempt.worker]
+        workers = [*workers[:-1], attempt.worker]
     result: base.TaskResult[Any] = base.TaskResult(
         task=import_task(job.subject).using(
-            backend=backend, queue_name=job.queue, priority=call.priority, run_after=call.run_after
+            backend=backend_alias,
+            queue_name=job.queue,
+            priority=call.priority,
+            run_after=call.run_after,
         ),
         id=job.id,
-        status=_status(job),
-        enqueued_at=_time(job.enqueued_at_ms),
+        status=_django_status(job),
+        enqueued_at=_to_datetime(job.enqueued_at_ms),
         started_at=started_at,
         last_attempted_at=started_at,
-        finished_at=_time(job.finished_at_ms),
+        finished_at=_to_datetime(job.finished_at_ms),
         args=call.args,
         kwargs=call.kwargs,
-        backend=backend,
-        errors=[*map(_task_error, record.errors)],
+        backend=backend_alias,
+        errors=[*map(_parse_task_error, record.errors)],
         worker_ids=workers,
     )
     object.__setattr__(result, "_return_value", record.return_value)  # as Django's backends do
     return result
 
 
-def _attempt_of(job: Job) -> TaskAttempt | None:
+def _latest_attempt_of(job: Job) -> TaskAttempt | None:
     """Reads the latest attempt from the job's note. Returns None before the first attempt, or if a
     progress report has replaced the note."""
     try:
@@ -172,7 +181,7 @@ def _attempt_of(job: Job) -> TaskAttempt | None:
         return None
 
 
-def _status(job: Job) -> base.TaskResultStatus:
+def _django_status(job: Job) -> base.TaskResultStatus:
     if job.finished:
         return base.TaskResultStatus("SUCCESSFUL" if job.state == "completed" else "FAILED")
     # A worker may have claimed the job without starting it; starting sets the note.
@@ -180,7 +189,7 @@ def _status(job: Job) -> base.TaskResultStatus:
     return base.TaskResultStatus("RUNNING" if started else "READY")
 
 
-def _task_error(text: str) -> base.TaskError:
+def _parse_task_error(text: str) -> base.TaskError:
     """Converts an error text. A failure without an exception from the task, such as a lost worker,
     is shown as JobFailed."""
     error_match = _EXCEPTION_PATH_AND_TRACE.fullmatch(text)
@@ -188,7 +197,7 @@ def _task_error(text: str) -> base.TaskError:
     return base.TaskError(exception_class_path=path, traceback=trace)
 
 
-def _time(ms: int) -> datetime | None:
+def _to_datetime(ms: int) -> datetime | None:
     """Converts epoch milliseconds according to Django's USE_TZ. 0 means that there is no time."""
     if not ms:
         return None

@@ -1,0 +1,243 @@
+"""The consuming side of a kombu channel.
+
+A `Fetcher` thread receives messages from the database into a buffer, and wakes Celery's thread.
+That thread calls `deliver_next` to pass each message to its consumer's callback. mqlite renews a
+message's lease until the channel settles the message: acknowledges it, rejects it, or returns it to
+its queue. To release a message is to return it without counting a delivery.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import count
+from typing import Any, Final, NamedTuple, Protocol
+
+from mqlite.api.messages import Message
+from mqlite.errors import NotFound
+from mqlite.integrations.celery import envelope, hooks
+from mqlite.integrations.celery.commands import CommandTracker
+from mqlite.integrations.celery.database import SharedDatabase
+from mqlite.integrations.celery.declarations import QueueDeclaration
+from mqlite.integrations.celery.doorbell import Doorbell
+from mqlite.integrations.celery.fetcher import Fetcher
+from mqlite.integrations.celery.leases import LeaseKeeper, Verdict
+from mqlite.integrations.celery.prefetch import PrefetchWindow
+from mqlite.integrations.celery.settings import TransportOptions
+from mqlite.types.limits import MAX_RECEIVE_BATCH
+from mqlite.types.messages import ReceiveMode
+
+_delivery_tags: Final = count(1)
+
+
+class ConsumerConnection(Protocol):
+    """What the consumers need of their connection, a `transport.KombuTransport`."""
+
+    options: TransportOptions
+    doorbell: Doorbell
+    """Ringing it wakes Celery's thread, which then calls `start_fetching` and `deliver_next`."""
+
+    @property
+    def database(self) -> SharedDatabase: ...
+
+
+class _Consumer(NamedTuple):
+    declaration: QueueDeclaration
+    callback: Callable[[Any], object]
+    no_ack: bool
+    """Whether each message counts as acknowledged as soon as it is delivered."""
+
+
+class ChannelConsumers:
+    """The consumers of one kombu channel, and the messages that the channel holds for them.
+
+    Queue names in this class are the names in the database.
+    """
+
+    def __init__(self, channel: Any, connection: ConsumerConnection) -> None:
+        self._channel = channel
+        self._connection = connection
+        self._by_consumer_tag: dict[str, _Consumer] = {}
+        self._by_queue: dict[str, _Consumer] = {}
+        self._window = PrefetchWindow()
+        """Buffers the fetched messages, and tracks delivered ones until they are settled."""
+        self._fetcher: Fetcher | None = None
+        self._fetch_error: Exception | None = None
+        """The error that ended the fetcher's thread, for `deliver_next` to raise."""
+        self._command_queue: str | None = None
+        """The queue from which this channel consumes remote-control commands, if it does."""
+
+    @property
+    def _leases(self) -> LeaseKeeper:
+        return self._connection.database.get_or_create_service(LeaseKeeper)
+
+    @property
+    def _commands(self) -> CommandTracker:
+        return self._connection.database.get_or_create_service(CommandTracker)
+
+    @property
+    def has_command_queue(self) -> bool:
+        return self._command_queue is not None
+
+    # Adding and removing consumers
+
+    def set_prefetch_limit(self, limit: int) -> None:
+        """Limits the number of delivered but unsettled messages; 0 means no limit."""
+        self._window.limit = limit
+        self._window.capacity_changed.set()
+        self._connection.doorbell.ring()
+
+    def set_command_queue(self, queue: str) -> None:
+        """Records that this queue carries remote-control commands, such as `revoke`."""
+        self._command_queue = queue
+        self._commands.track_queue(queue)
+
+    def add(
+        self,
+        consumer_tag: str,
+        declaration: QueueDeclaration,
+        callback: Callable[[Any], object],
+        *,
+        no_ack: bool,
+    ) -> None:
+        self._by_consumer_tag[consumer_tag] = _Consumer(declaration, callback, no_ack)
+        self._on_consumers_changed()
+
+    def consumer_tags(self) -> list[str]:
+        return list(self._by_consumer_tag)
+
+    def remove(self, consumer_tag: str) -> QueueDeclaration | None:
+        """Forgets a consumer, and returns its queue's declaration, or None for an unknown tag.
+
+        Unlike `clean_up_after_removal`, which must follow, this is safe in a forked child.
+        """
+        consumer = self._by_consumer_tag.pop(consumer_tag, None)
+        return None if consumer is None else consumer.declaration
+
+    def clean_up_after_removal(self, queue: str) -> None:
+        """Stops fetching from a removed consumer's queue, and releases all buffered messages."""
+        self._on_consumers_changed()
+        undelivered = self._window.remove_undelivered(len(self._window.undelivered))
+        self._leases.settle_now("release", undelivered)
+        if queue == self._command_queue:
+            self._command_queue = None
+            self._commands.forget_queue(queue)
+
+    def _on_consumers_changed(self) -> None:
+        if self._fetcher is not None:
+            self._fetcher.stop()
+            self._fetcher = None
+        self._by_queue = {each.declaration.name: each for each in self._by_consumer_tag.values()}
+        # Leave it to Celery's thread to start the new fetcher, so that several consecutive changes
+        # cause only one restart.
+        self._connection.doorbell.ring()
+
+    # Fetching and delivering
+
+    def start_fetching(self) -> None:
+        if self._fetcher is None and self._by_queue:
+            self._fetcher = Fetcher(
+                self._connection.database,
+                [consumer.declaration for consumer in self._by_queue.values()],
+                self._window,
+                on_fetched=self._on_fetched,
+                on_fatal_error=self._on_fetch_error,
+                strict_order=self._connection.options.strict_queue_order,
+            )
+
+    def _on_fetched(self, messages: list[Message]) -> None:
+        """Buffers a batch of messages from one queue. Runs in the fetcher's thread."""
+        self._leases.keep_renewing(messages)
+        # Before delivering tasks, let earlier commands such as a revoke take effect. That costs a
+        # read, so a busy worker skips it.
+        is_task = messages[0].subject != ""  # only a task has a subject: its name
+        is_busy = self._window.claim_ahead_count > 0
+        if is_task and not is_busy:
+            self._commands.wait_for_commands()
+        if messages[0].queue in self._by_queue:
+            self._window.undelivered.extend(messages)
+            self._connection.doorbell.ring()
+        else:  # the consumer was canceled during the receive
+            self._leases.settle_now("release", messages)
+
+    def _on_fetch_error(self, error: Exception) -> None:
+        self._fetch_error = error
+        self._connection.doorbell.ring()
+
+    def deliver_next(self) -> bool:
+        """Passes the next message to its consumer, and returns whether there was one. Raises the
+        error that ended the fetcher, if any."""
+        fetch_error = self._fetch_error
+        if fetch_error is not None:
+            self._fetch_error = self._fetcher = None
+            raise fetch_error
+        window = self._window
+        if not window.can_deliver:
+            return False
+        try:
+            message = window.undelivered.popleft()
+        except IndexError:  # the fetcher has just released the message
+            return False
+        consumer = self._by_queue.get(message.queue)
+        delivery_tag = next(_delivery_tags)
+        if consumer is None:
+            self._leases.settle_soon("release", [message])
+            return self.deliver_next()
+        window.unsettled[delivery_tag] = message
+        has_small_limit = 0 < window.limit <= MAX_RECEIVE_BATCH
+        if consumer.no_ack:
+            self.settle("complete", [delivery_tag], synchronously=False)
+        elif not has_small_limit:
+            # Under a large limit or none, the fetcher pauses when the buffer is full. This delivery
+            # has made room in the buffer.
+            window.wake_fetcher_if_needed()
+        consumer.callback(envelope.to_kombu(message, self._channel, delivery_tag))
+        if message.queue == self._command_queue:
+            self._commands.record_handled(message.queue, message.seq_number)
+        return True
+
+    def receive_one(self, queue: str, *, no_ack: bool) -> Any:
+        """Returns a kombu message straight from the database, or None if there is none."""
+        mode: ReceiveMode = "receive_and_delete" if no_ack else "peek_lock"
+        with suppress(NotFound):
+            for message in self._connection.database.mq.receive(queue, mode=mode):
+                delivery_tag = next(_delivery_tags)
+                if not no_ack:
+                    self._leases.keep_renewing([message])
+                    self._window.unsettled[delivery_tag] = message
+                return envelope.to_kombu(message, self._channel, delivery_tag)
+        return None
+
+    # Settling
+
+    def unsettled_tags(self) -> list[int]:
+        return [*self._window.unsettled.copy()]
+
+    def settle(self, verdict: Verdict, delivery_tags: list[int], *, synchronously: bool) -> None:
+        """Settles delivered messages. Unless `synchronously`, a background thread writes the
+        settlement to the database."""
+        window = self._window
+        messages = [
+            message for tag in delivery_tags if (message := window.unsettled.pop(tag, None))
+        ]
+        window.settled_count += len(messages)
+        window.wake_fetcher_if_needed()
+        if window.undelivered:
+            self._connection.doorbell.ring()
+        if synchronously:
+            self._leases.settle_now(verdict, messages)
+        else:
+            self._leases.settle_soon(verdict, messages)
+
+    def release_unless_running(self) -> None:
+        """Releases the delivered messages of a closing channel, except those of running tasks.
+
+        Those tasks continue while Celery reconnects, and later acknowledge their messages on the
+        closed channel. So they keep their leases.
+        """
+        is_running_by_tag = hooks.running_checks_by_delivery_tag(self._channel)
+        unsettled = self._window.unsettled.copy()
+        for tag in is_running_by_tag.keys() & unsettled.keys():
+            self._leases.keep_renewing_while(unsettled[tag], is_running_by_tag[tag])
+        idle_tags = [tag for tag in unsettled if tag not in is_running_by_tag]
+        self.settle("release", idle_tags, synchronously=True)

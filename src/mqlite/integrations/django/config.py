@@ -1,0 +1,99 @@
+"""The OPTIONS of an mqlite backend in Django's TASKS setting.
+
+This module validates them, and applies them as defaults to the retry rules of each task.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final, cast
+
+import msgspec
+from django.core.exceptions import ImproperlyConfigured
+
+import mqlite
+from mqlite.integrations.django.compat import (
+    base,
+)
+from mqlite.integrations.django.options import options_of, without_context_parameter
+from mqlite.receiver.options import ReceiverOptions, validate_receiver_options
+from mqlite.requests.checks import to_positive_ms
+from mqlite.requests.queues import create_queue
+from mqlite.stores.sqlite.transactions.django_setup import AtomicLock
+from mqlite.tasks.execution import (
+    DEFAULT_UNKNOWN_WAIT,
+    UnknownTasks,
+)
+from mqlite.tasks.retries import MAX_ATTEMPTS
+from mqlite.tasks.rules import TaskRules
+
+_DEFAULT_EXTRA_ATTEMPTS: Final = 2
+"""By default, a task that does not set `retries` survives this many worker crashes."""
+
+
+class BackendOptions(msgspec.Struct, rename="upper", forbid_unknown_fields=True):
+    """The OPTIONS of the backend, whose keys are these names in upper case."""
+
+    database: str = "default"
+    """The alias in Django's DATABASES."""
+    schema: str = "public"
+    """The PostgreSQL schema of mqlite's tables."""
+    attempts: Annotated[int, msgspec.Meta(ge=1, le=MAX_ATTEMPTS)] = 1
+    """How often a failing task is run, unless it sets its own `retries`."""
+    retain: Any = "1d"
+    """How long a finished task's result is kept."""
+    unknown_wait: Any = DEFAULT_UNKNOWN_WAIT
+    """How long a task that this worker cannot import waits for a worker that can."""
+    queue: dict[str, Any] = {}
+    """The settings of each queue, as for `create_queue`."""
+    worker: dict[str, Any] = {}
+    """The `ReceiverOptions` of each queue's worker."""
+    sqlite_lock: AtomicLock = "first_query"
+    """When an `atomic` block takes the write lock of a SQLite file."""
+
+
+def parse_backend_options(alias: str, raw_options: dict[str, Any]) -> BackendOptions:
+    """Validates the OPTIONS of `TASKS[alias]`. Raises ImproperlyConfigured."""
+    setting_name = f"TASKS[{alias!r}]"
+    try:
+        config = msgspec.convert(raw_options, BackendOptions)
+    except msgspec.ValidationError as error:
+        known = ", ".join(BackendOptions.__struct_fields__).upper()
+        raise ImproperlyConfigured(
+            f"OPTIONS of {setting_name}: {error}; known are {known}"
+        ) from None
+    try:
+        # These calls only validate. For example, `create_queue` builds a request that is not sent.
+        to_positive_ms(config.retain, "RETAIN")
+        UnknownTasks(config.unknown_wait, "UNKNOWN_WAIT")
+        create_queue(alias, **config.queue)
+        validate_receiver_options(alias, cast(ReceiverOptions, config.worker))
+    except mqlite.InvalidArgument as error:
+        raise ImproperlyConfigured(f"OPTIONS of {setting_name}: {error}") from None
+    if {"batch", "type"} & config.worker.keys():
+        raise ImproperlyConfigured(f"WORKER of {setting_name} cannot have batch or type")
+    return config
+
+
+def build_task_rules(task: base.Task[..., Any], config: BackendOptions) -> TaskRules:
+    """Combines the options of a task's `@task_options` decorator with the backend's defaults."""
+    own_options = options_of(task.func)
+    has_own_retries = "retries" in own_options
+    merged: Any = {"retries": config.attempts - 1, "retain": config.retain, **own_options}
+    # Only a task with its own `retries` gets the default backoff of mqlite's tasks, and only if the
+    # queue sets no retry delay. Otherwise a backoff of 0 leaves the delay to the queue.
+    if not has_own_retries or "retry_initial_delay" in config.queue:
+        merged.setdefault("backoff", 0)
+    return TaskRules(
+        task.module_path,
+        without_context_parameter(task.func, task.takes_context),
+        merged,
+        extra_attempts_after_crash=0 if has_own_retries else _extra_attempts_after_crash(config),
+    )
+
+
+def _extra_attempts_after_crash(config: BackendOptions) -> int:
+    """Returns how many attempts beyond ATTEMPTS a task gets if its workers crash. Each attempt is
+    one delivery, so these are the deliveries that the queue allows beyond ATTEMPTS."""
+    default_limit = config.attempts + _DEFAULT_EXTRA_ATTEMPTS
+    max_deliveries: int = config.queue.get("max_delivery_count", default_limit)
+    return max_deliveries - config.attempts

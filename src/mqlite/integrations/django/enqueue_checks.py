@@ -1,0 +1,49 @@
+"""The checks that mqlite's Django backend makes before it enqueues a task."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+import mqlite
+from mqlite.integrations.django import results
+from mqlite.integrations.django.compat import (
+    base,
+)
+from mqlite.serialization.encoders import check_estimated_size, check_size
+from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
+
+
+def require_importable(task: base.Task[..., Any]) -> None:
+    """Raises unless importing the task's path, as a worker will, gives this same task."""
+    if not _is_same_function(results.import_task(task.module_path).func, task.func):
+        raise mqlite.InvalidArgument(
+            f"{task.module_path} names another task, which a worker would run instead; give "
+            "each function its own name"
+        )
+
+
+def refuse_huge_arguments(args: Any, kwargs: Any) -> None:
+    """Rejects huge arguments before Django normalizes them, which takes many times the memory of
+    their JSON.
+
+    The size is only an estimate, because Django encodes some types differently. So the estimate is
+    allowed to reach twice the limit; the exact size is checked later.
+    """
+    check_estimated_size((args, kwargs), lambda: DEFAULT_MAX_MESSAGE_BYTES)
+    try:
+        size = len(msgspec.json.encode((args, kwargs)))
+    except (TypeError, ValueError, OverflowError):
+        return  # Django decides which types are accepted
+    if size > 2 * DEFAULT_MAX_MESSAGE_BYTES:
+        check_size(size, DEFAULT_MAX_MESSAGE_BYTES)
+
+
+def _is_same_function(imported: Any, enqueued: Any) -> bool:
+    """Returns whether two functions are the same, allowing for a module reload, which creates new
+    functions with equal code. Equal code is not enough for a closure, which may have captured
+    different values."""
+    imported_code = getattr(imported, "__code__", imported)
+    enqueued_code = getattr(enqueued, "__code__", enqueued)
+    return imported is enqueued or (imported_code == enqueued_code and not enqueued.__closure__)
