@@ -1,7 +1,7 @@
-"""The SQL that writes a message, its payload and its job in one round trip.
+"""Builds the statement that inserts a message, its payload and its job in one round trip.
 
-The engine requests such a write with an `InsertSingleMessage` step. The *catalogue version* is a counter that
-every change of a queue or topic increments.
+The statement runs outside a transaction, and relies on the cached settings of the queue. So it
+checks the catalog version itself: a counter that every change of a queue or topic increments.
 """
 
 from __future__ import annotations
@@ -14,12 +14,11 @@ from mqlite.engine.messages import send
 from mqlite.engine.steps import InsertSingleMessage
 from mqlite.types.messages import MESSAGE_TEXT_FIELDS
 
-_MESSAGE_COLUMNS: Final = f"{send.STATE_AND_TIME_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST}".split(
-    ", "
-)
+_MESSAGE_COLUMN_LIST: Final = f"{send.STATE_AND_TIME_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST}"
+_MESSAGE_COLUMNS: Final = _MESSAGE_COLUMN_LIST.split(", ")
 """The columns whose values are in `InsertSingleMessage.row`, in that order."""
 _LEADING_PARAMETERS: Final = [
-    "catalogue",
+    "catalog_version",
     "job_id",
     "job_subject",
     "job_retain_ms",
@@ -43,53 +42,70 @@ transaction that has inserted a job with the same id."""
 def build_parameters(
     step: InsertSingleMessage, catalog_version: int, queue_name: str
 ) -> tuple[Any, ...]:
-    """Returns the parameters for the statement that `build_sql` builds. `catalog_version` is the catalogue
-    version at which the queue was cached."""
-    job = step.job_id, step.job_subject, step.job_retain_ms, step.job_call_id
-    return catalog_version, *job, queue_name, *step.row
+    """Returns the parameters for the statement of `build_sql`. `catalog_version` is the version at
+    which the queue was cached."""
+    job_values = step.job_id, step.job_subject, step.job_retain_ms, step.job_call_id
+    return catalog_version, *job_values, queue_name, *step.row
+
+
+def _sql_type(parameter_name: str) -> str:
+    if parameter_name == "body":
+        return "bytea"
+    return "text" if parameter_name in _TEXT_PARAMETERS else "bigint"
+
+
+_PLACEHOLDERS: Final = {
+    name: f"${number}::{_sql_type(name)}"
+    for number, name in enumerate(_LEADING_PARAMETERS + _MESSAGE_COLUMNS, start=1)
+}
+"""The placeholder of each parameter, such as `$2::text` for "job_id"."""
+
+_INSERT_JOB: Final = f"""
+            INSERT INTO mqlite_jobs (
+                seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key,
+                concurrency, rate, per_ms, workflow, step, waiting_for, enqueued_at, retain_ms, call_id)
+            SELECT seq, job_id, queue_id, {_PLACEHOLDERS["queue_name"]}, {_PLACEHOLDERS["job_subject"]}, priority, '',
+                   '', 0, 0, 0, seq, 0, 0, enqueued_at, {_PLACEHOLDERS["job_retain_ms"]}, {_PLACEHOLDERS["job_call_id"]}
+              FROM message WHERE job_id <> ''"""
+"""Inserts the job of the new `message`, if it has one. The empty strings and zeros mean that the
+job has no unique key, no concurrency or rate limit, and no job to wait for. A job that stands alone
+has its own `seq` as its `workflow`."""
 
 
 @cache
 def build_sql(version_check: str, *, separate_payload: bool) -> str:
-    """Returns the SQL for an `InsertSingleMessage` outside any FIFO group. With `separate_payload`, the body and properties
-    go into a row of `mqlite_payloads`.
+    """Returns the statement that inserts a message which is in no FIFO group.
 
-    `version_check` is a query that finds a row only if the catalogue version is `$1`. The statement
-    returns the new sequence number. It writes and returns nothing if the version differs, or the
-    job's id is taken.
+    The statement returns the new sequence number. It writes and returns nothing if the job's id is
+    taken, or if the query `version_check` finds no row because the catalog version is not `$1`.
+    With `separate_payload`, the body and properties go into a row of `mqlite_payloads`.
     """
-    placeholders = {
-        name: f"${number}::{'bytea' if name == 'body' else 'text' if name in _TEXT_PARAMETERS else 'bigint'}"
-        for number, name in enumerate(_LEADING_PARAMETERS + _MESSAGE_COLUMNS, 1)
-    }
-    column_values = placeholders | {
-        "group_id": f"nullif({placeholders['group_id']}, '')",
+    # The first INSERT selects from this clause, which has one row if the send may go ahead.
+    from_checks = f"""
+        FROM ({version_check} LIMIT 1) AS same
+       WHERE {_SET_SHORT_LOCK_TIMEOUT} AND NOT EXISTS (SELECT FROM mqlite_jobs WHERE job_id = {_PLACEHOLDERS["job_id"]})
+    """
+    value_by_column = _PLACEHOLDERS | {
+        "group_id": f"nullif({_PLACEHOLDERS['group_id']}, '')",
         "payload_id": "NULL",
     }
-    from_clause = f"""
-        FROM ({version_check} LIMIT 1) AS same
-       WHERE {_SET_SHORT_LOCK_TIMEOUT} AND NOT EXISTS (SELECT FROM mqlite_jobs WHERE job_id = {placeholders["job_id"]})
-    """
-    payload_cte = ""
-    # Insert the payload first. The message then refers to it, and has an empty body itself.
     if separate_payload:
         payload_cte = f"""payload AS (
             INSERT INTO mqlite_payloads (body, properties)
-            SELECT {placeholders["body"]}, {placeholders["properties"]} {from_clause} RETURNING id),"""
-        from_clause = "FROM payload"
-        column_values |= {"payload_id": "id", "properties": "''", "body": "''"}
-    # `head` is 1: no earlier message blocks this one. The job gets no unique key and no limit.
+            SELECT {_PLACEHOLDERS["body"]}, {_PLACEHOLDERS["properties"]} {from_checks} RETURNING id),"""
+        message_source = "FROM payload"
+        # The message refers to the payload, and has no body or properties itself.
+        value_by_column |= {"payload_id": "id", "properties": "''", "body": "''"}
+    else:
+        payload_cte = ""
+        message_source = from_checks
+    message_values = ", ".join(value_by_column[name] for name in _MESSAGE_COLUMNS)
+    # `head` is 1, because no earlier message of a FIFO group blocks this one.
     return f"""
         WITH {payload_cte} message AS (
-            INSERT INTO mqlite_messages ({", ".join(_MESSAGE_COLUMNS)}, job_id, head)
-            SELECT {", ".join(column_values[name] for name in _MESSAGE_COLUMNS)}, {placeholders["job_id"]}, 1 {from_clause}
+            INSERT INTO mqlite_messages ({_MESSAGE_COLUMN_LIST}, job_id, head)
+            SELECT {message_values}, {_PLACEHOLDERS["job_id"]}, 1 {message_source}
             RETURNING seq, queue_id, priority, enqueued_at, job_id),
-        job AS (
-            INSERT INTO mqlite_jobs (
-                seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key,
-                concurrency, rate, per_ms, workflow, step, waiting_for, enqueued_at, retain_ms, call_id)
-            SELECT seq, job_id, queue_id, {placeholders["queue_name"]}, {placeholders["job_subject"]}, priority, '',
-                   '', 0, 0, 0, seq, 0, 0, enqueued_at, {placeholders["job_retain_ms"]}, {placeholders["job_call_id"]}
-              FROM message WHERE job_id <> '')
+        job AS ({_INSERT_JOB})
         SELECT seq FROM message
     """

@@ -1,10 +1,9 @@
 """Adapts an application's own PostgreSQL connection, so that mqlite can send in its transaction.
 
-In identifiers, "caller" means that application. We create our own cursors on its connection, so
-that our type adapters and row factories and the application's do not affect each other.
-
-The code that uses these cursors is synchronous. For an async connection, that code runs in a
-greenlet, and `await_from_greenlet` suspends the greenlet while the event loop awaits the driver's call.
+We create our own cursors on that connection, so that our type adapters and row factories and the
+application's do not affect each other. The code that uses these cursors is synchronous. For an
+async connection it runs in a greenlet, which `await_from_greenlet` suspends while the event loop
+awaits the driver's call.
 """
 
 from __future__ import annotations
@@ -41,82 +40,80 @@ _SUPPORTED_HINT: Final = (
 
 
 class ApplicationPostgresConnection(NamedTuple):
-    """An application's connection, as four functions that hide which driver it uses.
-
-    - `cursor` returns a new sync cursor.
-    - `check` raises InvalidArgument if there is no transaction, or TransactionClosed if the joined
-      one has ended.
-    - `get_setting` returns the value of a named setting, of those that the server reports to clients.
-    - `two_phase` returns whether the transaction is known to end with PREPARE TRANSACTION.
-    """
+    """An application's connection, as four functions that hide which driver it uses."""
 
     cursor: Callable[[], Any]
+    """Returns a new synchronous cursor, like the psycopg method of this name."""
     check_in_transaction: Callable[[], None]
+    """Raises InvalidArgument if there is no transaction, or TransactionClosed if the one that
+    mqlite has joined has ended."""
     get_setting: Callable[[str], str]
+    """Returns a setting that the server has reported to the client, such as `server_encoding`."""
     is_two_phase: Callable[[], bool]
+    """Returns whether the transaction is known to end with PREPARE TRANSACTION."""
 
 
 def adapt_connection(connection: Any) -> ApplicationPostgresConnection:
-    """Accept a psycopg or asyncpg connection, a SQLAlchemy `Connection` or `Session`, sync or
-    async, or a Django connection. Async calls wait through `await_from_greenlet`. Raises InvalidArgument for
-    anything else."""
-    wait: Callable[[Any], Any] = (
+    """Adapts a psycopg, asyncpg or Django connection, or a SQLAlchemy `Connection` or `Session`,
+    whether sync or async. Raises InvalidArgument for anything else."""
+    await_if_async: Callable[[Any], Any] = (
         await_from_greenlet if is_async(connection) else lambda result: result
     )
-    unwrapped = unwrap_connection(connection, wait)
-    if "asyncpg" in class_packages_of(unwrapped.driver_connection):
-        if (
-            unwrapped.transaction is not None
-            and not unwrapped.driver_connection.is_in_transaction()
-        ):
+    unwrapped = unwrap_connection(connection, await_if_async)
+    driver_connection = unwrapped.driver_connection
+    if "asyncpg" in class_packages_of(driver_connection):
+        if unwrapped.transaction is not None and not driver_connection.is_in_transaction():
             # SQLAlchemy sends BEGIN only with its first statement. Our statements bypass
             # SQLAlchemy, so run one through it to begin the transaction.
-            wait(unwrapped.orm_connection.exec_driver_sql("SELECT 1"))
+            await_if_async(unwrapped.orm_connection.exec_driver_sql("SELECT 1"))
         return _adapt_asyncpg(unwrapped)
-    if not isinstance(unwrapped.driver_connection, psycopg.Connection | psycopg.AsyncConnection):
-        raise unsupported_connection_error(unwrapped.driver_connection, _SUPPORTED_HINT)
+    if not isinstance(driver_connection, psycopg.Connection | psycopg.AsyncConnection):
+        raise unsupported_connection_error(driver_connection, _SUPPORTED_HINT)
     return _adapt_psycopg(unwrapped)
 
 
 def _adapt_asyncpg(unwrapped: UnwrappedConnection) -> ApplicationPostgresConnection:
     connection = unwrapped.driver_connection
 
-    def check() -> None:
+    def check_in_transaction() -> None:
         unwrapped.check_transaction_open()
         if not connection.is_in_transaction():
             raise no_transaction_error(unwrapped.orm_name or "asyncpg")
 
     return ApplicationPostgresConnection(
-        lambda: _AsyncpgCursor(connection),
-        check,
-        lambda name: getattr(connection.get_settings(), name),
+        cursor=lambda: _AsyncpgCursor(connection),
+        check_in_transaction=check_in_transaction,
+        get_setting=lambda name: getattr(connection.get_settings(), name),
         # Only SQLAlchemy's two-phase transactions have an `xid`.
-        lambda: hasattr(unwrapped.transaction, "xid"),
+        is_two_phase=lambda: hasattr(unwrapped.transaction, "xid"),
     )
 
 
 def _adapt_psycopg(unwrapped: UnwrappedConnection) -> ApplicationPostgresConnection:
     connection = unwrapped.driver_connection
 
-    def check() -> None:
+    def check_in_transaction() -> None:
         unwrapped.check_transaction_open()
         if connection.autocommit and connection.info.transaction_status == TransactionStatus.IDLE:
             raise no_transaction_error(unwrapped.orm_name or "psycopg")
         if connection.pgconn.pipeline_status != PipelineStatus.OFF:
             raise InvalidArgument("the connection is in pipeline mode; join it outside of that")
 
-    def cursor() -> _Cursor | _SyncCursorAdapter:
+    def new_cursor() -> _Cursor | _SyncCursorAdapter:
         if isinstance(connection, psycopg.Connection):
             return _Cursor(connection, row_factory=tuple_row)
         return _SyncCursorAdapter(_AsyncCursor(connection, row_factory=tuple_row))
 
-    def two_phase() -> bool:
+    def is_two_phase() -> bool:
         if unwrapped.transaction is not None:
             return hasattr(unwrapped.transaction, "xid")
         return bool(getattr(connection, "_tpc", None))  # psycopg has no public API for this
 
     return ApplicationPostgresConnection(
-        cursor, check, lambda name: connection.info.parameter_status(name) or "", two_phase
+        cursor=new_cursor,
+        check_in_transaction=check_in_transaction,
+        get_setting=lambda name: connection.info.parameter_status(name) or "",
+        is_two_phase=is_two_phase,
     )
 
 
@@ -180,7 +177,7 @@ class _AsyncpgCursor:
         self._rows: list[Row] = []
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> None:
-        self._rows = await_from_greenlet(self._fetch(_with_values(sql, parameters)))
+        self._rows = await_from_greenlet(self._fetch(_inline_parameters(sql, parameters)))
 
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
         for row in rows:
@@ -193,7 +190,7 @@ class _AsyncpgCursor:
         import asyncpg
 
         try:
-            # An unnamed statement stays out of the caller's cache of prepared statements.
+            # An unnamed statement stays out of the application's cache of prepared statements.
             statement = await self._connection.prepare(text, name="", record_class=asyncpg.Record)
             rows = await statement.fetch()
         except asyncpg.PostgresError as error:
@@ -201,7 +198,7 @@ class _AsyncpgCursor:
         return [tuple(map(_decimal_to_int, row)) for row in rows]
 
 
-def _with_values(sql: str, parameters: Sequence[Any]) -> str:
+def _inline_parameters(sql: str, parameters: Sequence[Any]) -> str:
     """Returns the statement with each `$n` replaced by the literal of its parameter."""
     values = [Literal(value).as_string(ADAPTERS) for value in parameters]
     return _PLACEHOLDER.sub(lambda match: values[int(match[1]) - 1], sql)

@@ -9,56 +9,75 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache
+from itertools import count
 from typing import Any, Final, NamedTuple
 
 _SQL_TYPES: Final = {int: "bigint", str: "text", bytes: "bytea"}
 _VALUES_OF_PLACEHOLDERS: Final = re.compile(r"\bVALUES \((\?(?:, \?)*)\)")
 
 
+class ColumnType(NamedTuple):
+    """How one column is sent."""
+
+    sql_type: str | None
+    """None if all values are NULL. Such a column needs no parameter."""
+    is_array: bool
+
+
+ColumnTypes = tuple[ColumnType, ...]
+
+_NULL_COLUMN: Final = ColumnType(sql_type=None, is_array=False)
+_CONSTANT_COLUMNS: Final = {
+    base: ColumnType(sql_type, is_array=False) for base, sql_type in _SQL_TYPES.items()
+}
+_ARRAY_COLUMNS: Final = {
+    base: ColumnType(sql_type, is_array=True) for base, sql_type in _SQL_TYPES.items()
+}
+
+
 class Columns(NamedTuple):
-    """Rows converted to the parameters of one statement.
+    """Rows converted to the parameters of one statement."""
 
-    `shape` determines the statement's SQL. It has a pair for each column: the SQL type ("" if all
-    values are NULL), and whether the column is sent as an array.
-    """
-
-    shape: tuple[tuple[str, bool], ...]
+    types: ColumnTypes
+    """The statement's SQL depends only on these, so it can be cached."""
     parameters: list[Any]
 
     @classmethod
     def from_rows(cls, rows: Sequence[Sequence[Any]]) -> Columns:
-        """Converts rows to columns. There must be at least one row.
-
-        A column of NULLs gets no parameter. If there are several rows and they are all equal, no
-        array shows how many there are, so the number of rows is added as the last parameter.
-        """
-        shape: list[tuple[str, bool]] = []
-        parameters: list[Any] = []
+        """Converts rows to columns. There must be at least one row."""
         if len(rows) == 1:
             [row] = rows
-            return cls(_shape_of(*map(type, row)), [each for each in row if each is not None])
+            non_null_values = [value for value in row if value is not None]
+            return cls(_single_row_types(*map(type, row)), non_null_values)
+        types: list[ColumnType] = []
+        parameters: list[Any] = []
         for column in zip(*rows, strict=True):
             first = column[0]
-            if column.count(first) == len(column):
-                if first is not None:
-                    parameters.append(first)
-                shape.append(("" if first is None else _SQL_TYPES[_base_type(column)], False))
-            else:
+            is_constant = column.count(first) == len(column)
+            if not is_constant:
                 parameters.append(format_array_literal(column))
-                shape.append((_SQL_TYPES[_base_type(column)], True))
-        if not any(is_array for _, is_array in shape):
+                types.append(_ARRAY_COLUMNS[_base_type(column)])
+            elif first is None:
+                types.append(_NULL_COLUMN)
+            else:
+                parameters.append(first)
+                types.append(_CONSTANT_COLUMNS[_base_type(column)])
+        if not any(column_type.is_array for column_type in types):
+            # All rows are equal, so no array shows how many there are.
             parameters.append(len(rows))
-        return cls(tuple(shape), parameters)
+        return cls(tuple(types), parameters)
 
 
 @cache
-def _shape_of(*types: type) -> tuple[tuple[str, bool], ...]:
-    """Returns the `Columns.shape` of a single row whose values have these types."""
-    names = (
-        next((_SQL_TYPES[base] for base in _SQL_TYPES if issubclass(value_type, base)), "")
-        for value_type in types
-    )
-    return tuple((name, False) for name in names)
+def _single_row_types(*value_types: type) -> ColumnTypes:
+    return tuple(map(_constant_column_type, value_types))
+
+
+def _constant_column_type(value_type: type) -> ColumnType:
+    for base, column_type in _CONSTANT_COLUMNS.items():
+        if issubclass(value_type, base):
+            return column_type
+    return _NULL_COLUMN
 
 
 def _base_type(column: Sequence[Any]) -> type:
@@ -68,18 +87,18 @@ def _base_type(column: Sequence[Any]) -> type:
     return next(kind for kind in _SQL_TYPES if isinstance(value, kind))
 
 
-def _array_formatter(write: Callable[[Any], str]) -> Callable[[Iterable[Any]], str]:
-    """Returns a function that formats a column as an array literal, using `write` for each
+def _array_formatter(format_value: Callable[[Any], str]) -> Callable[[Iterable[Any]], str]:
+    """Returns a function that formats a column as an array literal, using `format_value` for each
     value."""
 
-    def literal(column: Iterable[Any]) -> str:
-        values = ",".join(["NULL" if each is None else write(each) for each in column])
+    def format_column(column: Iterable[Any]) -> str:
+        values = ",".join(["NULL" if each is None else format_value(each) for each in column])
         return f"{{{values}}}"
 
-    return literal
+    return format_column
 
 
-def _text(value: str) -> str:
+def _quote_element(value: str) -> str:
     """Quotes a text as an element of an array literal."""
     if "\\" in value or '"' in value:
         value = value.replace("\\", "\\\\").replace('"', '\\"')
@@ -88,7 +107,7 @@ def _text(value: str) -> str:
 
 _ARRAY_FORMATTERS: Final = {
     int: _array_formatter("{:d}".format),
-    str: _array_formatter(_text),
+    str: _array_formatter(_quote_element),
     bytes: _array_formatter(lambda value: f'"\\\\x{value.hex()}"'),
 }
 
@@ -98,81 +117,95 @@ def format_array_literal(column: Sequence[Any]) -> str:
     return _ARRAY_FORMATTERS[_base_type(column)](column)
 
 
+class _ColumnSql(NamedTuple):
+    """The pieces of SQL through which a statement reads the parameters of `Columns`."""
+
+    expressions: list[str]
+    """Each column's value in the current row: a placeholder, NULL, or a column of `from_item`."""
+    from_item: str
+    """For the FROM clause: a table `v` with one row for each original row, numbered by `n`."""
+
+
+def _build_column_sql(
+    types: ColumnTypes, *, preceding_parameter_count: int = 0, array_name_prefix: str = ""
+) -> _ColumnSql:
+    parameter_numbers = count(preceding_parameter_count + 1)
+    expressions: list[str] = []
+    array_placeholder_by_name: dict[str, str] = {}
+    for index, (sql_type, is_array) in enumerate(types):
+        if sql_type is None:
+            expressions.append("NULL")
+        elif is_array:
+            name = f"c{index}"
+            array_placeholder_by_name[name] = f"${next(parameter_numbers)}::{sql_type}[]"
+            expressions.append(array_name_prefix + name)
+        else:
+            expressions.append(f"${next(parameter_numbers)}::{sql_type}")
+    if array_placeholder_by_name:
+        names = ", ".join(array_placeholder_by_name)
+        arrays = ", ".join(array_placeholder_by_name.values())
+        from_item = f"unnest({arrays}) WITH ORDINALITY AS v ({names}, n)"
+    else:  # the last parameter is the number of rows
+        from_item = f"generate_series(1, ${next(parameter_numbers)}::bigint) AS v (n)"
+    return _ColumnSql(expressions, from_item)
+
+
 @cache
 def build_insert_sql(
-    into: str,
-    values: str,
-    shape: tuple[tuple[str, bool], ...],
-    guard_subquery: str = "",
-    preceding_parameter_count: int = 0,
+    insert_prefix: str,
+    row_template: str,
+    types: ColumnTypes,
     *,
+    guard_subquery: str = "",
+    guard_parameter_count: int = 0,
     is_single_row: bool = False,
 ) -> str:
-    """Returns an INSERT ... SELECT for rows of this `Columns.shape`.
+    """Returns an INSERT ... SELECT that takes the parameters of `Columns` with these types.
 
-    - `into` is the statement up to and including VALUES.
-    - `values` is the template of one row, with a `?` for each column.
-    - `guard_subquery` is an optional subquery that acts as a guard: if it returns no row, nothing is
-      inserted.
-    - `preceding_parameter_count` is the number of parameters that precede those of the columns.
-    - `is_single_row` means that there is exactly one row. Without it, and if no column is an array, the
-      statement takes the number of rows as its last parameter.
+    `insert_prefix` is like "INSERT INTO t (a, b) VALUES", and `row_template` like "(?, ?)". If
+    `guard_subquery` is given and returns no row, nothing is inserted. Its parameters come first.
     """
-    # These are the parts of the template around its placeholders.
-    pieces = values.strip().removeprefix("(").removesuffix(")").split("?")
-    select_list, arrays, parameter_number = [pieces[0]], [], preceding_parameter_count
-    for index, ((sql_type, is_array), piece) in enumerate(zip(shape, pieces[1:], strict=True)):
-        parameter_number += bool(sql_type)  # a column of NULLs has no parameter
-        if is_array:
-            arrays.append((f"c{index}", f"${parameter_number}::{sql_type}[]"))
-            select_list += [f"c{index}", piece]
-        else:
-            select_list += [f"${parameter_number}::{sql_type}" if sql_type else "NULL", piece]
-    into = into.rstrip().removesuffix("VALUES")
+    column_sql = _build_column_sql(types, preceding_parameter_count=guard_parameter_count)
+    # Replace each `?` of the template with its column's expression.
+    select_list, *texts_after = row_template.strip().removeprefix("(").removesuffix(")").split("?")
+    for expression, text_after in zip(column_sql.expressions, texts_after, strict=True):
+        select_list += expression + text_after
+    insert_into = insert_prefix.rstrip().removesuffix("VALUES")
     if is_single_row:  # with the row count as a parameter, the server would replan every execution
-        return f"{into} SELECT {''.join(select_list)} {guard_subquery and f'FROM {guard_subquery}'}"
-    # Either form numbers the rows as `n`, so that they are inserted in their original order.
-    if arrays:
-        names, array_parameters = zip(*arrays, strict=True)
-        rows = f"unnest({', '.join(array_parameters)}) WITH ORDINALITY AS v ({', '.join(names)}, n)"
-    else:
-        rows = f"generate_series(1, ${parameter_number + 1}::bigint) AS v (n)"
-    return f"{into} SELECT {''.join(select_list)} FROM {guard_subquery and f'{guard_subquery}, '}{rows} ORDER BY n"
+        from_clause = f"FROM {guard_subquery}" if guard_subquery else ""
+        return f"{insert_into} SELECT {select_list} {from_clause}"
+    sources = [guard_subquery, column_sql.from_item] if guard_subquery else [column_sql.from_item]
+    return f"{insert_into} SELECT {select_list} FROM {', '.join(sources)} ORDER BY n"
 
 
 @cache
-def build_select_for_each_sql(sql: str, shape: tuple[tuple[str, bool], ...]) -> str:
-    """Rewrites a SELECT with numbered parameters to run once for each of several parameter sets.
+def build_select_for_each_sql(sql: str, types: ColumnTypes) -> str:
+    """Rewrites a SELECT with numbered parameters, so that it runs once for each row of `Columns`.
 
-    `shape` is the `Columns.shape` of the sets. At least two sets must differ, because the statement
-    needs an array to iterate over. Each result row starts with the number of its set, counted from
-    1.
+    At least one column must be an array. Each result row starts with the number of the row of
+    parameters that produced it, counted from 1.
     """
-    values, arrays, parameter_number = [], [], 0
-    for index, (sql_type, is_array) in enumerate(shape):
-        parameter_number += bool(sql_type)  # a column of NULLs has no parameter
-        if is_array:
-            arrays.append((f"c{index}", f"${parameter_number}::{sql_type}[]"))
-        values.append(
-            f"v.c{index}"
-            if is_array
-            else f"${parameter_number}::{sql_type}"
-            if sql_type
-            else "NULL"
-        )
-    names, array_parameters = zip(*arrays, strict=True)
-    select = re.sub(r"\$(\d+)", lambda match: values[int(match[1]) - 1], sql)
+    column_sql = _build_column_sql(types, array_name_prefix="v.")
+    select = re.sub(r"\$(\d+)", lambda match: column_sql.expressions[int(match[1]) - 1], sql)
     # OFFSET keeps the planner from flattening the subquery into a join, which would lose its order.
     return f"""
-        SELECT v.n, found.* FROM unnest({", ".join(array_parameters)}) WITH ORDINALITY AS v ({", ".join(names)}, n),
+        SELECT v.n, found.* FROM {column_sql.from_item},
                LATERAL ({select} OFFSET 0) AS found"""
 
 
+class InsertParts(NamedTuple):
+    """The parts of a single-row INSERT."""
+
+    before_values: str
+    placeholders: str
+    after_values: str
+    """For example, an ON CONFLICT clause."""
+
+
 @cache
-def split_insert(sql: str) -> tuple[str, str, str] | None:
-    """Splits a single-row INSERT into the text before VALUES, the placeholders, and the rest.
-    Returns None for any other statement."""
+def split_insert(sql: str) -> InsertParts | None:
+    """Splits an INSERT around its `VALUES (?, ...)`. Returns None for any other statement."""
     match = _VALUES_OF_PLACEHOLDERS.search(sql)
     if match is None:
         return None
-    return sql[: match.start()], match[1], sql[match.end() :]
+    return InsertParts(sql[: match.start()], match[1], sql[match.end() :])

@@ -1,4 +1,8 @@
-"""A PostgreSQL schema as the source or target of `mqlite copy`."""
+"""A PostgreSQL schema as the source or target of `mqlite copy`.
+
+`stores/copying.py` drives the copy. This module reads and writes the rows, and first makes sure
+that no other mqlite program is using the schema.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +19,10 @@ from mqlite.clock import SystemClock
 from mqlite.engine.migrations import UNFINISHED_COPY_TABLE, unfinished_copy_error
 from mqlite.engine.steps import Row
 from mqlite.errors import DatabaseLocked, InvalidArgument, SchemaMismatch
-from mqlite.stores.postgres import schema
-from mqlite.stores.postgres.connections import Connection, PostgresLocation, connect, parse_location
+from mqlite.stores.postgres.connections import Connection, connect
 from mqlite.stores.postgres.failures import raise_translated
+from mqlite.stores.postgres.location import PostgresLocation, parse_location
+from mqlite.stores.postgres.schema import migrating, vacuuming
 from mqlite.stores.postgres.statements import qualify_tables
 from mqlite.stores.postgres.translation import translate_statement
 
@@ -26,13 +31,13 @@ if TYPE_CHECKING:
     from mqlite.stores.copying import Rows
 
 _POSTGRES_TYPES: Final = {"INTEGER": "int8", "TEXT": "text", "BLOB": "bytea", "REAL": "float8"}
-_FETCH_ROWS: Final = 2_000
-_FETCH_BYTES: Final = 16 * 1024 * 1024
+_MAX_ROWS_PER_FETCH: Final = 2_000
+_MAX_BYTES_PER_FETCH: Final = 16 * 1024 * 1024
 _TIMEOUT_S: Final = 2.0
 """How long to wait for other programs to disconnect. The server still lists a connection for a
 moment after it was closed."""
-_POLL_S: Final = 0.05
-_LOCK_TIMEOUT_S: Final = 10
+_DISCONNECT_POLL_S: Final = 0.05
+_TABLE_LOCK_TIMEOUT_S: Final = 10
 """How long to wait for the locks on the source's tables."""
 _SELECT_OTHER_PROGRAMS: Final = """
     SELECT DISTINCT application_name FROM pg_stat_activity
@@ -48,12 +53,12 @@ _SELECT_TABLES: Final = """
 """
 """Selects all tables of the schema `$1`, and the tables of other schemas that belong neither to
 PostgreSQL nor to mqlite."""
-_SEQUENCE: Final = "pg_get_serial_sequence($1, $2)::regclass"
+_ID_SEQUENCE_SQL: Final = "pg_get_serial_sequence($1, $2)::regclass"
 """SQL: the sequence that numbers the column `$2` of the table `$1`."""
 
 
 class PostgresCopyDatabase:
-    """One side of a copy (a `copying.CopyDatabase`), on a connection that only the copy uses."""
+    """Implements `copying.CopyDatabase`, on a connection that only the copy uses."""
 
     def __init__(self, location: PostgresLocation, connection: Connection) -> None:
         self.name = str(location)
@@ -61,9 +66,8 @@ class PostgresCopyDatabase:
         self._connection = connection
 
     def execute(self, sql: str, parameters: Row = ()) -> list[Row]:
-        """Translates a statement from SQLite's dialect, runs it in this side's schema, and returns
-        its rows."""
-        cursor = self._connection.execute(self._qualified(translate_statement(sql)), parameters)
+        """Runs a statement that is written in SQLite's dialect, and returns its rows."""
+        cursor = self._connection.execute(self._translate(sql), parameters)
         return cursor.fetchall() if cursor.description else []
 
     def transaction(self) -> AbstractContextManager[object]:
@@ -72,21 +76,24 @@ class PostgresCopyDatabase:
     def stream_rows(self, table: CopiedTable, after: Row = ()) -> Rows:
         """Streams the rows through a server-side cursor, fetching fewer at a time if they are
         wide."""
+        widest_value_bytes = self._measure_widest_value(table)
+        rows_per_fetch = max(1, _MAX_BYTES_PER_FETCH // widest_value_bytes)
+        with self.transaction(), RawServerCursor(self._connection, table.name) as cursor:
+            cursor.itersize = min(_MAX_ROWS_PER_FETCH, rows_per_fetch)
+            cursor.execute(self._translate(table.select_after_sql(after)), after, binary=True)
+            yield from cursor
+
+    def _measure_widest_value(self, table: CopiedTable) -> int:
+        """Returns the bytes of the table's longest text or blob, and at least 1."""
         sized_columns = (name for name, type_ in table.columns.items() if type_ in ("TEXT", "BLOB"))
+        # The "1" gives `greatest` an argument even if the table has no such column.
         sizes = ", ".join(["1", *(f"octet_length({name})" for name in sized_columns)])
         [(widest_value_bytes,)] = self.execute(f"SELECT max(greatest({sizes})) FROM {table.name}")
-        with self.transaction(), RawServerCursor(self._connection, table.name) as cursor:
-            cursor.itersize = min(_FETCH_ROWS, max(1, _FETCH_BYTES // (widest_value_bytes or 1)))
-            cursor.execute(
-                self._qualified(translate_statement(table.select_after_sql(after))),
-                after,
-                binary=True,
-            )
-            yield from cursor
+        return widest_value_bytes or 1  # NULL for an empty table
 
     def insert(self, table: CopiedTable, rows: Sequence[Row]) -> None:
         columns = ", ".join(table.columns)
-        sql = self._qualified(f"COPY {table.name} ({columns}) FROM STDIN (FORMAT BINARY)")
+        sql = self._qualify_tables(f"COPY {table.name} ({columns}) FROM STDIN (FORMAT BINARY)")
         try:
             with self.transaction(), self._connection.cursor().copy(sql) as copy:
                 copy.set_types([_POSTGRES_TYPES[type_] for type_ in table.columns.values()])
@@ -107,21 +114,25 @@ class PostgresCopyDatabase:
 
     def last_assigned_id(self, table: CopiedTable) -> int:
         """Returns the highest id that the table has ever assigned."""
-        sql = f"SELECT coalesce(pg_sequence_last_value({_SEQUENCE}), 0)"
-        [(last,)] = self._connection.execute(sql, self._sequence_parameters(table)).fetchall()
-        return int(last)
+        sql = f"SELECT coalesce(pg_sequence_last_value({_ID_SEQUENCE_SQL}), 0)"
+        [(last_id,)] = self._connection.execute(sql, self._sequence_parameters(table)).fetchall()
+        return int(last_id)
 
-    def continue_ids_after(self, table: CopiedTable, last: int) -> None:
-        """Makes the table assign only ids above `last`."""
+    def continue_ids_after(self, table: CopiedTable, last_id: int) -> None:
+        """Makes the table assign only ids above `last_id`."""
         # A sequence cannot be set to 0. It is then set to 1, and marked as not yet used.
-        sql = f"SELECT setval({_SEQUENCE}, greatest($3, 1), $3 > 0)"
-        self._connection.execute(sql, (*self._sequence_parameters(table), last))
+        sql = f"SELECT setval({_ID_SEQUENCE_SQL}, greatest($3, 1), $3 > 0)"
+        self._connection.execute(sql, (*self._sequence_parameters(table), last_id))
 
-    def _qualified(self, sql: str) -> str:
+    def _translate(self, sqlite_sql: str) -> str:
+        return self._qualify_tables(translate_statement(sqlite_sql))
+
+    def _qualify_tables(self, sql: str) -> str:
         return qualify_tables(self._schema, sql)
 
     def _sequence_parameters(self, table: CopiedTable) -> Row:
-        return self._qualified(table.name), table.key_names[0]
+        """Returns the table and column for `_ID_SEQUENCE_SQL`."""
+        return self._qualify_tables(table.name), table.key_names[0]
 
 
 @contextmanager
@@ -129,14 +140,14 @@ def open_source(database: str) -> Iterator[PostgresCopyDatabase]:
     """Opens a schema as the source, once no other mqlite program has it open. Its tables are locked
     too, in case a writer was not recognized as such a program."""
     with _exclusive_connection(database) as (location, connection):
-        tables = schema.list_tables(connection, location)
+        tables = migrating.list_tables(connection, location)
         if not tables:
             raise SchemaMismatch(f"{location} holds no queue")
         if UNFINISHED_COPY_TABLE in tables:
             raise unfinished_copy_error(location)
         connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
         # The timeout is long enough for autovacuum, which yields its locks after a second.
-        connection.execute(f"SET LOCAL lock_timeout = '{_LOCK_TIMEOUT_S}s'")
+        connection.execute(f"SET LOCAL lock_timeout = '{_TABLE_LOCK_TIMEOUT_S}s'")
         table_list = qualify_tables(location.schema, ", ".join(tables))
         connection.execute(f"LOCK TABLE {table_list} IN EXCLUSIVE MODE")
         yield PostgresCopyDatabase(location, connection)
@@ -146,12 +157,12 @@ def open_source(database: str) -> Iterator[PostgresCopyDatabase]:
 def open_target(database: str) -> Iterator[PostgresCopyDatabase]:
     """Opens a schema as the target, creating it if needed."""
     with _exclusive_connection(database) as (location, connection):
-        schema.migrate(connection, location, SystemClock().now(), allow_unfinished_copy=True)
+        migrating.migrate(connection, location, SystemClock().now(), allow_unfinished_copy=True)
         yield PostgresCopyDatabase(location, connection)
         # The copy is complete even if the vacuum times out, or another role owns the tables.
         with suppress(psycopg.errors.InsufficientPrivilege, psycopg.errors.QueryCanceled):
             # This also collects statistics, without which the server plans for empty tables.
-            schema.vacuum(location, full=False)
+            vacuuming.vacuum(location, full=False)
 
 
 @contextmanager
@@ -163,15 +174,15 @@ def _exclusive_connection(database: str) -> Iterator[tuple[PostgresLocation, Con
     try:
         with connect(location) as connection:
             deadline = time.monotonic() + _TIMEOUT_S
-            while others := connection.execute(
+            while other_programs := connection.execute(
                 _SELECT_OTHER_PROGRAMS, (location.application_name_prefix,)
             ).fetchall():
                 if time.monotonic() > deadline:
                     raise DatabaseLocked(
                         f"{location} is in use: stop the brokers and programs that have it open"
-                        f" ({', '.join(name for (name,) in others)})"
+                        f" ({', '.join(name for (name,) in other_programs)})"
                     )
-                time.sleep(_POLL_S)
+                time.sleep(_DISCONNECT_POLL_S)
             yield location, connection
     except psycopg.Error as error:
         raise_translated(error)

@@ -13,13 +13,9 @@ from typing import Final
 import psycopg
 
 from mqlite.stores.postgres import failures
-from mqlite.stores.postgres.connections import (
-    Connection,
-    check_schema_name,
-    connect,
-    parse_location,
-)
-from mqlite.stores.postgres.schema import list_tables
+from mqlite.stores.postgres.connections import Connection, connect
+from mqlite.stores.postgres.location import check_schema_name, parse_location
+from mqlite.stores.postgres.schema.migrating import list_tables
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 
 _LAST_OLD_MIGRATION: Final = 12
@@ -37,20 +33,20 @@ def with_schema(url: str, schema: str) -> str:
     returned unchanged. Raises InvalidArgument, Unavailable.
     """
     check_schema_name(schema)
-    public = parse_location(url)
+    public_location = parse_location(url)
     url_with_schema = f"{url}{'&' if _has_query(url) else '?'}schema={schema}"
     try:
-        with connect(public, DEFAULT_LOCK_TIMEOUT_S) as connection:
-            if "mqlite_ledger" not in list_tables(
-                connection, public
-            ) or not _created_by_old_version(connection):
+        with connect(public_location, DEFAULT_LOCK_TIMEOUT_S) as connection:
+            public_has_queue = "mqlite_ledger" in list_tables(connection, public_location)
+            if not (public_has_queue and _created_by_old_version(connection)):
                 return url_with_schema
-            if not list_tables(connection, replace(public, schema=schema)):
+            if not list_tables(connection, replace(public_location, schema=schema)):
                 _log.warning(
                     "using the tables that an earlier version created in schema public, and not"
                     " schema %s; move them with `mqlite copy`, or put ?schema=%s in the URL to start"
                     " empty",
-                    *(schema, schema),
+                    schema,
+                    schema,
                 )
                 return url
             if connection.execute(_SELECT_MESSAGE).fetchall():
@@ -76,8 +72,8 @@ def _has_query(url: str) -> bool:
 def _created_by_old_version(connection: Connection) -> bool:
     """Whether version 0.2.0 or earlier created the tables in `public`.
 
-    A new schema gets all its migrations with one timestamp. So if an old version created it, the
-    first migration after 0.2.0 is missing, or has a later timestamp than migration 1.
+    All migrations that run when a schema is created get one timestamp. So if an old version created
+    it, the first migration after 0.2.0 is missing, or has a later timestamp than migration 1.
     """
     applied_at = {row[0]: row[1] for row in connection.execute(_SELECT_APPLIED)}
     return bool(applied_at.get(_LAST_OLD_MIGRATION + 1) != applied_at.get(1))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Final, NoReturn, TypeVar
+from typing import Final, NamedTuple, NoReturn, TypeVar
 
 import psycopg
 from psycopg import errors
@@ -32,8 +32,7 @@ CONFLICT_ERRORS: Final = (
     errors.LockNotAvailable,
     errors.UniqueViolation,
 )
-"""The errors that a concurrent transaction causes, so that a retry can succeed. For
-`UniqueViolation`, see `is_lost_insert_race`."""
+"""The errors that a concurrent transaction causes, so that a retry can succeed."""
 _READ_ONLY_CODE: Final = "25006"
 _IDLE_TIMEOUT_CODES: Final = ("57P05", "25P03")
 """The SQLSTATEs of an idle timeout. The server closed the connection before our command arrived, so
@@ -60,34 +59,43 @@ _TRANSIENT_TEXTS: Final = (
     "not accepting connections",
 )
 
-_STATEMENT_REFUSED: Final = ("storage", "the database server refuses the statement")
-_REASONS: Final = {
-    "53100": ("disk_full", "the disk of the database server is full"),
-    _READ_ONLY_CODE: ("read_only", "the database server is read-only"),
-    "42501": ("read_only", "the role lacks a required privilege"),
-    "42P01": ("database_gone", "the tables of the queue are gone"),
-    "3F000": ("database_gone", "the schema of the queue is gone"),
-    "57014": ("overloaded", "the database server has canceled the statement"),
-    "25P03": ("storage", "idle_in_transaction_session_timeout has rolled the transaction back"),
-    "25P04": ("storage", "transaction_timeout has rolled the transaction back"),
-    "42P10": _STATEMENT_REFUSED,  # caused by a publication with a row filter or column list
-    "42939": ("storage", "the database server refuses the name"),
-    "53": ("overloaded", "the database server is short of resources"),
-    "55P03": ("database_locked", "another transaction holds a required lock"),
-    "40": ("database_locked", "another transaction holds a required lock"),
+
+class _Cause(NamedTuple):
+    """The contents of an Unavailable error."""
+
+    reason: str
+    message: str
+
+
+_STATEMENT_REFUSED: Final = _Cause("storage", "the database server refuses the statement")
+_CAUSE_BY_SQLSTATE: Final = {
+    "53100": _Cause("disk_full", "the disk of the database server is full"),
+    _READ_ONLY_CODE: _Cause("read_only", "the database server is read-only"),
+    "42501": _Cause("read_only", "the role lacks a required privilege"),
+    "42P01": _Cause("database_gone", "the tables of the queue are gone"),
+    "3F000": _Cause("database_gone", "the schema of the queue is gone"),
+    "57014": _Cause("overloaded", "the database server has canceled the statement"),
+    "25P03": _Cause(
+        "storage", "idle_in_transaction_session_timeout has rolled the transaction back"
+    ),
+    "25P04": _Cause("storage", "transaction_timeout has rolled the transaction back"),
+    # Logical replication causes this if it publishes a table with a row filter or column list.
+    "42P10": _STATEMENT_REFUSED,
+    "42939": _Cause("storage", "the database server refuses the name"),
+    "53": _Cause("overloaded", "the database server is short of resources"),
+    "55P03": _Cause("database_locked", "another transaction holds a required lock"),
+    "40": _Cause("database_locked", "another transaction holds a required lock"),
 }
-"""The `reason` and message of Unavailable, by SQLSTATE or by its class, which is the first two
-characters."""
+"""A key of two characters stands for the whole class of SQLSTATEs that start with them."""
 
 
-class FenceBusy(errors.LockNotAvailable):
-    """An operation timed out waiting for the *fence*, the table lock that excludes all other
-    writers (`fence.py`). The operation waits only briefly, because its pending request for the lock
-    already blocks new writers."""
+class CatalogLockBusy(errors.LockNotAvailable):
+    """An operation timed out waiting for the exclusive lock on `mqlite_catalogue`, which keeps out
+    all other writers. It waits only briefly, because its request already blocks new writers."""
 
 
 def with_retries(work: Callable[[], T], deadline: float, on_retry: Callable[[], None]) -> T:
-    """Retries `work` after lock conflicts and connection failures: see `retries.call_with_retries`.
+    """Calls `work`, and retries it until the deadline after lock conflicts and connection failures.
 
     `work` must raise a driver's error only if nothing was written. The last error is translated.
     """
@@ -97,11 +105,17 @@ def with_retries(work: Callable[[], T], deadline: float, on_retry: Callable[[], 
         raise_translated(error)
 
 
-def retry_while_fence_busy(work: Callable[[], T], deadline: float) -> T:
-    """Retries `work` until the deadline, but only after FenceBusy. Raises the driver's errors."""
-    return retries.call_with_retries(
-        work, deadline, lambda: None, lambda e: _LONG_PAUSE_S if isinstance(e, FenceBusy) else None
-    )
+def retry_while_catalog_lock_busy(work: Callable[[], T], deadline: float) -> T:
+    """Calls `work`, and retries it until the deadline, but only after CatalogLockBusy. Raises the
+    driver's errors untranslated."""
+
+    def retry_pause(error: Exception) -> float | None:
+        return _LONG_PAUSE_S if isinstance(error, CatalogLockBusy) else None
+
+    def ignore_retry() -> None:
+        pass
+
+    return retries.call_with_retries(work, deadline, ignore_retry, retry_pause)
 
 
 def _retry_pause(error: Exception) -> float | None:
@@ -110,15 +124,14 @@ def _retry_pause(error: Exception) -> float | None:
         return _SHORT_PAUSE_S
     if not isinstance(error, psycopg.Error):
         return None
-    if isinstance(error, FenceBusy):
+    if isinstance(error, CatalogLockBusy):
         return _LONG_PAUSE_S
-    # A read-only error is retried because the server may have become a standby in a failover.
-    if isinstance(error, CONFLICT_ERRORS) or error.sqlstate in (
-        _READ_ONLY_CODE,
-        *_DISCONNECT_CODES,
-    ):
+    if isinstance(error, CONFLICT_ERRORS) or error.sqlstate in _DISCONNECT_CODES:
         return _SHORT_PAUSE_S
-    if error.sqlstate is not None or not isinstance(error, psycopg.OperationalError):
+    if error.sqlstate == _READ_ONLY_CODE:  # the server may have become a standby in a failover
+        return _SHORT_PAUSE_S
+    is_connection_failure = isinstance(error, psycopg.OperationalError) and error.sqlstate is None
+    if not is_connection_failure:
         return None
     text = str(error)
     # "FATAL:" means that the server itself has refused the connection. Most such refusals, like
@@ -140,18 +153,18 @@ def classify_commit_errors(connection: Connection, *, repeatable: bool) -> Itera
     """Wraps the call that commits, and classifies its errors.
 
     If nothing was written, the driver's error propagates. If the outcome is unknown, this raises
-    Unacknowledged for a `repeatable` operation, and OutcomeUnknown for any other.
+    OutcomeUnknown. For an operation that is safe to repeat, it raises the subclass
+    CommitUnacknowledged, which `with_retries` retries.
     """
     try:
         yield
     except psycopg.Error as error:
-        # Nothing was written if the server had closed the idle connection before the commit
-        # arrived, or if it has reported an error and kept the connection open.
-        if error.sqlstate in _IDLE_TIMEOUT_CODES or not (
-            connection.closed or error.sqlstate in _DISCONNECT_CODES
-        ):
-            raise
-        raise (retries.CommitUnacknowledged if repeatable else OutcomeUnknown)(
+        was_closed_before_commit = error.sqlstate in _IDLE_TIMEOUT_CODES
+        is_disconnected = connection.closed or error.sqlstate in _DISCONNECT_CODES
+        if was_closed_before_commit or not is_disconnected:
+            raise  # the commit never arrived, or the server has reported its failure
+        error_class = retries.CommitUnacknowledged if repeatable else OutcomeUnknown
+        raise error_class(
             "the connection to the database was lost while it committed: the operation may"
             " have been carried out"
         ) from error
@@ -162,13 +175,13 @@ def raise_translated(error: BaseException) -> NoReturn:
 
     The driver's message may contain the host and the role, but never the password.
     """
-    translation = _translated(error) if isinstance(error, psycopg.Error) else None
+    translation = _translate(error) if isinstance(error, psycopg.Error) else None
     if translation is None:
         raise error
     raise translation from error
 
 
-def _translated(error: psycopg.Error) -> MqliteError | None:
+def _translate(error: psycopg.Error) -> MqliteError | None:
     if isinstance(error, errors.CharacterNotInRepertoire) and "0x00" in str(error):
         return InvalidArgument("PostgreSQL cannot store the character NUL in text")
     if isinstance(error, psycopg.DataError | errors.ProgramLimitExceeded):
@@ -176,32 +189,31 @@ def _translated(error: psycopg.Error) -> MqliteError | None:
     if isinstance(error, errors.InFailedSqlTransaction):
         return TransactionNotWritable("a statement of the transaction has failed: roll it back")
     code = error.sqlstate or ""
-    reason_and_text = _REASONS.get(code) or _REASONS.get(code[:2])
-    if reason_and_text is None and isinstance(error, psycopg.OperationalError):
+    cause = _CAUSE_BY_SQLSTATE.get(code) or _CAUSE_BY_SQLSTATE.get(code[:2])
+    if cause is None and isinstance(error, psycopg.OperationalError):
         # Class 08 is for connection errors, and 57P for shutdowns.
-        is_statement_error = code and not code.startswith(("08", "57P"))
-        reason_and_text = (
-            _STATEMENT_REFUSED if is_statement_error else _reason_from_text(str(error))
-        )
-    if reason_and_text is None:
+        is_connection_error = not code or code.startswith(("08", "57P"))
+        cause = _connection_error_cause(str(error)) if is_connection_error else _STATEMENT_REFUSED
+    if cause is None:
         return None
-    reason, text = reason_and_text
-    retry_after = None if reason in ("read_only", "disk_full", "database_gone") else 1
-    return Unavailable(f"{text} ({_first_line(error)})", reason=reason, retry_after=retry_after)
+    retry_after = None if cause.reason in ("read_only", "disk_full", "database_gone") else 1
+    return Unavailable(
+        f"{cause.message} ({_first_line(error)})", reason=cause.reason, retry_after=retry_after
+    )
 
 
-def _reason_from_text(text: str) -> tuple[str, str]:
-    """Returns the reason and message for a connection error, judging by its text."""
+def _connection_error_cause(text: str) -> _Cause:
     if _mentions(text, _TOO_MANY_CONNECTIONS_TEXTS):
-        return "overloaded", "the database server has reached its connection limit"
+        return _Cause("overloaded", "the database server has reached its connection limit")
     if _mentions(text, _STANDBY_TEXTS):
-        return "read_only", (
+        return _Cause(
+            "read_only",
             "the database server is read-only: it is a standby, or"
-            " default_transaction_read_only is on"
+            " default_transaction_read_only is on",
         )
     if "FATAL:" in text:
-        return "storage", "the database server refuses the connection"
-    return "storage", "the database server cannot be reached"
+        return _Cause("storage", "the database server refuses the connection")
+    return _Cause("storage", "the database server cannot be reached")
 
 
 def _mentions(text: str, words: tuple[str, ...]) -> bool:

@@ -1,15 +1,15 @@
-"""The *fence*: a lock that keeps a queue from being deleted, or its ordering mode from being
-changed, during a write to it.
+"""The SQL for the catalog lock, which keeps a queue from being deleted during a write to it.
 
-It locks the table `mqlite_catalogue`, whose one row counts the changes of queues and topics.
-Writers take it in ROW SHARE mode. An operation that must run alone, such as a queue's deletion,
-takes it in EXCLUSIVE mode. Neither mode blocks readers.
+It is a lock on the table `mqlite_catalogue`, whose one row counts the changes to queues and topics.
+Every writing transaction takes it in shared mode. An operation that must run while nothing else
+writes, such as deleting a queue or changing its ordering mode, takes it exclusively. Neither mode
+blocks readers.
 
-Two alternatives would be worse:
+Two other kinds of lock would be worse:
 
 - A shared row lock makes the server store a list of holders (a multixact) when writers overlap.
-- An advisory lock is taken after its statement's snapshot. A table lock is taken before it, so one
-  statement can wait for the lock and then read the current count.
+- A statement that waits for an advisory lock already has its snapshot, so it would then read a
+  stale count. A table lock is taken before the snapshot.
 """
 
 from __future__ import annotations
@@ -17,22 +17,22 @@ from __future__ import annotations
 from typing import Final
 
 LOCK_SHARED: Final = "LOCK TABLE mqlite_catalogue IN ROW SHARE MODE"
-LOCK_EXCLUSIVE: Final = "LOCK TABLE mqlite_catalogue IN EXCLUSIVE MODE; SET LOCAL mqlite.alone = on"
-"""The setting `mqlite.alone` shows the trigger in `CREATE_OLD_VERSION_TRIGGER` that this transaction holds the lock."""
-EXCLUSIVE_WAIT_MS: Final = 250
-"""The timeout for `LOCK_EXCLUSIVE`. It is short, because new writers wait behind the request."""
 LOCK_SHARED_AS_CONDITION: Final = (
     "NOT EXISTS (SELECT FROM mqlite_catalogue WHERE false FOR KEY SHARE)"
 )
-"""Always true. It takes the table lock of `LOCK_SHARED` within another statement, and locks no row."""
+"""An always true condition that takes the same table lock within another statement. It locks no
+row."""
+LOCK_EXCLUSIVE: Final = "LOCK TABLE mqlite_catalogue IN EXCLUSIVE MODE; SET LOCAL mqlite.alone = on"
+"""Also sets `mqlite.alone`, by which a trigger can see that the transaction holds this lock."""
+EXCLUSIVE_WAIT_MS: Final = 250
+"""The timeout for `LOCK_EXCLUSIVE`. It is short, because new writers wait behind the request."""
 
-HAS_OLD_VERSION_TRIGGER: Final = "to_regproc('mqlite_guard') IS NOT NULL"
-"""SQL: whether the schema has `CREATE_OLD_VERSION_TRIGGER`."""
-LOCK_SHARED_WITH_ROW_FALLBACK: Final = (
-    f"SELECT FROM mqlite_catalogue WHERE NOT {HAS_OLD_VERSION_TRIGGER} FOR KEY SHARE"
-)
-"""Like `LOCK_SHARED`, for an application's transaction, which cannot install `CREATE_OLD_VERSION_TRIGGER`. If the schema
-lacks that trigger, this also locks the table's row, so that an older mqlite waits for us."""
+# Compatibility with older releases of mqlite, which may still run during an upgrade.
+#
+# They lock the table's row instead of the table. Our exclusive lock waits for their writers,
+# because a row lock implies a shared lock on the table. But their deletion of a queue would not
+# wait for our writers. So a trigger refuses such a change unless `mqlite.alone` is set.
+
 CREATE_OLD_VERSION_TRIGGER: Final = """
 CREATE FUNCTION mqlite_guard() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -47,8 +47,9 @@ CREATE CONSTRAINT TRIGGER guard AFTER UPDATE ON mqlite_queues INITIALLY DEFERRED
           OR (OLD.ordering_mode = 'strict_fifo') <> (NEW.ordering_mode = 'strict_fifo'))
     EXECUTE FUNCTION mqlite_guard();
 """
-"""A trigger that keeps an older mqlite from deleting a queue or changing its ordering mode.
-
-That version locks the table's row instead of the table, so its changes would not wait for our
-writers. Our changes do wait for its writers, because a row lock implies ROW SHARE on the table.
-"""
+HAS_OLD_VERSION_TRIGGER: Final = "to_regproc('mqlite_guard') IS NOT NULL"
+LOCK_SHARED_WITH_ROW_FALLBACK: Final = (
+    f"SELECT FROM mqlite_catalogue WHERE NOT {HAS_OLD_VERSION_TRIGGER} FOR KEY SHARE"
+)
+"""Takes the shared lock in an application's transaction, which cannot install the trigger. If the
+trigger is missing, this also locks the row, so that an older release waits for us."""

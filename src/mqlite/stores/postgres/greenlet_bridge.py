@@ -1,7 +1,8 @@
 """Lets sync code await, so that the same code serves sync and async connections.
 
-`run_in_greenlet` runs the sync function in a greenlet. `await_from_greenlet` switches back to it with an
-awaitable, and is resumed with the result.
+`run_in_greenlet` runs a sync function in a greenlet. When that function calls
+`await_from_greenlet`, control returns to `run_in_greenlet`, which awaits on its behalf and then
+resumes it with the result.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ def await_from_greenlet(awaitable: Awaitable[T]) -> T:
 
 
 async def run_in_greenlet(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Runs a sync function that may call `await_from_greenlet`, and returns its result. If the task is
-    canceled, `await_from_greenlet` raises, so that the function can clean up."""
+    """Runs a sync function that may call `await_from_greenlet`, and returns its result. If the
+    task is canceled, `await_from_greenlet` raises, so that the function can clean up."""
     parent = getcurrent()
     child: Any = greenlet(function, parent)
     child.gr_context = parent.gr_context  # share the task's context variables

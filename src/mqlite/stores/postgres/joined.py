@@ -1,4 +1,4 @@
-"""Runs operations inside a transaction on the application's own connection, a *joined* transaction.
+"""Lets mqlite join a transaction that an application has opened on its own connection.
 
 Each operation runs in a savepoint, so that a failure leaves the transaction usable. Receivers are
 woken by a notification, which the server sends on commit and discards on rollback.
@@ -30,17 +30,18 @@ from mqlite.stores.postgres.caller_connections import (
     ApplicationPostgresConnection,
     adapt_connection,
 )
-from mqlite.stores.postgres.connections import Connection, check_schema_name
+from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.failures import CONFLICT_ERRORS, is_lost_insert_race, raise_translated
 from mqlite.stores.postgres.greenlet_bridge import run_in_greenlet
+from mqlite.stores.postgres.location import check_schema_name
 from mqlite.stores.postgres.name_cache import SharedNameCache
 from mqlite.stores.postgres.notifications.channels import (
     FOLLOW_UP_WAKE_CODE,
     NOTIFY,
     build_notify_parameters,
     common_channel,
+    has_follow_ups,
 )
-from mqlite.stores.postgres.notifications.wakeups import has_follow_ups
 from mqlite.stores.postgres.runner import PostgresRunner
 from mqlite.stores.postgres.statements import qualify_tables
 from mqlite.stores.store import AsyncJoinedTransaction
@@ -48,41 +49,46 @@ from mqlite.stores.transactions.orm import is_async
 
 T = TypeVar("T")
 
-# Selects everything that is checked before an operation:
-#
-# - the isolation level, or NULL if it is READ COMMITTED;
-# - an unsupported setting, or NULL;
-# - the number of applied migrations;
-# - whether the schema is the target of an unfinished `mqlite copy`;
-# - the three fields of `SchemaIdentity`.
-SELECT_SCHEMA_STATUS: Final = f"""
+_SELECT_SCHEMA_STATUS: Final = f"""
     SELECT CASE WHEN NOT {settings.IS_READ_COMMITTED_SQL} THEN current_setting('transaction_isolation') END,
            {settings.UNSUPPORTED_SETTING_SQL}, count(*),
            to_regclass('{UNFINISHED_COPY_TABLE}') IS NOT NULL, current_database()::text,
            'mqlite_messages'::regclass::oid::bigint, min(applied_at)
       FROM mqlite_ledger
 """
-
+"""Selects the fields of `_SchemaStatus`."""
 _SET_ENCODING: Final = "SELECT FROM set_config('client_encoding', $1, true)"
 
 
 class SchemaIdentity(NamedTuple):
-    """Identifies one set of mqlite's tables, to check that a connection leads to the right ones.
-
-    `messages_table_oid` is the OID of the messages table, and `first_migration_at_ms` is the time of the first migration.
-    """
+    """Identifies one set of mqlite's tables, to check that a connection leads to the right ones."""
 
     database: str
     messages_table_oid: int
     first_migration_at_ms: int
 
 
+class _SchemaStatus(NamedTuple):
+    """Everything that is checked before an operation, in one row to save round trips."""
+
+    unsupported_isolation: str | None
+    """The transaction's isolation level, or None if it is READ COMMITTED."""
+    unsupported_setting: str | None
+    applied_migration_count: int
+    is_unfinished_copy: bool
+    """Whether the schema is the target of an interrupted `mqlite copy`."""
+    database: str
+    messages_table_oid: int
+    first_migration_at_ms: int
+
+    @property
+    def identity(self) -> SchemaIdentity:
+        return SchemaIdentity(self.database, self.messages_table_oid, self.first_migration_at_ms)
+
+
 def read_schema_identity(connection: Connection, schema: str) -> SchemaIdentity:
-    """Returns the identity of mqlite's tables in this schema."""
-    [(_, _, _, _, *identity)] = connection.execute(
-        qualify_tables(schema, SELECT_SCHEMA_STATUS)
-    ).fetchall()
-    return SchemaIdentity(*identity)
+    [row] = connection.execute(qualify_tables(schema, _SELECT_SCHEMA_STATUS)).fetchall()
+    return _SchemaStatus(*row).identity
 
 
 class JoinedRunner(PostgresRunner):
@@ -94,30 +100,28 @@ class JoinedRunner(PostgresRunner):
 
 
 class PostgresJoinedTransaction:
-    """A `JoinedTransaction` on PostgreSQL. Its methods are synchronous. For an async connection,
-    `AsyncPostgresJoinedTransaction` calls them through `run_in_greenlet`, which awaits their I/O."""
+    """Runs operations in the application's transaction. Its methods are synchronous. For an async
+    connection, `AsyncPostgresJoinedTransaction` calls them in a greenlet, and awaits their I/O."""
 
     def __init__(
         self,
         connection: Any,
         clock: Clock,
         schema: str,
-        tables: SchemaIdentity | None = None,
-        admit: Callable[[], None] = lambda: None,
+        expected_identity: SchemaIdentity | None = None,
+        check_store_usable: Callable[[], None] = lambda: None,
         on_follow_up: Callable[[], None] = lambda: None,
     ) -> None:
-        """If `tables` is given, the connection must lead to those tables. `admit` is called before
-        every operation, and raises if the store cannot be used, for example because it is closed.
-
-        `on_follow_up` is called when an operation has recorded a *follow-up*: work that is left
-        until after the commit, because doing it now would lock rows that other writers need.
-        """
         self._connection = connection
         self._clock = clock
         self._schema = schema
-        self._tables = tables
-        self._admit = admit
+        self._expected_identity = expected_identity
+        """The tables to which the connection must lead, or None if any will do."""
+        self._check_store_usable = check_store_usable
+        """Called before every operation. It raises if, for example, the store is closed."""
         self._on_follow_up = on_follow_up
+        """Called when an operation has recorded a follow-up: work that is left until after the
+        commit, because doing it now would lock rows that other writers need."""
 
     @cached_property
     def app_connection(self) -> ApplicationPostgresConnection:
@@ -128,19 +132,21 @@ class PostgresJoinedTransaction:
     def run(self, operation: Operation[T], *, is_retry: bool = False) -> T:
         """Runs the operation in a savepoint. If it violates a unique index because another
         transaction has just inserted the same value, it is retried once."""
-        self._admit()
+        self._check_store_usable()
         self.app_connection.check_in_transaction()
-        caller: Any = (
-            self.app_connection
-        )  # stands in for a connection: the runner needs only `cursor`
+        # The runner expects a psycopg connection, but calls only its `cursor` method.
+        runner_connection: Any = self.app_connection
         try:
-            server_encoding, client_encoding = map(
-                self.app_connection.get_setting, ("server_encoding", "client_encoding")
-            )
+            server_encoding = self.app_connection.get_setting("server_encoding")
+            client_encoding = self.app_connection.get_setting("client_encoding")
         except psycopg.Error as connection_error:
             raise_translated(connection_error)
         runner = JoinedRunner(
-            caller, self._clock, SharedNameCache(), self._schema, encoding=server_encoding
+            runner_connection,
+            self._clock,
+            SharedNameCache(),
+            self._schema,
+            encoding=server_encoding,
         )
         try:
             runner.execute("SAVEPOINT joined_by_mqlite")
@@ -148,69 +154,65 @@ class PostgresJoinedTransaction:
             # error by the rollback to the savepoint.
             if client_encoding != "UTF8":
                 runner.execute(_SET_ENCODING, ("UTF8",))
-            self._check_tables(runner, writes=not operation.read_only)
+            self._lock_and_check_schema(runner, writes=not operation.read_only)
             result = runner.run(operation)
-            self._notify(runner)
+            self._notify_on_commit(runner)
             if client_encoding != "UTF8":
                 runner.execute(_SET_ENCODING, (client_encoding,))
             runner.execute("RELEASE SAVEPOINT joined_by_mqlite")
         except BaseException as error:
-            _undo(runner)
+            _roll_back_to_savepoint(runner)
             if is_lost_insert_race(error) and not is_retry:
                 return self.run(operation, is_retry=True)
-            self._reraise(error)
+            self._raise_for_application(error)
         return result
 
-    def _check_tables(self, runner: PostgresRunner, *, writes: bool) -> None:
-        """Raises unless mqlite can work with the connection's settings and with the tables that it
-        leads to. For a write, this first takes the lock that keeps queues from being deleted."""
-        if writes:
+    def _lock_and_check_schema(self, runner: PostgresRunner, *, writes: bool) -> None:
+        """Raises unless mqlite can work with the connection's settings and with its tables."""
+        if writes:  # keep queues from being deleted until the transaction ends
             runner.execute(fence.LOCK_SHARED_WITH_ROW_FALLBACK)
-        [(other_isolation, unsupported, applied_migrations, unfinished, *identity)] = (
-            runner.execute(SELECT_SCHEMA_STATUS)
-        )
-        if unfinished:
+        [row] = runner.execute(_SELECT_SCHEMA_STATUS)
+        status = _SchemaStatus(*row)
+        if status.is_unfinished_copy:
             raise unfinished_copy_error(f"the schema {self._schema!r}")
-        settings.reject_unsupported_setting(unsupported)
-        if other_isolation and writes:
+        settings.reject_unsupported_setting(status.unsupported_setting)
+        if status.unsupported_isolation and writes:
+            isolation = status.unsupported_isolation.upper()
             raise InvalidArgument(
-                f"the transaction's isolation level is {other_isolation.upper()}: a queue can only be "
+                f"the transaction's isolation level is {isolation}: a queue can only be "
                 "joined in READ COMMITTED; set that level explicitly if "
                 "default_transaction_isolation differs"
             )
-        if applied_migrations != len(load_migrations()):
+        if status.applied_migration_count != len(load_migrations()):
             raise SchemaMismatch(
                 f"the queue in schema {self._schema!r} is from another version of mqlite: use the "
                 "same one in every process"
             )
-        if self._tables not in (None, SchemaIdentity(*identity)):
+        if self._expected_identity is not None and status.identity != self._expected_identity:
             raise InvalidArgument(
-                f"connection is to the database {identity[0]!r}, and the queue is in another one"
+                f"connection is to the database {status.database!r}, and the queue is in another one"
             )
 
-    def _notify(self, runner: PostgresRunner) -> None:
-        """Has the server wake other threads and processes when the transaction commits.
-
-        A notification is a list of *words*: "7" wakes one receiver of queue 7, and "-7" wakes all
-        waiters on the id 7, here that of a `WakeWaiters` such as the end of a job. A two-phase
-        transaction sends no notification, because PREPARE TRANSACTION fails after NOTIFY.
-        """
+    def _notify_on_commit(self, runner: PostgresRunner) -> None:
+        """Has the server wake other threads and processes when the transaction commits."""
         effects = runner.take_effects()
-        words = set()
+        wake_codes = set()
         if has_follow_ups(effects):
-            words.add(FOLLOW_UP_WAKE_CODE)
+            wake_codes.add(FOLLOW_UP_WAKE_CODE)
             self._on_follow_up()
         for effect in effects:
             if isinstance(effect, MessagesReady):
-                words.add(str(effect.queue_id))
+                wake_codes.add(str(effect.queue_id))  # wakes one receiver of the queue
             elif isinstance(effect, WakeWaiters):
-                words.add(str(-effect.channel))
-            elif isinstance(effect, FilterFailed):  # a subscription's filter failed
+                wake_codes.add(str(-effect.channel))  # a negative code wakes all waiters
+            elif isinstance(effect, FilterFailed):
                 log_filter_failure(logging.getLogger("mqlite"), effect)
-        if words and not self.app_connection.is_two_phase():
-            runner.execute(NOTIFY, build_notify_parameters(common_channel(self._schema), words))
+        # A two-phase transaction sends nothing, because PREPARE TRANSACTION fails after NOTIFY.
+        if wake_codes and not self.app_connection.is_two_phase():
+            parameters = build_notify_parameters(common_channel(self._schema), wake_codes)
+            runner.execute(NOTIFY, parameters)
 
-    def _reraise(self, error: BaseException) -> NoReturn:
+    def _raise_for_application(self, error: BaseException) -> NoReturn:
         """Raises the error, translated for the application that owns the transaction."""
         if isinstance(error, errors.UndefinedTable | errors.InvalidSchemaName):
             raise SchemaMismatch(
@@ -241,7 +243,7 @@ class AsyncPostgresJoinedTransaction(AsyncJoinedTransaction):
         return await run_in_greenlet(self._joined.run, operation)
 
 
-def _undo(runner: PostgresRunner) -> None:
+def _roll_back_to_savepoint(runner: PostgresRunner) -> None:
     """Rolls back to the operation's savepoint.
 
     After an interruption such as Ctrl-C, that savepoint might not exist yet, or not any more. A
@@ -267,13 +269,14 @@ def join(
     check_store_usable: Callable[[], None] = lambda: None,
     on_follow_up: Callable[[], None] = lambda: None,
 ) -> PostgresJoinedTransaction | AsyncPostgresJoinedTransaction:
-    """Joins the application's transaction on `connection`. `PostgresJoinedTransaction` describes the other
-    parameters. Raises InvalidArgument."""
+    """Joins the application's transaction on `connection`. Raises InvalidArgument. The other
+    parameters are those of `PostgresJoinedTransaction`."""
     check_schema_name(schema)
     joined = PostgresJoinedTransaction(
         connection, clock, schema, expected_identity, check_store_usable, on_follow_up
     )
     if is_async(connection):
         return AsyncPostgresJoinedTransaction(joined)
-    _ = joined.app_connection  # raises now if the connection cannot be joined
+    # Evaluate the cached property now, so that an unsupported connection is refused at once.
+    _ = joined.app_connection
     return joined

@@ -1,48 +1,52 @@
 """The cache of queues and topics that a store's connections share.
 
-The *catalogue* version is a counter in the database, which every change of a queue or topic
-increments.
+Cached entries are valid for one catalog version. That is a counter in the database, which every
+change of a queue or topic increments.
 """
 
 from __future__ import annotations
 
+from typing import Final
+
 from mqlite.engine.catalog import Queue, Topic
 from mqlite.stores.name_cache import CatalogCache
 
+_UNKNOWN_VERSION: Final = -1
+"""Lower than any real version, so that the first version read from the database replaces it."""
+
 
 class VersionedNameCache(CatalogCache):
-    """The cached queues and topics of one catalogue version."""
+    """The cached queues and topics of one catalog version."""
 
-    def __init__(self, catalogue: int) -> None:
+    def __init__(self, catalog_version: int) -> None:
         super().__init__()
-        self.catalog_version = catalogue
+        self.catalog_version = catalog_version
 
 
 class SharedNameCache:
-    """The name cache of all connections of a store.
+    """Implements the cache interface by delegating to the cache of the latest version.
 
     Each version has its own cache, because a transaction that began before a change may still read
     and cache the old state.
     """
 
     def __init__(self) -> None:
-        self.latest = VersionedNameCache(-1)
-        """The cache of the highest version seen. No database has version -1, so the first use
-        replaces it."""
+        self.latest = VersionedNameCache(_UNKNOWN_VERSION)
+        """The cache of the highest version seen."""
 
-    def advance_to(self, catalogue: int) -> VersionedNameCache:
+    def advance_to(self, catalog_version: int) -> VersionedNameCache:
         """Returns the cache for this version. It becomes `latest`, unless a later version was
         seen."""
         cache = self.latest
-        if cache.catalog_version != catalogue:
-            cache = VersionedNameCache(catalogue)
-            if catalogue > self.latest.catalog_version:
+        if cache.catalog_version != catalog_version:
+            cache = VersionedNameCache(catalog_version)
+            if catalog_version > self.latest.catalog_version:
                 self.latest = cache
         return cache
 
     def clear(self) -> None:
         """Resets the cache. After a failover, the new server's version numbers may differ."""
-        self.latest = VersionedNameCache(-1)
+        self.latest = VersionedNameCache(_UNKNOWN_VERSION)
 
     def get_by_name(self, name: str) -> Queue | Topic | None:
         return self.latest.get_by_name(name)

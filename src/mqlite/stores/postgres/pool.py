@@ -1,4 +1,10 @@
-"""The pool of PostgreSQL connections."""
+"""A pool of PostgreSQL connections that loses none when a signal handler raises.
+
+A handler, such as the one for Ctrl-C, can raise between any two Python instructions, but not inside
+a C call. With a plain `x = take()`, an exception just before the assignment would lose what was
+taken. So this module writes `held.extend(map(take, ...))`, which takes and stores in a single C
+call, and its cleanup code gives back whatever is in the list `held`.
+"""
 
 from __future__ import annotations
 
@@ -20,20 +26,20 @@ from mqlite.stores.postgres.connections import Connection
 
 T = TypeVar("T")
 
-_IDLE_S: Final = 10.0
+_MAX_IDLE_S: Final = 10.0
 """A connection that has been idle for this long is closed."""
+
+_PoolEntry = tuple[float, Connection]
+"""A connection with the monotonic time of its last use. The two constants below are its indexes."""
+_LAST_USED_AT: Final = 0
+_CONNECTION: Final = 1
 
 
 class ConnectionPool:
     """A pool of up to `size` connections.
 
-    A caller first takes one of `size` *permits*. If it then finds no idle connection, it opens one
+    A caller first takes one of `size` permits. If it then finds no idle connection, it opens one
     itself, and so sees any connection error. Connections that the server has closed are discarded.
-
-    A signal handler can raise between any two Python instructions (an *interrupt*), but not inside
-    a C call. So permits and connections are moved into a local list with `list.extend(map(...))`,
-    which is a single C call, and the cleanup code checks that list. With a plain `x = take()`, an
-    interrupt before the assignment would lose what was taken.
     """
 
     def __init__(self, connect: Callable[[float], Connection], size: int) -> None:
@@ -45,8 +51,8 @@ class ConnectionPool:
         self._connect = connect
         self._closed = False
         self._statistics_lock = new_lock()
-        self._idle: deque[tuple[float, Connection]] = deque()
-        """The idle connections, oldest first, each with the monotonic time of its last use."""
+        self._idle: deque[_PoolEntry] = deque()
+        """The idle connections, oldest first."""
         self._permits: queue.SimpleQueue[None] = queue.SimpleQueue()
         """The free permits. Each is represented by None."""
         for _ in range(size):
@@ -54,7 +60,6 @@ class ConnectionPool:
 
     @property
     def idle_count(self) -> int:
-        """The number of idle connections."""
         return len(self._idle)
 
     @property
@@ -65,7 +70,7 @@ class ConnectionPool:
         """Checks out a connection until `putconn`. Raises Unavailable if none becomes free in time,
         and the driver's OperationalError."""
         deadline = monotonic() + timeout
-        held_entries: list[tuple[float, Connection]] = []
+        held_entries: list[_PoolEntry] = []
         held_permits: list[None] = []
         try:
             self._acquire_permit(held_permits, timeout)
@@ -75,34 +80,42 @@ class ConnectionPool:
                 self._permits.put(None)
             raise
 
+    def putconn(self, connection: Connection) -> None:
+        """Returns the connection to the pool, rolling back any open transaction."""
+        try:
+            put_back = self._prepare_put_back(connection)
+            if put_back is not None:
+                put_back()
+            else:
+                connection.close()
+        finally:
+            self._permits.put(None)
+
     def run(self, work: Callable[[Connection], T], timeout: float) -> T:
         """Calls `work` with a connection. If a signal handler raises at any point, the connection
         is closed, which ends its transaction. Raises the same errors as `getconn`."""
         deadline = monotonic() + timeout
-        held_entries: list[tuple[float, Connection]] = []
+        held_entries: list[_PoolEntry] = []
         held_permits: list[None] = []
-        # `put_back` stays None unless the connection is known to be reusable. Otherwise the
-        # `finally` block closes the connection with `pgconn.finish`.
-        put_back = None
+        put_back = None  # set only once the connection is known to be reusable
         try:
             self._acquire_permit(held_permits, timeout)
             connection = self._take_connection(held_entries, deadline)
             try:
                 result = work(connection)
             except (MqliteError, psycopg.Error) as error:
-                # After a read-only error the connection is closed: its server is no longer the
-                # primary.
+                # A read-only server is no longer the primary, so its connection is not reused.
                 if not isinstance(error, ReadOnlySqlTransaction):
-                    put_back = self._prepare_reuse(connection)
+                    put_back = self._prepare_put_back(connection)
                 raise
-            put_back = self._prepare_reuse(connection)
+            put_back = self._prepare_put_back(connection)
             return result
         finally:
             try:
                 if put_back is not None:
                     put_back()
                 elif held_entries:
-                    held_entries[-1][1].pgconn.finish()
+                    held_entries[-1][_CONNECTION].pgconn.finish()  # closes the connection
             finally:
                 if held_permits:
                     self._permits.put(None)
@@ -111,12 +124,12 @@ class ConnectionPool:
         """Moves a permit into `held_permits`. Raises Unavailable if none is free within
         `timeout`."""
         try:
-            # This is `get(block=False)`. Only if it fails does the call count as a wait.
-            return held_permits.extend(map(self._permits.get, (False,)))
+            held_permits.extend(map(self._permits.get, (False,)))  # `get(block=False)`
+            return
         except queue.Empty:
-            started = monotonic()
+            wait_started_at = monotonic()
         try:
-            # This is `get(block=True, timeout=timeout)`.
+            # `get(block=True, timeout=timeout)`
             held_permits.extend(map(self._permits.get, (True,), (max(0.0, timeout),)))
         except queue.Empty:
             raise Unavailable(
@@ -127,28 +140,25 @@ class ConnectionPool:
         finally:
             with self._statistics_lock:
                 self.wait_count += 1
-                self.waited_s += monotonic() - started
+                self.waited_s += monotonic() - wait_started_at
 
-    def _take_connection(
-        self, held_entries: list[tuple[float, Connection]], deadline: float
-    ) -> Connection:
-        """Returns the most recently used idle connection, or a new one. The connection is also
-        appended to `held_entries`, as an entry like those of `_idle`, so that it can be closed
-        after an interrupt."""
+    def _take_connection(self, held_entries: list[_PoolEntry], deadline: float) -> Connection:
+        """Returns the most recently used idle connection, or a new one. Also appends it to
+        `held_entries`, so that the caller can close it if a signal handler raises."""
         while self._idle:
             try:
-                held_entries.extend(map(deque.pop, (self._idle,)))
+                held_entries.extend(map(deque.pop, (self._idle,)))  # `self._idle.pop()`
             except IndexError:  # another thread took the last one
                 break
-            if _is_alive(held_entries[-1][1]):
-                return held_entries[-1][1]
+            if _is_alive(held_entries[-1][_CONNECTION]):
+                return held_entries[-1][_CONNECTION]
         connection = self._connect(deadline - monotonic())
         held_entries.append((0, connection))  # the time of the last use is not needed here
         # Without a handler, psycopg would accumulate the notifications that a pooler passes on.
-        connection.add_notify_handler(_ignore)
+        connection.add_notify_handler(_ignore_notification)
         return connection
 
-    def _prepare_reuse(self, connection: Connection) -> Callable[[], None] | None:
+    def _prepare_put_back(self, connection: Connection) -> Callable[[], None] | None:
         """Closes expired idle connections, and rolls back any open transaction on this one.
 
         Returns a function that puts the connection back into the pool in a single C call, or None
@@ -157,10 +167,10 @@ class ConnectionPool:
         now = monotonic()
         # If this connection has stopped responding (`went_silent`), the idle ones probably have
         # too. Close them all, since each would take just as long to fail.
-        cutoff = now if getattr(connection, "went_silent", False) else now - _IDLE_S
+        cutoff = now if getattr(connection, "went_silent", False) else now - _MAX_IDLE_S
         with suppress(IndexError):
-            while self._idle and self._idle[0][0] < cutoff:
-                self._idle.popleft()[1].close()
+            while self._idle and self._idle[0][_LAST_USED_AT] < cutoff:
+                self._idle.popleft()[_CONNECTION].close()
         if connection.pgconn.transaction_status != TransactionStatus.IDLE:
             with suppress(psycopg.Error):
                 connection.rollback()
@@ -169,23 +179,15 @@ class ConnectionPool:
             return None
         return partial(self._idle.append, (now, connection))
 
-    def putconn(self, connection: Connection) -> None:
-        """Returns the connection to the pool, rolling back any open transaction."""
-        try:
-            # Put the connection back, or close it if it is unusable.
-            (self._prepare_reuse(connection) or connection.close)()
-        finally:
-            self._permits.put(None)
-
     def close(self) -> None:
         """Closes the idle connections now, and the others when they are returned."""
         self._closed = True
         with suppress(IndexError):
             while True:
-                self._idle.popleft()[1].close()
+                self._idle.popleft()[_CONNECTION].close()
 
 
-def _ignore(notification: psycopg.Notify) -> None:
+def _ignore_notification(notification: psycopg.Notify) -> None:
     pass
 
 

@@ -1,22 +1,17 @@
-"""Runs operations over one connection to PostgreSQL.
+"""Runs the engine's operations over one connection to PostgreSQL.
 
-An operation yields *steps*, such as SQL statements, which the runner carries out, and *effects*,
-such as wake-ups, which the store publishes after the commit.
+An operation is a generator that yields steps, such as SQL statements. `Driver` passes each step to
+a handler, and this module has the handlers that talk to the server. The operation also yields
+effects, such as wake-ups, which the store publishes after the commit.
 
-Queues and topics are cached by name, so identifiers here call that cache `names`. The table
-`mqlite_catalogue` holds a counter, the *catalogue version*, which every change to a queue or topic
-increments. A cache is valid for only one such version.
-
-The *fence* is a lock on that table. A writing transaction takes it in shared mode. An operation
-that must run *alone*, such as deleting a queue, takes it exclusively, which excludes those writers.
+Operations look up queues and topics in a cache. The database counts the changes to those in the
+catalog version. If that differs from the version of the cache, the operation is restarted.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from functools import partial
-from time import monotonic
 from typing import Any, Final, TypeVar
 
 import psycopg
@@ -25,7 +20,6 @@ from psycopg.pq import TransactionStatus
 
 from mqlite.clock import Clock
 from mqlite.engine.catalog import Queue, Topic
-from mqlite.engine.messages.receive import SELECT_BATCH_BYTES, SELECT_OBSTACLES
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     CatalogChanged,
@@ -42,67 +36,20 @@ from mqlite.engine.steps import (
 from mqlite.errors import MqliteError
 from mqlite.stores.driver import Driver, unknown_deadline
 from mqlite.stores.name_cache import CatalogCache
-from mqlite.stores.postgres import (
-    autocommit_send,
-    columns,
-    fence,
-    scan_floors,
-    settings,
-    statements,
-)
+from mqlite.stores.postgres import autocommit_send, catalog_version, columns, settings, statements
+from mqlite.stores.postgres.catalog_version import CHECK_VERSION as CHECK_VERSION  # MOVED
 from mqlite.stores.postgres.columns import Columns
-from mqlite.stores.postgres.failures import FenceBusy, classify_commit_errors
-from mqlite.stores.postgres.locks import (
-    NO_LOCKS,
-    SET_TIMEOUT,
-    KeyLocker,
-    KeyLocks,
-    open_transaction_error,
-)
+from mqlite.stores.postgres.failures import CatalogLockBusy, classify_commit_errors
+from mqlite.stores.postgres.locking.locker import TransactionLocker, open_transaction_error
+from mqlite.stores.postgres.locks import NO_LOCKS, KeyLocks
 from mqlite.stores.postgres.name_cache import SharedNameCache, VersionedNameCache
-from mqlite.stores.postgres.statements import (
-    RenderedStatement,
-    qualify_tables,
-    render,
-    render_insert,
-)
+from mqlite.stores.postgres.scan_floors import FloorScanner, ScanFloorsByQueue
+from mqlite.stores.postgres.statements import qualify_tables, render, render_insert
 from mqlite.stores.retries import NeedsExclusiveLock
 
 T = TypeVar("T")
 
-_Fetch = Callable[[str, Sequence[Any]], list[Row]]
-
 _MAX_INSERT_ROWS: Final = 4096
-
-SELECT_VERSION: Final = "SELECT version FROM mqlite_catalogue"
-LOCK_VERSION: Final = f"{SELECT_VERSION} FOR NO KEY UPDATE"
-SELECT_VERSION_AND_ISOLATION: Final = (
-    f"SELECT version, {settings.IS_READ_COMMITTED_SQL} FROM mqlite_catalogue"
-)
-CHECK_VERSION: Final = (
-    f"{SELECT_VERSION} WHERE version = $1 AND {fence.LOCK_SHARED_AS_CONDITION}"
-    f" AND {settings.IS_READ_COMMITTED_SQL}"
-)
-"""Takes the shared fence, and returns a row if the catalogue version is `$1`. At an isolation level
-above READ COMMITTED it never returns one, because the version that it reads there would be from
-before its wait for the fence."""
-INCREMENT_VERSION: Final = "UPDATE mqlite_catalogue SET version = version + 1 RETURNING version"
-SET_TIMEOUT_AND_PLANNER: Final = f"{SET_TIMEOUT}, " + ", ".join(
-    f"set_config('{setting}', '0', true)"
-    for setting in (
-        "enable_seqscan",
-        "enable_hashjoin",
-        "enable_mergejoin",
-        "jit",
-        "max_parallel_workers_per_gather",
-    )
-)
-"""Sets the lock timeout to `$1`, and forces index scans for statements on jobs. Otherwise the
-server would keep a full scan that it planned for a small table, even while one request adds
-thousands of rows. JIT and parallel workers never pay off here, so they are turned off too."""
-_DEADLOCK_RISK_TIMEOUT_MS: Final = 150
-"""The timeout for a lock that may deadlock. It is much shorter than the time after which the server
-checks for deadlocks, so the operation is retried sooner."""
 
 
 class RestartOperation(Exception):
@@ -117,12 +64,8 @@ class NeedsTransaction(Exception):
 class PostgresRunner(Driver):
     """Runs operations on a connection that is in autocommit mode.
 
-    Normally the first statement opens a transaction, which the calling code must end. To save round
-    trips, a statement that needs no transaction is sent on its own instead, and *autocommits*. An
-    autocommitted insert checks the catalogue version itself.
-
-    Autocommitted statements run at the session's default isolation level. If that turns out to be
-    higher than READ COMMITTED, every later operation gets a transaction.
+    Normally the first statement begins a transaction, which the calling code must end. To save
+    round trips, a statement that needs no transaction is sent on its own, and so autocommits.
     """
 
     can_combine_writes = True
@@ -131,252 +74,236 @@ class PostgresRunner(Driver):
         self,
         connection: psycopg.Connection[Row],
         clock: Clock,
-        shared: SharedNameCache,
+        shared_cache: SharedNameCache,
         schema: str,
         synchronous: str = "NORMAL",
-        earliest: Callable[[str], int] = unknown_deadline,
+        get_due_time: Callable[[str], int] = unknown_deadline,
         *,
         encoding: str,
-        queue_floors: scan_floors.ScanFloorsByQueue | None = None,
+        floors_by_queue: ScanFloorsByQueue | None = None,
     ) -> None:
+        """`synchronous` says which commits wait for the disk: none with "OFF", all but those that
+        only change leases with "NORMAL", and otherwise all."""
         self.busy_s_since_plan_reset = 0.0
         """The time spent in operations since the connection's query plans were last discarded."""
-        self.publish_autocommitted_effects: Callable[[Sequence[Effect]], object] = lambda effects: (
-            None
-        )
-        """Publishes the effects of a statement that has autocommitted. It is called only if the
-        operation goes on to open a transaction, whose failure would otherwise discard those
-        effects."""
+        self.publish_autocommitted_effects: Callable[[Sequence[Effect]], object] = lambda _: None
+        """Called if an operation begins a transaction after an autocommitted write. A failure of
+        that transaction would otherwise discard the effects of the write."""
         self._connection = connection
         self._cursor = connection.cursor()
-        self._shared_names = shared
+        self._shared_cache = shared_cache
         self._schema = schema
         self._encoding = encoding
-        self._floors = scan_floors.ScanFloorsByQueue() if queue_floors is None else queue_floors
-        self._locker = KeyLocker(self.execute)
+        if floors_by_queue is None:
+            floors_by_queue = ScanFloorsByQueue()
+        self._scanner = FloorScanner(floors_by_queue, schema, run_probe=self._query_raw)
+        """Runs statements, and speeds up those that scan for messages to claim."""
+        self._locker = TransactionLocker(self.execute)
         self._may_autocommit = True
-        """Whether single statements are allowed to run outside a transaction."""
-        self._version_check = (
-            f"{CHECK_VERSION} AND {statements.ASYNC_COMMIT_CONDITION}"
-            if synchronous == "OFF"
-            else CHECK_VERSION
-        )
-        """The condition under which an autocommitted send writes. With `synchronous` OFF, it also
-        tells the server not to wait for the disk."""
-        self._flushes_leases = synchronous not in ("NORMAL", "OFF")
-        """Whether even a commit that only leases messages must wait for the disk."""
-        super().__init__(clock, shared, earliest)
-        self._handlers[InsertSingleMessage] = self._append
+        """False once the session's default isolation level, at which autocommitted statements run,
+        has turned out to be above READ COMMITTED."""
+        self._autocommit_guard = CHECK_VERSION
+        """The query that must find a row for an autocommitted insert to write anything."""
+        if synchronous == "OFF":
+            self._autocommit_guard += f" AND {statements.ASYNC_COMMIT_CONDITION}"
+        self._leases_wait_for_disk = synchronous not in ("NORMAL", "OFF")
+        super().__init__(clock, shared_cache, get_due_time)
+        self._handlers[InsertSingleMessage] = self._insert_single_message
         self.reset()
+
+    # Running an operation.
 
     def reset(
         self,
         operation: Operation[Any] | None = None,
         *,
-        exclusive_fence: bool = False,
         lock_timeout_s: float = 0,
-        locks: KeyLocks = NO_LOCKS,
+        initial_locks: KeyLocks = NO_LOCKS,
+        exclude_other_writers: bool = False,
+        block_catalog_changes: bool = False,
         allow_autocommit_send: bool = False,
-        lock_catalog_version: bool = False,
     ) -> None:
-        """Resets the runner for one `operation`, or for an application's transaction if that is
-        None. This sends nothing to the server: `begin_transaction` does.
-
-        - `exclusive_fence` takes the fence exclusively.
-        - `lock_timeout_s` is the lock timeout, or 0 for none.
-        - `locks` are locks on keys, such as FIFO groups, to take first.
-        - `allow_autocommit_send` lets a send try to do everything in one autocommitted statement.
-        - `lock_catalog_version` locks the catalogue version from the start, so that other changes to queues
-          and topics must wait.
-        """
-        self._locks_version = lock_catalog_version
-        self.is_outside_transaction = allow_autocommit_send and self._may_autocommit
+        """Prepares for one `operation`. If that is None, it prepares for an application's
+        transaction, which can hold many operations. This sends nothing to the server."""
         self.effects.clear()
-        # `_versioned_names` is the shared cache, whose `catalog_version` is the version that we rely on.
-        # Lookups use `_names`, which is the same cache until this transaction changes a queue or
-        # topic, and a private one afterward.
-        self._names = self._versioned_names = self._shared_names.latest
-        # `_used_cached_names`: the operation has looked up a queue or topic.
-        # `_changes_names`: it has changed one.
-        # `_contacted_server`: it has sent a statement.
-        # `_got_empty_result`: an autocommitted statement found no rows, perhaps because the cache
-        # is outdated, and no transaction has checked the catalogue version since.
-        self._used_cached_names = self._changes_names = self._contacted_server = (
-            self._got_empty_result
-        ) = False
-        # `_touched_jobs`: a writing operation has used the jobs table, and might hold row locks.
-        # `_unpublished_commit`: an autocommitted write has effects that are not published yet.
-        self._touched_jobs = self._unpublished_commit = False
+        self.is_outside_transaction = allow_autocommit_send and self._may_autocommit
         self.in_application_transaction = operation is None
-        """Whether the transaction is an application's, which can hold many operations."""
-        self._single_operation = operation is not None
-        self._began_with_key_locks = any(locks)
-        self._async_lease_commit = operation is not None and not self._flushes_leases
-        """Whether a commit that only leases messages can skip waiting for the disk."""
-        self._read_only = operation is not None and operation.read_only
         self.repeatable = operation is not None and operation.is_safe_to_retry
-        self._no_wait = operation is not None and operation.fail_fast_if_locked
-        """Whether the operation gives up soon if an open transaction holds a lock that it needs."""
-        self._exclusive_fence = exclusive_fence
-        self._wait_ms = math.ceil(lock_timeout_s * 1000)
+        self._read_only = operation is not None and operation.read_only
+        self._async_lease_commit = operation is not None and not self._leases_wait_for_disk
+        self._exclude_other_writers = exclude_other_writers
+        self._block_catalog_changes = block_catalog_changes
+        self._lock_timeout_ms = math.ceil(lock_timeout_s * 1000)
         self._locker.reset(
-            locks,
-            self._wait_ms,
-            in_app_transaction=self.in_application_transaction,
-            no_wait=self._no_wait,
+            operation=operation, initial_locks=initial_locks, timeout_ms=self._lock_timeout_ms
         )
-        self._written_version = 0
-        """The catalogue version that `increment_version_if_changed` has written, or 0 if it has written none."""
+
+        self._base_cache = self._shared_cache.latest
+        """The shared cache whose catalog version the operation relies on."""
+        self._names = self._base_cache
+        """The cache for lookups. It becomes a private one when a queue or topic is changed."""
+        self._has_used_cache = False
+        self.has_changed_catalog = False
+        """Whether the transaction has changed a queue or topic."""
+        self._incremented_version: int | None = None
+        """The catalog version that this transaction has written, if any."""
+
+        self._has_contacted_server = False
+        self._has_unverified_empty_result = False
+        """Whether an autocommitted statement found no rows, perhaps because the cache is stale."""
+        self._has_unpublished_autocommit = False
 
     def run(self, operation: Operation[T]) -> T:
-        """See `Driver.run`. If the result or error rests only on cached queues and topics, this
-        asks the server whether another process has changed them, and raises Outdated if so."""
+        """Returns the operation's result. Raises RestartOperation if the cache was stale."""
         try:
             result = super().run(operation)
         except MqliteError:
-            self._confirm_names()
+            self._verify_cache_if_unchecked()
             raise
-        self._confirm_names()
+        self._verify_cache_if_unchecked()
         return result
-
-    def _confirm_names(self) -> None:
-        """Checks the catalogue version if the operation has used the cache, and has either sent no
-        statement or got an empty result."""
-        if self._used_cached_names and (self._got_empty_result or not self._contacted_server):
-            self._check_version()
-
-    def clear_private_cache(self) -> None:
-        """Drops the transaction's private cache of queues and topics. Call it after a rollback to a
-        savepoint, which may have undone changes that are cached there."""
-        if self._changes_names:
-            self._names = CatalogCache()
-
-    def increment_version_if_changed(self) -> None:
-        """Increments the catalogue version if the transaction has changed a queue or topic. Call it
-        just before the commit.
-
-        For a single operation, this raises Outdated if another transaction has incremented the
-        version meanwhile, because the two might have created a queue or topic with the same name.
-        """
-        if self._changes_names:
-            [(self._written_version,)] = self.execute(INCREMENT_VERSION)
-            if (
-                self._single_operation
-                and self._written_version != self._versioned_names.catalog_version + 1
-            ):
-                raise RestartOperation
-
-    def invalidate_cache_after_commit(self) -> None:
-        """Invalidates the shared cache if the committed transaction changed a queue or topic."""
-        if self._written_version:
-            self._shared_names.advance_to(self._written_version)
-
-    @property
-    def has_changed_catalogue(self) -> bool:
-        return self._changes_names
 
     @property
     def in_transaction(self) -> bool:
         return self._connection.pgconn.transaction_status != TransactionStatus.IDLE
 
     def begin_transaction(self) -> None:
-        """Begins the transaction, and takes the fence unless the operation only reads. Raises
-        Outdated if the operation has already used a cache that now proves to be outdated."""
-        if self._unpublished_commit:  # these effects are committed, even if this transaction fails
-            self._unpublished_commit = False
+        """Begins the transaction, and takes its initial locks. Raises RestartOperation if the
+        operation has already used a cache that now proves to be stale."""
+        if self._has_unpublished_autocommit:
+            self._has_unpublished_autocommit = False
             self.publish_autocommitted_effects(self.take_effects())
+        begin_sql = catalog_version.build_begin_sql(
+            self._schema,
+            lock_timeout_ms=self._lock_timeout_ms,
+            read_only=self._read_only,
+            exclude_other_writers=self._exclude_other_writers,
+            block_catalog_changes=self._block_catalog_changes,
+        )
         try:
-            self._cursor.execute(self._begin_sql(), prepare=False)
+            self._cursor.execute(begin_sql, prepare=False)
         except LockNotAvailable as error:
-            if self._exclusive_fence:
-                raise FenceBusy("a transaction that writes to the queues is still open") from error
+            if self._exclude_other_writers:
+                raise CatalogLockBusy(
+                    "a transaction that writes to the queues is still open"
+                ) from error
             raise
         while self._cursor.nextset():  # skip to the result of the last statement
             pass
         [(version,)] = self._cursor.fetchall()
-        self._contacted_server, self._got_empty_result = True, False
-        if version != self._versioned_names.catalog_version:
-            if self._used_cached_names:
-                self._shared_names.latest = VersionedNameCache(version)
+        self._has_contacted_server = True
+        self._has_unverified_empty_result = False
+        if version != self._base_cache.catalog_version:
+            if self._has_used_cache:
+                self._shared_cache.latest = VersionedNameCache(version)
                 raise RestartOperation
-            self._names = self._versioned_names = self._shared_names.advance_to(version)
+            self._names = self._base_cache = self._shared_cache.advance_to(version)
         self._locker.take_initial_locks()
 
-    def _begin_sql(self) -> str:
-        """Returns the statements that begin a transaction. The last reads the catalogue's
-        version."""
-        commands = ["BEGIN ISOLATION LEVEL READ COMMITTED"]
-        if self._exclusive_fence:
-            fence_wait_ms = min(self._wait_ms, fence.EXCLUSIVE_WAIT_MS)
-            commands += (
-                f"SET LOCAL lock_timeout = {fence_wait_ms}",
-                qualify_tables(self._schema, fence.LOCK_EXCLUSIVE),
+    # Keeping the cache of queues and topics valid.
+
+    def _verify_cache_if_unchecked(self) -> None:
+        """Verifies the cache if the operation's result or error may rest on it alone."""
+        is_unchecked = self._has_unverified_empty_result or not self._has_contacted_server
+        if self._has_used_cache and is_unchecked:
+            self._verify_cache()
+
+    def _verify_cache(self) -> None:
+        """Raises RestartOperation if the catalog version has changed."""
+        sql = qualify_tables(self._schema, catalog_version.SELECT_VERSION_AND_ISOLATION)
+        [(version, is_read_committed)] = self._query_raw(sql, ())
+        self._may_autocommit = is_read_committed
+        if version != self._base_cache.catalog_version:
+            self._shared_cache.latest = VersionedNameCache(version)
+            raise RestartOperation
+
+    def clear_private_cache(self) -> None:
+        """Forgets the transaction's own changes to queues and topics. Call it after a rollback to a
+        savepoint, which may have undone them."""
+        if self.has_changed_catalog:
+            self._names = CatalogCache()
+
+    def increment_version_if_changed(self) -> None:
+        """Increments the catalog version if the transaction has changed a queue or topic. Call it
+        just before the commit."""
+        if self.has_changed_catalog:
+            [(self._incremented_version,)] = self.execute(catalog_version.INCREMENT_VERSION)
+            had_concurrent_change = (
+                self._incremented_version != self._base_cache.catalog_version + 1
             )
-        if self._wait_ms:
-            commands.append(f"SET LOCAL lock_timeout = {self._wait_ms}")
-        if not (self._exclusive_fence or self._read_only):
-            commands.append(qualify_tables(self._schema, fence.LOCK_SHARED))
-        version = LOCK_VERSION if self._locks_version else SELECT_VERSION
-        return "; ".join([*commands, qualify_tables(self._schema, version)])
+            if had_concurrent_change and not self.in_application_transaction:
+                # The two transactions might have created a queue or topic with the same name.
+                raise RestartOperation
+
+    def invalidate_cache_after_commit(self) -> None:
+        """Invalidates the shared cache if the committed transaction changed a queue or topic."""
+        if self._incremented_version:
+            self._shared_cache.advance_to(self._incremented_version)
+
+    # Sending SQL to the server.
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
-        """Runs one of the store's own statements, which needs no translation."""
-        return self._fetch(qualify_tables(self._schema, sql), parameters)
+        """Runs a statement in PostgreSQL's dialect, within the transaction."""
+        return self._query_in_transaction(qualify_tables(self._schema, sql), parameters)
 
-    def _fetch(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
+    def _query_in_transaction(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
         if not self.in_transaction:
             self.begin_transaction()
-        return self._query(sql, parameters)
+        return self._query_raw(sql, parameters)
 
-    def _query(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
-        self._contacted_server = True
+    def _query_autocommit(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
+        try:
+            with classify_commit_errors(self._connection, repeatable=self.repeatable):
+                return self._query_raw(sql, parameters)
+        except SerializationFailure:  # this happens only above READ COMMITTED
+            self._may_autocommit = False
+            raise RestartOperation from None
+
+    def _query_raw(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
+        """Runs a statement, whether or not a transaction is open."""
+        self._has_contacted_server = True
         cursor = self._cursor
         cursor.execute(sql, parameters)
         # Test `rownumber`, because `description` would build an object for each column.
         return cursor.fetchall() if cursor.rownumber is not None else []
 
-    def _autocommit(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
-        """Runs a statement outside a transaction, so that it autocommits. A serialization failure
-        shows that the session's isolation level is above READ COMMITTED, so this runner then stops
-        autocommitting."""
-        try:
-            with classify_commit_errors(self._connection, repeatable=self.repeatable):
-                return self._query(sql, parameters)
-        except SerializationFailure:
-            self._may_autocommit = False
-            raise RestartOperation from None  # restarts the operation, now in a transaction
+    def _adapt_to_encoding(self, sql: Sql, parameters: Sequence[Any]) -> Sequence[Any]:
+        if self._encoding == "UTF8":
+            return parameters
+        return settings.adapt_parameters_to_encoding(self._encoding, sql, parameters)
+
+    # The handlers that `Driver` calls, one for each type of step.
 
     def _resolve(self, step: Any) -> Queue | Topic | None:
         if not isinstance(step.name, str):
             return None  # as on SQLite; PostgreSQL would fail to compare a number with a name
         found = super()._resolve(step)
-        self._used_cached_names = True
+        self._has_used_cache = True
         return found
 
     def _queue_by_id(self, step: Any) -> Queue | None:
         found = super()._queue_by_id(step)
-        self._used_cached_names = True
+        self._has_used_cache = True
         return found
 
     def _changed(self, step: CatalogChanged) -> None:
-        if not self._changes_names:
-            self._changes_names = True
+        if not self.has_changed_catalog:
+            self.has_changed_catalog = True
             self._names = CatalogCache()  # a private cache, since the change is not committed yet
         super()._changed(step)
 
     def _statement(self, step: Statement) -> list[Row]:
         rendered = render(self._schema, step.sql, self._async_lease_commit)
-        if rendered.is_exclusive and not self._exclusive_fence:
+        if rendered.is_exclusive and not self._exclude_other_writers:
             raise NeedsExclusiveLock
         if rendered.advisory_key is not None:
-            self._locker.lock(rendered.advisory_key, [step.params])
-        self._set_lock_timeout_for(rendered)
+            self._locker.lock_keys(rendered.advisory_key, [step.params])
+        self._locker.set_timeout_for_statement(uses_jobs_table=rendered.uses_jobs_table)
+        parameters = self._adapt_to_encoding(step.sql, step.params)
         try:
-            return self._fetch_with_floors(step, rendered.sql, self._fetch)
+            return self._scanner.run(step.sql, rendered.sql, parameters, self._query_in_transaction)
         except LockNotAvailable as error:
-            # A `no_wait` operation gives up. But if it has touched jobs, the cause might be a
-            # deadlock, so it raises the driver's error, after which the store retries.
-            if self._no_wait and not self._touched_jobs:
+            if self._locker.gives_up_after_timeout:
                 raise open_transaction_error("message") from error
             raise
 
@@ -385,135 +312,68 @@ class PostgresRunner(Driver):
         sql = step[0].sql if step else None
         if sql is None or sql.lock_mode != "no_lock" or any(each.sql is not sql for each in step):
             return super()._statements(step)
-        shape, parameters = Columns.from_rows([self._encodable(sql, each.params) for each in step])
+        parameter_rows = [self._adapt_to_encoding(sql, each.params) for each in step]
+        column_types, parameters = Columns.from_rows(parameter_rows)
         # Only parameters that differ between the statements are passed as arrays. Without any
         # array, there is nothing for the combined query to iterate over.
-        if not any(is_array for _, is_array in shape):
+        if not any(column_type.is_array for column_type in column_types):
             return super()._statements(step)
         rendered = render(self._schema, sql)
-        self._set_lock_timeout_for(rendered)
+        self._locker.set_timeout_for_statement(uses_jobs_table=rendered.uses_jobs_table)
+        combined_sql = columns.build_select_for_each_sql(rendered.sql, column_types)
         results: list[list[Row]] = [[] for _ in step]
-        for row in self._fetch(columns.build_select_for_each_sql(rendered.sql, shape), parameters):
-            # The first column is the number of the statement that the row answers, from 1.
-            results[row[0] - 1].append(row[1:])
+        for row in self._query_in_transaction(combined_sql, parameters):
+            statement_number = row[0]  # counted from 1
+            results[statement_number - 1].append(row[1:])
         return results
 
-    def _fetch_with_floors(self, step: Statement, sql: str, fetch: _Fetch) -> list[Row]:
-        """Runs a statement through `fetch`, and speeds it up if it scans for messages to claim.
-
-        Finished messages can leave many dead entries at the front of a queue's index. A *probe*
-        query detects that, and sets *floors*: the positions at which later scans start. `spans`
-        holds the floors as query parameters, and is empty while none are needed.
-        """
-        parameters = self._encodable(step.sql, step.params)
-        if step.sql not in scan_floors.QUEUE_ID_INDEX_BY_STATEMENT:
-            return fetch(sql, parameters)
-        queue_id = parameters[scan_floors.QUEUE_ID_INDEX_BY_STATEMENT[step.sql]]
-        queue_floors = self._floors[queue_id]
-        probe = partial(self._query, qualify_tables(self._schema, scan_floors.PROBE), (queue_id,))
-        if probed := queue_floors.is_probe_due():
-            queue_floors.probe(probe)
-        while True:
-            started, spans = monotonic(), queue_floors.scan_range_arrays
-            bounded_sql = (
-                scan_floors.rewrite_claim_with_floors(sql, len(parameters), self._schema)
-                if spans
-                else sql
-            )
-            rows = fetch(bounded_sql, (*parameters, *spans))
-            # These two statements scan the same index, but return no claimed messages.
-            if step.sql not in (SELECT_BATCH_BYTES, SELECT_OBSTACLES):
-                queue_floors.record_claim(rows, monotonic() - started)
-            # An empty result might have missed a message below a floor. So probe and scan again
-            # if a probe is due, but probe at most once for each statement.
-            if rows or probed or not (spans and queue_floors.is_probe_due(after_empty_claim=True)):
-                return rows
-            queue_floors.probe(probe)
-            probed = True
-
-    def _encodable(self, sql: Sql, parameters: Sequence[Any]) -> Sequence[Any]:
-        if self._encoding == "UTF8":
-            return parameters
-        return settings.adapt_parameters_to_encoding(self._encoding, sql, parameters)
-
-    def _set_lock_timeout_for(self, rendered: RenderedStatement) -> None:
-        """Sets the lock timeout for a statement.
-
-        A wait for a row might be a deadlock if the operation began with locks on keys, or has
-        touched jobs, whose rows are locked in no fixed order. In those cases the timeout is short.
-        It breaks the deadlock, and the store retries the operation.
-        """
-        is_first_on_jobs = (
-            rendered.uses_jobs_table
-            and self._single_operation
-            and not (self._read_only or self._touched_jobs)
-        )
-        self._touched_jobs |= is_first_on_jobs
-        timeout_ms = self._locker.timeout_ms
-        if self._touched_jobs or self._began_with_key_locks:
-            timeout_ms = min(self._wait_ms, _DEADLOCK_RISK_TIMEOUT_MS)
-        if is_first_on_jobs:
-            # This SQL sets the timeout too. Record that, so that `set_timeout` does not repeat it.
-            self._locker.timeout_ms = timeout_ms
-            self.execute(SET_TIMEOUT_AND_PLANNER, (str(timeout_ms),))
-        self._locker.set_timeout(timeout_ms)
-
     def _last(self, step: FinalStatement) -> list[Row] | list[int]:
-        """Runs the operation's final statement, and autocommits it if no transaction is open yet. A
-        statement that may wait for a row lock gets a transaction, which sets a lock timeout."""
-        last = step.step
+        """Runs the operation's final statement. If no transaction is open yet, the statement
+        autocommits where that is possible."""
+        final = step.step
         if self.in_transaction or not self._may_autocommit:
             return super()._last(step)
-        if isinstance(last, Insert):
-            if len(last.rows) > _MAX_INSERT_ROWS:
-                return self._insert(last)
-            ids = self._insert_rows(last, last.rows, autocommit=True)
-            if not ids:  # the version check has failed, so nothing was inserted
-                self._check_version()
+        if isinstance(final, Insert):
+            if len(final.rows) > _MAX_INSERT_ROWS:
+                return self._insert(final)
+            ids = self._insert_rows(final, final.rows, autocommit=True)
+            if not ids:  # the statement's check of the catalog version has failed
+                self._verify_cache()
                 raise RestartOperation
             return ids
-        rendered = render(self._schema, last.sql, self._async_lease_commit)
-        if rendered.may_wait_for_row_lock or isinstance(last, ExecuteMany):
+        rendered = render(self._schema, final.sql, self._async_lease_commit)
+        # A statement that may wait needs a transaction, which gives it a lock timeout.
+        if rendered.may_wait_for_row_lock or isinstance(final, ExecuteMany):
             return super()._last(step)
-        rows = self._fetch_with_floors(last, rendered.sql, self._autocommit)
-        # After an empty result, `run` checks the cache, and may restart the operation. A write that
-        # has changed rows is committed and must not be restarted, so it clears the flag.
-        self._got_empty_result = not rows or (
-            self._got_empty_result and last.sql.lock_mode != "write"
-        )
-        self._unpublished_commit |= bool(rows) and last.sql.lock_mode == "write"
+        parameters = self._adapt_to_encoding(final.sql, final.params)
+        rows = self._scanner.run(final.sql, rendered.sql, parameters, self._query_autocommit)
+        if not rows:
+            self._has_unverified_empty_result = True
+        elif final.sql.lock_mode == "write":
+            # The write is committed, so a stale cache must not restart the operation any more.
+            self._has_unverified_empty_result = False
+            self._has_unpublished_autocommit = True
         return rows
 
-    def _append(self, step: InsertSingleMessage) -> int:
-        """Inserts one message in one autocommitted statement. Raises NeedsTransaction if that is
-        not possible, as for a message in a FIFO group (`step.fifo_group`)."""
-        queue = self._names.get_queue_by_id(step.row[0])
+    def _insert_single_message(self, step: InsertSingleMessage) -> int:
+        """Inserts a message in one autocommitted statement, and returns its sequence number. Raises
+        NeedsTransaction if one statement is not enough, as for a message in a FIFO group."""
+        queue_id = step.row[0]
+        queue = self._names.get_queue_by_id(queue_id)
         if step.fifo_group is not None or queue is None or self.in_transaction:
             raise NeedsTransaction
-        sql = qualify_tables(
-            self._schema,
-            autocommit_send.build_sql(
-                self._version_check, separate_payload=step.has_separate_payload
-            ),
+        sql = autocommit_send.build_sql(
+            self._autocommit_guard, separate_payload=step.has_separate_payload
         )
         parameters = autocommit_send.build_parameters(
-            step, self._versioned_names.catalog_version, queue.name
+            step, self._base_cache.catalog_version, queue.name
         )
-        for (seq,) in self._autocommit(sql, parameters):
-            return int(seq)
-        # Nothing was inserted. Either the cache is outdated, or this send needs a transaction.
-        self._check_version()
-        raise NeedsTransaction
-
-    def _check_version(self) -> None:
-        """Raises Outdated if the catalogue version has changed. The same query also finds out
-        whether the session's isolation level allows autocommitted statements."""
-        [(version, self._may_autocommit)] = self._query(
-            qualify_tables(self._schema, SELECT_VERSION_AND_ISOLATION), ()
-        )
-        if version != self._versioned_names.catalog_version:
-            self._shared_names.latest = VersionedNameCache(version)
-            raise RestartOperation
+        rows = self._query_autocommit(qualify_tables(self._schema, sql), parameters)
+        if not rows:  # either the cache is stale, or this send needs a transaction
+            self._verify_cache()
+            raise NeedsTransaction
+        [(seq,)] = rows
+        return int(seq)
 
     def _many(self, step: ExecuteMany) -> None:
         """Runs a statement once for each row of parameters. An INSERT is rewritten to write all
@@ -522,33 +382,34 @@ class PostgresRunner(Driver):
             return
         rendered = render(self._schema, step.sql)
         if rendered.advisory_key is not None:
-            self._locker.lock(rendered.advisory_key, step.rows)
-        self._set_lock_timeout_for(rendered)
-        insert_parts = columns.split_insert(step.sql.text)
-        rows = [self._encodable(step.sql, row) for row in step.rows]
+            self._locker.lock_keys(rendered.advisory_key, step.rows)
+        self._locker.set_timeout_for_statement(uses_jobs_table=rendered.uses_jobs_table)
+        insert = columns.split_insert(step.sql.text)
+        rows = [self._adapt_to_encoding(step.sql, row) for row in step.rows]
         if len(rows) == 1:
-            self._fetch(rendered.sql, rows[0])
-        elif insert_parts is None:
+            self._query_in_transaction(rendered.sql, rows[0])
+        elif insert is None:
             if not self.in_transaction:
                 self.begin_transaction()
             self._cursor.executemany(rendered.sql, rows)
         else:
-            into, values, rest = insert_parts
-            shape, parameters = Columns.from_rows(rows)
-            self.execute(columns.build_insert_sql(into, values, shape) + rest, parameters)
+            column_types, parameters = Columns.from_rows(rows)
+            sql = columns.build_insert_sql(insert.before_values, insert.placeholders, column_types)
+            self.execute(sql + insert.after_values, parameters)
 
     def _recorded(self, step: DeleteWithReceipts) -> int:
-        """Deletes settled messages, and writes for each a *receipt*, by which a retry is
-        recognized. The one statement autocommits if possible. Returns the number of deleted
-        rows."""
+        """Deletes settled messages, and returns their number. The same statement writes a receipt
+        for each, by which a retry is recognized. It autocommits if possible."""
         sql = render(self._schema, step.sql).sql
-        parameters = self._encodable(step.sql, step.params)
+        parameters = self._adapt_to_encoding(step.sql, step.params)
         if self.in_transaction or not self._may_autocommit:
-            [(deleted,)] = self._fetch(sql, parameters)
+            [(deleted_count,)] = self._query_in_transaction(sql, parameters)
         else:
-            [(deleted,)] = self._autocommit(statements.with_short_lock_timeout(sql), parameters)
-            self._unpublished_commit |= bool(deleted)
-        return int(deleted)
+            sql = statements.with_short_lock_timeout(sql)
+            [(deleted_count,)] = self._query_autocommit(sql, parameters)
+            if deleted_count:
+                self._has_unpublished_autocommit = True
+        return int(deleted_count)
 
     def _insert(self, step: Insert) -> list[int]:
         ids: list[int] = []
@@ -559,19 +420,19 @@ class PostgresRunner(Driver):
     def _insert_rows(
         self, step: Insert, rows: Sequence[Sequence[Any]], *, autocommit: bool = False
     ) -> list[int]:
-        """Inserts the rows and returns their generated ids. With `autocommit` there is no
-        transaction, so the statement checks the catalogue version itself. If that check fails, it
-        inserts nothing, and the result is empty."""
-        shape, parameters = Columns.from_rows(rows)
-        version_check = self._version_check if autocommit else ""
+        """Inserts the rows, and returns their generated ids. With `autocommit`, the statement
+        checks the catalog version itself, and inserts nothing if that has changed."""
+        column_types, parameters = Columns.from_rows(rows)
         sql = render_insert(
-            self._schema, step.into.text, step.values, shape, version_check, len(rows) == 1
+            self._schema,
+            insert_prefix=step.into.text,
+            row_template=step.values,
+            column_types=column_types,
+            guard_query=self._autocommit_guard if autocommit else "",
+            is_single_row=len(rows) == 1,
         )
         if autocommit:
-            return [
-                id_
-                for (id_,) in self._autocommit(
-                    sql, [self._versioned_names.catalog_version, *parameters]
-                )
-            ]
-        return [id_ for (id_,) in self._fetch(sql, parameters)]
+            id_rows = self._query_autocommit(sql, [self._base_cache.catalog_version, *parameters])
+        else:
+            id_rows = self._query_in_transaction(sql, parameters)
+        return [id_ for (id_,) in id_rows]

@@ -1,31 +1,29 @@
 """Keeps claims fast while a long transaction stops the server from removing finished messages.
 
-A *claim* takes the first ready messages of a queue, by scanning an index. PostgreSQL keeps the
-index entries of finished messages for as long as any transaction's snapshot may need them. These
-*dead entries* pile up at the front of the index, and every claim would visit them all.
+A claim takes the first ready messages of a queue, by scanning an index. PostgreSQL keeps the index
+entries of finished messages for as long as any transaction's snapshot may need them. These dead
+entries pile up at the front of the index, and every claim would visit them all.
 
-So after a slow claim, a *probe* query counts the dead entries. If there are many, later claims skip
-them by starting at a *floor*, which is a position in the index. Each priority has its own floor:
-the first ready message that the probe saw, or the last message that this process claimed, whichever
-comes first.
-
-A message can become ready at a position before its floor, through a retry or a late commit. Claims
-then miss it until the next probe moves the floor, so probes repeat as long as there are floors.
-This cannot reorder a FIFO group, because only the group's first message is ever ready (`head = 1`).
+So after a slow claim, a probe query counts the dead entries. If there are many, later claims skip
+them by starting at a *floor*, which is a position in the index. A retry or a late commit can put a
+message below the floor, so probes keep moving the floor until the dead entries are gone. That delay
+cannot reorder a FIFO group, because only the group's first message is ever ready (`head = 1`).
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
-from functools import cache
+from functools import cache, partial
 from time import monotonic
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from mqlite.engine import columns
 from mqlite.engine.messages import receive
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import CountMessageEvent, Effect, MessagesReady, QueueDeleted, Row
 from mqlite.stores.postgres.columns import format_array_literal
+from mqlite.stores.postgres.statements import qualify_tables
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.messages import MessageData
 
@@ -37,6 +35,7 @@ QUEUE_ID_INDEX_BY_STATEMENT: Final = {
     receive.SELECT_OBSTACLES: 0,
 }
 """The statements that scan the ready index, and which of their parameters is the queue's id."""
+_SCANS_THAT_CLAIM_NOTHING: Final = (receive.SELECT_BATCH_BYTES, receive.SELECT_OBSTACLES)
 
 SLOW_CLAIM_SECONDS: Final = 0.001
 """A claim that takes this long triggers a probe."""
@@ -45,14 +44,19 @@ _MANY_DEAD_ENTRIES: Final = 2000
 _IDLE_PAUSE_S: Final = 1.0
 """The minimum pause between probes while there are no floors."""
 _MIN_PAUSE_S: Final = 0.1
+"""The minimum pause between regular probes while there are floors."""
 _PAUSE_FACTOR: Final = 20
 """The pause between probes while there are floors, in multiples of a probe's duration."""
 _PAUSE_FACTOR_IF_EMPTY: Final = 4
 """Replaces `_PAUSE_FACTOR` after a claim that found nothing. It is smaller, because that claim may
-have missed a message before a floor."""
+have missed a message below a floor."""
 _MAX_PRIORITIES: Final = 32
 """The most priorities for which a probe finds the first message, or the last claim is
 remembered."""
+
+# The indexes of three columns in a claimed row.
+_SEQ_COLUMN: Final = 0
+_SORT_AT_COLUMN: Final = columns.MESSAGE_COLUMN_COUNT
 _PRIORITY_COLUMN: Final = MessageData.__struct_fields__.index("priority")
 
 _ENTRIES_VISITED: Final = "pg_stat_get_xact_tuples_returned('mqlite_messages_ready'::regclass)"
@@ -63,7 +67,7 @@ _SELECT_FIRST_READY: Final = """
      WHERE queue_id = $1 AND state = 'active' AND head = 1 {}
      ORDER BY priority DESC, sort_at, seq LIMIT 1
 """
-PROBE: Final = f"""
+_PROBE_SQL: Final = f"""
     SELECT {_ENTRIES_VISITED}, ARRAY(
         WITH RECURSIVE firsts AS (
             ({_SELECT_FIRST_READY.format("")})
@@ -74,31 +78,55 @@ PROBE: Final = f"""
 """Selects the first ready message of each priority. The counter of visited index entries is read
 before and after, which shows how many dead entries the scan passed."""
 _READY_SCAN: Final = re.compile(
-    r"FROM \S+\.mqlite_messages(?: AS this)?\s+WHERE\s+(queue_id = \$\d AND state = 'active' AND head = 1"
-    r".*?)ORDER BY priority DESC, sort_at, seq\s+(LIMIT (?:nullif\(.*?\)|[$\d]+(?: \+ 1)?))"
-    r"( FOR UPDATE SKIP LOCKED)?",
+    r"FROM \S+\.mqlite_messages(?: AS this)?\s+"
+    r"WHERE\s+(?P<conditions>queue_id = \$\d AND state = 'active' AND head = 1.*?)"
+    r"ORDER BY priority DESC, sort_at, seq\s+"
+    r"(?P<limit>LIMIT (?:nullif\(.*?\)|[$\d]+(?: \+ 1)?))"
+    r"(?P<row_lock> FOR UPDATE SKIP LOCKED)?",
     re.DOTALL,
 )
-"""Matches the index scan in a claim. The groups are its conditions, its LIMIT and its row lock."""
-_LOWEST_POSITION: Final = (-MAX_INT64, 0)
+"""Matches the part of a claim that scans the index."""
 
 Position = tuple[int, int]
 """A message's position within its priority: `sort_at` and `seq`."""
+_LOWEST_POSITION: Final = (-MAX_INT64, 0)
+_RunQuery = Callable[[str, Sequence[Any]], list[Row]]
+
+
+class ScanRanges(NamedTuple):
+    """The ranges of priorities that a claim scans, each from its own floor. Every field is an array
+    literal with one element for each range."""
+
+    highest_priorities: str
+    lowest_priorities: str
+    floor_sort_ats: str
+    floor_seqs: str
+
+    @classmethod
+    def from_floors(cls, floor_by_priority: dict[int, Position]) -> ScanRanges:
+        """Covers all priorities, from the highest down. Each priority with a floor gets a range of
+        its own. The ranges above, between and below those are scanned in full."""
+        ranges: list[tuple[int, int, int, int]] = []
+        highest_uncovered = MAX_INT64
+        for priority in sorted(floor_by_priority, reverse=True):
+            if priority < highest_uncovered:
+                ranges.append((highest_uncovered, priority + 1, *_LOWEST_POSITION))
+            ranges.append((priority, priority, *floor_by_priority[priority]))
+            highest_uncovered = priority - 1
+        ranges.append((highest_uncovered, -MAX_INT64, *_LOWEST_POSITION))
+        return cls(*map(format_array_literal, zip(*ranges, strict=True)))
 
 
 @cache
-def rewrite_claim_with_floors(sql: str, parameters: int, schema: str) -> str:
-    """Rewrites a claim to scan only the ranges in `ScanFloors.scan_range_arrays`.
-
-    `parameters` is the number of parameters that the statement has. The rewritten statement takes
-    four more after those: the arrays of `ScanFloors.scan_range_arrays`.
-    """
-    spans = ", ".join(f"${parameters + number}::bigint[]" for number in range(1, 5))
+def rewrite_claim_with_floors(sql: str, parameter_count: int, schema: str) -> str:
+    """Replaces a claim's one index scan with a scan for each of the `ScanRanges`. The new statement
+    takes the four arrays of `ScanRanges` after its `parameter_count` original parameters."""
+    arrays = ", ".join(f"${parameter_count + number}::bigint[]" for number in range(1, 5))
     return _READY_SCAN.sub(
-        rf"""FROM unnest({spans}) AS span (high, low, first_at, first_seq), LATERAL (
+        rf"""FROM unnest({arrays}) AS span (high, low, first_at, first_seq), LATERAL (
             SELECT * FROM "{schema}".mqlite_messages
-             WHERE \1 AND priority BETWEEN low AND high AND (sort_at, seq) >= (first_at, first_seq)
-             ORDER BY priority DESC, sort_at, seq \2\3) AS this \2""",
+             WHERE \g<conditions> AND priority BETWEEN low AND high AND (sort_at, seq) >= (first_at, first_seq)
+             ORDER BY priority DESC, sort_at, seq \g<limit>\g<row_lock>) AS this \g<limit>""",
         sql,
     )
 
@@ -107,9 +135,8 @@ class ScanFloors:
     """The floors of one queue. Threads share them without a lock: a race only costs a probe."""
 
     def __init__(self) -> None:
-        self.scan_range_arrays: Sequence[str] = ()
-        """The ranges of priorities to scan, as four array literals: each range's highest and lowest
-        priority, and the `sort_at` and `seq` of its floor. It is empty while scans are cheap."""
+        self.ranges: ScanRanges | None = None
+        """None while there are few dead entries, so that claims need no floors."""
         self.expected_message_count = 0
         """The number of messages that this process has made ready since the last probe, and has not
         claimed yet. If a claim finds nothing although some are expected, they may be below a
@@ -118,51 +145,46 @@ class ScanFloors:
         """The position of the last claimed message, by priority."""
         self._last_claim_was_slow = False
         self._probed_at = float("-inf")
-        self._probe_s = 0.0
+        self._probe_duration_s = 0.0
 
     def is_probe_due(self, *, after_empty_claim: bool = False) -> bool:
-        """Whether a probe should run now. Ask before a claim, and again with `after_empty_claim=True` after a
-        claim that found nothing."""
-        elapsed = monotonic() - self._probed_at
-        if not self.scan_range_arrays:
-            return self._last_claim_was_slow and elapsed >= _IDLE_PAUSE_S
+        since_probe_s = monotonic() - self._probed_at
+        if self.ranges is None:
+            return self._last_claim_was_slow and since_probe_s >= _IDLE_PAUSE_S
         if after_empty_claim:
-            return (
-                self.expected_message_count > 0 or elapsed >= _PAUSE_FACTOR_IF_EMPTY * self._probe_s
-            )
-        return elapsed >= max(_PAUSE_FACTOR * self._probe_s, _MIN_PAUSE_S)
+            pause_s = _PAUSE_FACTOR_IF_EMPTY * self._probe_duration_s
+            return self.expected_message_count > 0 or since_probe_s >= pause_s
+        return since_probe_s >= max(_PAUSE_FACTOR * self._probe_duration_s, _MIN_PAUSE_S)
 
-    def probe(self, fetch: Callable[[], list[Row]]) -> None:
-        """Runs `PROBE` by calling `fetch`. Sets the floors if the probe has passed many dead
-        entries, and drops them otherwise."""
+    def probe(self, run_probe_query: Callable[[], list[Row]]) -> None:
+        """Sets the floors if the probe passes many dead entries, and drops them otherwise."""
         started = self._probed_at = monotonic()
-        self._last_claim_was_slow, self.expected_message_count = False, 0
-        [(visited_before, first_messages, visited_after)] = fetch()
-        if visited_after - visited_before >= _MANY_DEAD_ENTRIES and not self.scan_range_arrays:
+        self._last_claim_was_slow = False
+        self.expected_message_count = 0
+        [(visited_before, first_messages, visited_after)] = run_probe_query()
+        if visited_after - visited_before >= _MANY_DEAD_ENTRIES and self.ranges is None:
             # A scan marks the dead entries that no transaction needs any more, and later scans skip
             # those. So the first count may be too high; a second probe counts only what remains.
             started = monotonic()
-            [(visited_before, first_messages, visited_after)] = fetch()
-        floors = self._last_claimed.copy()
-        for priority, *position in first_messages:
-            floors[priority] = min(tuple(position), floors.get(priority, tuple(position)))
-        self.scan_range_arrays = (
-            _spans_from_floors(floors)
-            if visited_after - visited_before >= _MANY_DEAD_ENTRIES
-            else ()
-        )
+            [(visited_before, first_messages, visited_after)] = run_probe_query()
+        # A priority's floor is its first ready message, or the last message that this process has
+        # claimed, whichever is lower.
+        floor_by_priority = self._last_claimed.copy()
+        for priority, sort_at, seq in first_messages:
+            position = (sort_at, seq)
+            floor_by_priority[priority] = min(position, floor_by_priority.get(priority, position))
+        needs_floors = visited_after - visited_before >= _MANY_DEAD_ENTRIES
+        self.ranges = ScanRanges.from_floors(floor_by_priority) if needs_floors else None
         self._probed_at = monotonic()
-        self._probe_s = self._probed_at - started
+        self._probe_duration_s = self._probed_at - started
 
-    def record_claim(self, claimed: Sequence[Row], seconds: float) -> None:
-        """Records a claim's rows and its duration."""
-        self._last_claim_was_slow = seconds >= SLOW_CLAIM_SECONDS
-        if claimed:
-            last = claimed[-1]
+    def record_claim(self, claimed_rows: Sequence[Row], duration_s: float) -> None:
+        self._last_claim_was_slow = duration_s >= SLOW_CLAIM_SECONDS
+        if claimed_rows:
             if len(self._last_claimed) >= _MAX_PRIORITIES:
                 self._last_claimed = {}
-            # A claimed row starts with `seq`, and has `sort_at` after the message's own columns.
-            self._last_claimed[last[_PRIORITY_COLUMN]] = last[columns.MESSAGE_COLUMN_COUNT], last[0]
+            row = claimed_rows[-1]
+            self._last_claimed[row[_PRIORITY_COLUMN]] = (row[_SORT_AT_COLUMN], row[_SEQ_COLUMN])
 
 
 class ScanFloorsByQueue(dict[int, ScanFloors]):
@@ -178,26 +200,49 @@ class ScanFloorsByQueue(dict[int, ScanFloors]):
                 floors.expected_message_count += effect.count
             elif type(effect) is CountMessageEvent and effect.event == "delivered":
                 if floors := self.get(effect.queue_id):
-                    floors.expected_message_count = max(
-                        floors.expected_message_count - effect.count, 0
-                    )
+                    remaining = floors.expected_message_count - effect.count
+                    floors.expected_message_count = max(remaining, 0)
             elif type(effect) is QueueDeleted:
                 self.pop(effect.queue_id, None)
 
 
-def _spans_from_floors(floors: dict[int, Position]) -> list[str]:
-    """Returns the four arrays of `ScanFloors.scan_range_arrays`.
+class FloorScanner:
+    """Runs one connection's statements, and makes those that scan the ready index use floors."""
 
-    The spans cover all priorities, from the highest down. Each priority with a floor gets a span of
-    its own. The ranges above, between and below those start at `_LOWEST_POSITION`, so they are
-    scanned in full.
-    """
-    spans: list[tuple[Any, ...]] = []
-    high = MAX_INT64
-    for priority in sorted(floors, reverse=True):
-        if priority < high:
-            spans.append((high, priority + 1, *_LOWEST_POSITION))
-        spans.append((priority, priority, *floors[priority]))
-        high = priority - 1
-    spans.append((high, -MAX_INT64, *_LOWEST_POSITION))
-    return [format_array_literal(column) for column in zip(*spans, strict=True)]
+    def __init__(
+        self, floors_by_queue: ScanFloorsByQueue, schema: str, run_probe: _RunQuery
+    ) -> None:
+        self._floors_by_queue = floors_by_queue
+        self._schema = schema
+        self._run_probe = run_probe
+
+    def run(
+        self, statement: Sql, sql: str, parameters: Sequence[Any], run_query: _RunQuery
+    ) -> list[Row]:
+        """Runs `sql`, which is the PostgreSQL text of `statement`, and returns its rows."""
+        if statement not in QUEUE_ID_INDEX_BY_STATEMENT:
+            return run_query(sql, parameters)
+        queue_id = parameters[QUEUE_ID_INDEX_BY_STATEMENT[statement]]
+        floors = self._floors_by_queue[queue_id]
+        probe_sql = qualify_tables(self._schema, _PROBE_SQL)
+        run_probe_query = partial(self._run_probe, probe_sql, (queue_id,))
+        has_probed = floors.is_probe_due()
+        if has_probed:
+            floors.probe(run_probe_query)
+        while True:
+            started = monotonic()
+            ranges = floors.ranges
+            if ranges is None:
+                rows = run_query(sql, parameters)
+            else:
+                sql_with_floors = rewrite_claim_with_floors(sql, len(parameters), self._schema)
+                rows = run_query(sql_with_floors, (*parameters, *ranges))
+            if statement not in _SCANS_THAT_CLAIM_NOTHING:
+                floors.record_claim(rows, monotonic() - started)
+            # An empty result might have missed a message below a floor. So probe and scan again
+            # if a probe is due, but probe at most once for each statement.
+            may_have_missed = not rows and ranges is not None and not has_probed
+            if not (may_have_missed and floors.is_probe_due(after_empty_claim=True)):
+                return rows
+            floors.probe(run_probe_query)
+            has_probed = True

@@ -1,5 +1,7 @@
-"""Handles server settings that change the meaning of values, by adapting to them or refusing
-them."""
+"""Deals with server settings that would change the values that mqlite stores.
+
+Unsupported settings are refused. For a database encoding other than UTF8, parameters are adapted.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +28,11 @@ UNSUPPORTED_SETTING_SQL: Final = """
 _JSON_PARAMETER: Final = re.compile(r"\$(\d+)::text::jsonb")
 
 
-def reject_unsupported_setting(unsupported: str | None) -> None:
-    """Raises InvalidArgument if `UNSUPPORTED_SETTING_SQL` has found a setting."""
-    if unsupported:
+def reject_unsupported_setting(setting_description: str | None) -> None:
+    """Takes the result of `UNSUPPORTED_SETTING_SQL`. Raises InvalidArgument unless it is None."""
+    if setting_description:
         raise InvalidArgument(
-            f"the connection to PostgreSQL has {unsupported}, which would change stored values:"
+            f"the connection to PostgreSQL has {setting_description}, which would change stored values:"
             " use the default for this role or connection"
         )
 
@@ -40,9 +42,8 @@ def adapt_parameters_to_encoding(
 ) -> Sequence[Any]:
     """Adapts the parameters of an engine statement for a database whose encoding is not UTF8.
 
-    A statement with `stores_error_text` stores error texts, and must not fail because of them. So
-    characters that the encoding lacks are escaped there. In other statements the server refuses
-    them.
+    The server refuses characters that the encoding lacks. A statement that stores an error's text
+    must not fail for that reason, so such characters are escaped in its parameters.
     """
     if encoding == "SQL_ASCII":  # stores any bytes, but cannot resolve \u escapes in JSON
         json_numbers = _json_parameter_numbers(sql)
@@ -52,7 +53,7 @@ def adapt_parameters_to_encoding(
         ]
     if not sql.stores_error_text:
         return parameters
-    codec = _codec(encoding)
+    codec = _python_codec(encoding)
     return [
         value.encode(codec, "backslashreplace").decode(codec) if isinstance(value, str) else value
         for value in parameters
@@ -66,7 +67,7 @@ def _json_parameter_numbers(sql: Sql) -> frozenset[int]:
 
 
 @cache
-def _codec(encoding: str) -> str:
+def _python_codec(encoding: str) -> str:
     """Returns Python's codec for a PostgreSQL encoding, or "ascii" if there is none."""
     try:
         return codecs.lookup(encoding.replace("WIN", "cp").replace("KOI8", "koi8_")).name

@@ -20,10 +20,10 @@ from mqlite.engine.steps import Row
 T = TypeVar("T")
 
 SILENCE_BEFORE_CHECK_S = 10.0
-"""The time without a response before the server is checked. The check's timeout is half of this."""
-_MAX_UNREACHABLE: Final = 2
+"""How long a call may go without a response before the server is checked."""
+_MAX_UNREACHABLE_CHECKS: Final = 2
 """The call fails after this many checks that could not connect."""
-_MAX_INCONCLUSIVE: Final = 60
+_MAX_INCONCLUSIVE_CHECKS: Final = 60
 """The call fails after this many checks in a row that did not find its statement running. The limit
 is high, because a server that is full or refuses the login is still alive."""
 
@@ -38,12 +38,12 @@ _IS_OUR_USERS_SESSION: Final = (
     "usename = session_user AND datname = current_database() AND pid <> pg_backend_pid()"
 )
 _SECONDS_AGO: Final = "clock_timestamp() - make_interval(secs => $1)"
-_SELECT_SESSION: Final = f"""
+_SELECT_SESSION_IS_WORKING: Final = f"""
     SELECT {_IS_WORKING} OR state_change > {_SECONDS_AGO} FROM pg_stat_activity WHERE {_IS_OUR_USERS_SESSION} AND pid = $2
 """
 """Selects whether the session `$2` is working. It also counts if it became idle within the last
 `$1` seconds, because its response may be in transit."""
-_SELECT_ANY_SESSION: Final = f"""
+_SELECT_ANY_WORKING_SESSION: Final = f"""
     SELECT true FROM pg_stat_activity
      WHERE {_IS_OUR_USERS_SESSION} AND {_IS_WORKING} AND coalesce(query_start < {_SECONDS_AGO}, true) LIMIT 1
 """
@@ -55,6 +55,11 @@ _END_SESSION: Final = f"""
 """
 """Ends the session with the process id `$1` and the application name `$2`, if it is in a
 transaction."""
+
+
+def _check_timeout_s() -> float:
+    """Returns how long a check may wait to connect, or for the response to its query."""
+    return SILENCE_BEFORE_CHECK_S / 2
 
 
 class _Finding(Enum):
@@ -86,12 +91,13 @@ class WatchedConnection(psycopg.Connection[Row]):
         try:
             wait_request = next(gen)
             while True:
-                if ready := (yield wait_request):
+                ready = yield wait_request
+                if ready:
                     silence = None
                 elif silence is None:
                     silence = _Silence(self)
                 else:
-                    silence.check()
+                    silence.on_still_silent()
                 wait_request = gen.send(ready)
         except StopIteration as end:
             result: T = end.value
@@ -104,56 +110,53 @@ class _Silence:
     def __init__(self, connection: WatchedConnection) -> None:
         self._connection = connection
         self._began = monotonic()
-        self._check_at = self._began + (
-            SILENCE_BEFORE_CHECK_S
-            if connection.open_check_connection
-            else SILENCE_BEFORE_CHECK_S / 2
-        )
+        is_check_connection = connection.open_check_connection is None
+        delay_s = _check_timeout_s() if is_check_connection else SILENCE_BEFORE_CHECK_S
+        self._next_check_at = self._began + delay_s
         self._findings: list[_Finding] = []
         """The results of the checks since the statement was last found running."""
         self._verdict: _Finding | None = None
         """The finding that has made us decide to give up, or None while we keep waiting."""
 
-    def check(self) -> None:
-        """Checks the server if that is due. This method is called each time the driver wakes
-        without a response.
+    def on_still_silent(self) -> None:
+        """Checks the server if that is due. Call it each time the driver wakes without a response.
 
-        A decision to give up takes effect only the next time, so that a response that arrived
+        A decision to give up takes effect only in the next call, so that a response that arrived
         during the check is still read.
         """
         if self._verdict is not None:
             self._give_up(self._verdict)
-        if monotonic() < self._check_at:
+        if monotonic() < self._next_check_at:
             return
         finding = self._check_server()
         self._findings = [] if finding is _Finding.WORKING else [*self._findings, finding]
         if (
             finding is _Finding.LOST
-            or self._findings.count(_Finding.UNREACHABLE) >= _MAX_UNREACHABLE
-            or len(self._findings) >= _MAX_INCONCLUSIVE
+            or self._findings.count(_Finding.UNREACHABLE) >= _MAX_UNREACHABLE_CHECKS
+            or len(self._findings) >= _MAX_INCONCLUSIVE_CHECKS
         ):
             self._verdict = finding
-        self._check_at = monotonic() + SILENCE_BEFORE_CHECK_S / (
-            2 if finding is _Finding.UNREACHABLE else 1
-        )
+        pause_s = _check_timeout_s() if finding is _Finding.UNREACHABLE else SILENCE_BEFORE_CHECK_S
+        self._next_check_at = monotonic() + pause_s
 
     def _check_server(self) -> _Finding:
-        silent = self._connection
-        if silent.open_check_connection is None:  # the silent connection is itself making a check
+        connection = self._connection
+        if connection.open_check_connection is None:  # a check has itself timed out
             return _Finding.LOST
         try:
-            checker = silent.open_check_connection(silent, SILENCE_BEFORE_CHECK_S / 2)
+            checker = connection.open_check_connection(connection, _check_timeout_s())
         except psycopg.Error as error:
             # "FATAL:" marks a refusal by the server itself, which is therefore still alive.
             return _Finding.INCONCLUSIVE if "FATAL:" in str(error) else _Finding.UNREACHABLE
         try:
             if is_direct_connection(checker):
-                rows = checker.execute(
-                    _SELECT_SESSION, (SILENCE_BEFORE_CHECK_S / 2, silent.info.backend_pid)
-                )
+                max_transit_s = SILENCE_BEFORE_CHECK_S / 2
+                pid = connection.info.backend_pid
+                rows = checker.execute(_SELECT_SESSION_IS_WORKING, (max_transit_s, pid))
             else:
-                rows = checker.execute(_SELECT_ANY_SESSION, (SILENCE_BEFORE_CHECK_S / 2,))
-            return _Finding.WORKING if any(works for (works,) in rows) else _Finding.LOST
+                min_statement_age_s = SILENCE_BEFORE_CHECK_S / 2
+                rows = checker.execute(_SELECT_ANY_WORKING_SESSION, (min_statement_age_s,))
+            return _Finding.WORKING if any(is_working for (is_working,) in rows) else _Finding.LOST
         except psycopg.Error:
             return _Finding.INCONCLUSIVE
         finally:
@@ -161,17 +164,18 @@ class _Silence:
 
     def _give_up(self, verdict: _Finding) -> None:
         """Closes the silent connection, and raises OperationalError."""
-        silent = self._connection
-        if verdict is _Finding.LOST and silent.open_check_connection is not None:
+        connection = self._connection
+        if verdict is _Finding.LOST and connection.open_check_connection is not None:
             # The server may still have the session, whose transaction would keep its locks. End it.
-            session = silent.info.backend_pid, silent.info.parameter_status("application_name")
+            pid = connection.info.backend_pid
+            application_name = connection.info.parameter_status("application_name")
             with (
                 suppress(psycopg.Error),
-                silent.open_check_connection(silent, SILENCE_BEFORE_CHECK_S / 2) as checker,
+                connection.open_check_connection(connection, _check_timeout_s()) as checker,
             ):
-                checker.execute(_END_SESSION, session)
-        silent.went_silent = True
-        silent.pgconn.finish()
+                checker.execute(_END_SESSION, (pid, application_name))
+        connection.went_silent = True
+        connection.pgconn.finish()
         seconds = monotonic() - self._began
         raise psycopg.OperationalError(f"no response for {seconds:.0f} s, and {verdict.value}")
 

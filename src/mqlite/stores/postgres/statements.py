@@ -1,4 +1,8 @@
-"""Renders a statement of the engine for PostgreSQL, with the locks that it declares."""
+"""Turns a statement of the engine into the text that is sent to PostgreSQL.
+
+The engine writes its SQL in SQLite's dialect, and declares which locks each statement needs. This
+module translates the SQL, adds the locking clauses, and puts the schema's name before each table.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +16,11 @@ from mqlite.stores.postgres import columns, locks, translation
 
 ASYNC_COMMIT_CONDITION: Final = "set_config('synchronous_commit', 'off', true) = 'off'"
 """An always true condition whose side effect is that the commit does not wait for the disk."""
-_GROUP_LOCK_NAME: Final = "queue_id || E'\\n' || line"
-"""SQL: the name of the lock for a message's FIFO group. The column `line` identifies that group."""
-_TRY_LOCK_GROUP: Final = f"AND (line IS NULL OR {locks.try_engine_lock_sql(_GROUP_LOCK_NAME)})"
+_GROUP_LOCK_KEY: Final = "queue_id || E'\\n' || line"
+"""SQL: the key of the lock for a message's FIFO group. The column `line` identifies that group."""
+_TRY_LOCK_GROUP: Final = f"AND (line IS NULL OR {locks.try_engine_lock_sql(_GROUP_LOCK_KEY)})"
 """SQL: tries to lock the message's FIFO group, and is false if that lock is taken."""
-_ROW_LOCKS: Final[dict[LockMode, str]] = {
+_ROW_LOCK_CLAUSES: Final[dict[LockMode, str]] = {
     "for_update": " FOR UPDATE",
     "skip_locked": " FOR UPDATE SKIP LOCKED",
     "try_update": " FOR NO KEY UPDATE SKIP LOCKED",
@@ -26,17 +30,13 @@ _TABLE_NAME: Final = re.compile(r"(?<![\w\".])(mqlite_\w+)")
 
 
 class RenderedStatement(NamedTuple):
-    """A statement translated for PostgreSQL.
-
-    - `advisory_key`: the keys, such as FIFO groups, to lock before it runs.
-    - `is_exclusive`: no other transaction may write meanwhile.
-    - `may_wait_for_row_lock`: it may wait for a row lock.
-    - `uses_jobs_table`: it uses the jobs table.
-    """
+    """A statement's final text, and what the runner must know about its locks."""
 
     sql: str
     advisory_key: LockKeySpec | None
+    """Which parameters name something, such as a FIFO group, that must be locked beforehand."""
     is_exclusive: bool
+    """Whether all other writing transactions must be locked out."""
     may_wait_for_row_lock: bool
     uses_jobs_table: bool
 
@@ -44,17 +44,17 @@ class RenderedStatement(NamedTuple):
 def translate_with_locks(sql: Sql, *, async_lease_commit: bool = False) -> str:
     """Returns the translated statement, with its clause for locking rows.
 
-    `single` means that the transaction holds only one operation. If the statement only leases
-    messages, the commit then skips waiting for the disk: a lost lease only repeats a delivery.
+    With `async_lease_commit`, a statement that only changes leases makes its transaction commit
+    without waiting for the disk. That is safe, because a lost lease only repeats a delivery.
     """
-    # Strip trailing indentation, which would otherwise end up in the database's `mqlite_send`.
+    # Strip trailing indentation, which would otherwise end up in the stored function `mqlite_send`.
     translated = translation.translate_statement(sql.postgres or sql.text).rstrip(" ")
     if sql.lock_fifo_groups:
         # The statement locks each message's FIFO group, and skips the messages of locked groups.
         translated = translated.replace("ORDER BY", f"{_TRY_LOCK_GROUP} ORDER BY")
     if async_lease_commit and sql.only_changes_leases:
         translated = translated.replace("RETURNING", f"AND {ASYNC_COMMIT_CONDITION} RETURNING", 1)
-    return translated + _ROW_LOCKS.get(sql.lock_mode, "")
+    return translated + _ROW_LOCK_CLAUSES.get(sql.lock_mode, "")
 
 
 def with_short_lock_timeout(sql: str) -> str:
@@ -71,34 +71,40 @@ def qualify_tables(schema: str, sql: str) -> str:
 
 @cache
 def render(schema: str, sql: Sql, async_lease_commit: bool = False) -> RenderedStatement:
-    """Applies `translate_with_locks` and `qualify_tables`. `async_lease_commit` is passed as `single`."""
-    rendered = qualify_tables(
-        schema, translate_with_locks(sql, async_lease_commit=async_lease_commit)
-    )
+    """Returns the engine's statement as it runs in this schema."""
+    translated = translate_with_locks(sql, async_lease_commit=async_lease_commit)
+    text = qualify_tables(schema, translated)
+    never_waits = sql.lock_mode == "no_lock" or sql.never_locked_by_app or "SKIP LOCKED" in text
     return RenderedStatement(
-        rendered,
-        sql.advisory_key,
+        sql=text,
+        advisory_key=sql.advisory_key,
         is_exclusive=sql.lock_mode == "exclusive",
-        may_wait_for_row_lock=not (
-            sql.lock_mode == "no_lock" or sql.never_locked_by_app or "SKIP LOCKED" in rendered
-        ),
-        uses_jobs_table="mqlite_jobs" in rendered,
+        may_wait_for_row_lock=not never_waits,
+        uses_jobs_table="mqlite_jobs" in text,
     )
 
 
 @cache
 def render_insert(
     schema: str,
-    into: str,
-    values: str,
-    shape: tuple[tuple[str, bool], ...],
-    version_check: str,
-    single_row: bool,
+    insert_prefix: str,
+    row_template: str,
+    column_types: columns.ColumnTypes,
+    *,
+    guard_query: str,
+    is_single_row: bool,
 ) -> str:
-    """Returns a `columns.build_insert_sql` that yields its rows' keys. It inserts nothing if the query
-    `version_check` finds no row. Here `single` means one row."""
-    source = f"({version_check} LIMIT 1) AS same" if version_check else ""
+    """Returns an INSERT for rows that are sent as `columns.Columns`. It returns their new keys.
+
+    `guard_query` is "", or a query with the one parameter `$1`. If that query finds no row, the
+    statement inserts nothing.
+    """
     insert = columns.build_insert_sql(
-        into, values, shape, source, bool(version_check), is_single_row=single_row
+        insert_prefix,
+        row_template,
+        column_types,
+        guard_subquery=f"({guard_query} LIMIT 1) AS same" if guard_query else "",
+        guard_parameter_count=1 if guard_query else 0,
+        is_single_row=is_single_row,
     )
-    return qualify_tables(schema, f"{insert} RETURNING {key_column(into)}")
+    return qualify_tables(schema, f"{insert} RETURNING {key_column(insert_prefix)}")

@@ -1,4 +1,8 @@
-"""The store on a PostgreSQL database, which any number of processes share."""
+"""The store on a PostgreSQL database, which any number of processes share.
+
+It runs each of the engine's operations on a pooled connection, restarts or retries it after a
+conflict, and commits it. It then publishes the operation's effects, such as wake-ups for receivers.
+"""
 
 from __future__ import annotations
 
@@ -22,22 +26,20 @@ from mqlite.runtime import forks
 from mqlite.runtime.interrupts import try_acquire
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.maintenance import Maintenance
-from mqlite.stores.postgres import failures, joined, schema, settings
+from mqlite.stores.postgres import failures, joined, settings
 from mqlite.stores.postgres.clock import DatabaseClock
-from mqlite.stores.postgres.connections import (
-    Connection,
-    PostgresLocation,
-    connect,
-    parse_location,
-    probe_prepared_statements,
-)
+from mqlite.stores.postgres.connections import Connection, connect, probe_prepared_statements
 from mqlite.stores.postgres.failures import classify_commit_errors, raise_translated
-from mqlite.stores.postgres.locks import NO_LOCKS, RestartWithLocks
+from mqlite.stores.postgres.location import PostgresLocation, parse_location
+from mqlite.stores.postgres.locking.locker import RestartWithLocks
+from mqlite.stores.postgres.locks import NO_LOCKS
 from mqlite.stores.postgres.name_cache import SharedNameCache
+from mqlite.stores.postgres.notifications.poller import Poller
 from mqlite.stores.postgres.notifications.wakeups import Wakeups
 from mqlite.stores.postgres.pool import ConnectionPool
 from mqlite.stores.postgres.runner import NeedsTransaction, PostgresRunner, RestartOperation
 from mqlite.stores.postgres.scan_floors import ScanFloorsByQueue
+from mqlite.stores.postgres.schema import migrating, vacuuming
 from mqlite.stores.postgres.transactions import PostgresTransaction
 from mqlite.stores.remote import RemoteStore
 from mqlite.stores.retries import NeedsExclusiveLock
@@ -53,39 +55,26 @@ from mqlite.stores.thread_pool import OperationPool
 
 T = TypeVar("T")
 
-_SELECT_SIZE: Final = "SELECT pg_database_size(current_database())"
+_SELECT_DATABASE_SIZE: Final = "SELECT pg_database_size(current_database())"
 _SETTLEMENT_CONNECTIONS: Final = 2
-"""Extra connections for *settlements*, the operations that complete or otherwise end a message's
-delivery. They keep finished work from waiting behind sends."""
-REPLAN_S: Final = 1.0
-"""A connection discards its query plans after this much time in operations.
-
-The server keeps a plan for a nearly empty table until the next ANALYZE, however much the table
-grows. We count working time instead of elapsed time, so the slower the plans are, the sooner they
-are discarded, and an idle connection keeps its plans.
-"""
-_MIN_DUE_PASS_INTERVAL_MS: Final = 300_000
-"""The shortest interval of a maintenance pass whose work has due times. It can be long, because the
-poll of `Wakeups` finds due work within a second, and the pass then runs anyway."""
-_MIN_OTHER_PASS_INTERVAL_MS: Final = 60_000
-"""The shortest interval of any other maintenance pass."""
-_NO_WAIT_S: Final = 0.25
-"""The lock timeout of an operation that must give up soon (`Operation.fail_fast_if_locked`). It is long enough
-for one of mqlite's own transactions to end."""
-_EXPECT_FOLLOW_UPS_S: Final = 10.0
-"""A *follow-up* is work that a transaction on the application's connection leaves until after its
-commit. We do not see that commit, so for this long after a follow-up is recorded, each claim of
-messages first runs any committed follow-ups."""
-_INTERRUPTED_SEND_WAIT_S: Final = 1.0
-"""How long `close` waits for a send on the main thread. A signal handler might be calling `close`
-in the middle of that send, which then cannot finish."""
-_MAX_RESTARTS: Final = 2
-"""An operation that changes queues or topics restarts if another such change commits first. After
-this many restarts it begins by locking out other changes, because short ones could otherwise
-restart a long one indefinitely."""
+"""Extra connections for completing or otherwise settling messages, so that finished work does not
+wait behind sends."""
 _FIRST_LOCK_WAIT_S: Final = 0.05
-"""How long an operation first waits for a lock. It then raises Contended, and the thread pool runs
-it again with a long wait. Such long waits are limited to half of the connections."""
+"""The lock timeout of an operation's first try. The thread pool then runs it again with a long
+timeout, but lets only half of the connections wait that long."""
+_FAIL_FAST_LOCK_WAIT_S: Final = 0.25
+"""The lock timeout of an operation that gives up if it is blocked. It is long enough for one of
+mqlite's own transactions to end."""
+_SHORT_POOL_WAIT_S: Final = 1
+"""How long a notification, poll or status query waits for a connection."""
+REPLAN_S: Final = 1.0
+"""A connection discards its query plans after this much time in operations."""
+_MAX_CATALOG_CONFLICTS: Final = 2
+"""How often a change of queues or topics may lose to a concurrent one before it blocks them."""
+_EXPECT_FOLLOW_UPS_S: Final = 10.0
+_INTERRUPTED_SEND_WAIT_S: Final = 1.0
+_MIN_POLLED_PASS_INTERVAL_MS: Final = 300_000
+_MIN_OTHER_PASS_INTERVAL_MS: Final = 60_000
 
 
 class PostgresStore(RemoteStore):
@@ -113,49 +102,49 @@ class PostgresStore(RemoteStore):
         self._synchronous = parse_synchronous(synchronous)
         try:
             with self._connect(DEFAULT_LOCK_TIMEOUT_S) as connection:
-                self.location = replace(
-                    self.location,
-                    supports_prepared_statements=probe_prepared_statements(connection),
-                )
-                [(unsupported,)] = connection.execute(
-                    f"SELECT {settings.UNSUPPORTED_SETTING_SQL}"
-                ).fetchall()
-                settings.reject_unsupported_setting(unsupported)
-                self.applied_migrations = schema.migrate(
-                    connection, self.location, self.clock.now()
-                )
-                self._tables = joined.read_schema_identity(connection, self.location.schema)
+                self._check_server_and_migrate(connection)
         except psycopg.Error as error:
             raise_translated(error)
-        self.work_pool = ConnectionPool(self._connect, self.location.pool_size)
-        self._settling_pool = ConnectionPool(self._connect, _SETTLEMENT_CONNECTIONS)
+        self._main_connections = ConnectionPool(self._connect, self.location.pool_size)
+        self._settlement_connections = ConnectionPool(self._connect, _SETTLEMENT_CONNECTIONS)
         self._runners: dict[Connection, PostgresRunner] = {}
-        self._floors = ScanFloorsByQueue()
+        self._scan_floors = ScanFloorsByQueue()
+        """The index positions at which claims start, to skip the entries of finished messages."""
         self._caller = new_lock()
-        """Held while an operation runs *inline*: on the calling thread instead of in the thread
-        pool. Only one operation at a time does so."""
-        self._caller_interruptible = False
+        """Held while an operation runs inline: on the calling thread instead of in the thread pool.
+        Only one operation at a time does so."""
+        self._is_inline_run_interruptible = False
         """Whether a signal handler or gevent can interrupt that operation."""
-        self._follow_ups_until = float("-inf")
-        """The monotonic time until which claims look for follow-ups."""
+        self._expects_follow_ups_until = float("-inf")
         self._thread_pool = OperationPool(
-            self._run, self.location.pool_size, _SETTLEMENT_CONNECTIONS
+            self._run_with_retries, self.location.pool_size, _SETTLEMENT_CONNECTIONS
+        )
+        poller = Poller(
+            self.location.schema, self._server_clock, self.name_cache, self.deadlines, self.waiters
         )
         self._wakeups = Wakeups(
             self.location.schema,
-            self._connect,
-            self._with_spare_connection,
-            self._server_clock,
-            self.name_cache,
-            self.deadlines,
-            self.waiters,
-            self._logger,
+            connect=self._connect,
+            run_on_pooled_connection=self._run_on_spare_connection,
+            poller=poller,
+            waiters=self.waiters,
+            logger=self._logger,
         )
+
+    def _check_server_and_migrate(self, connection: Connection) -> None:
+        self.location = replace(
+            self.location, supports_prepared_statements=probe_prepared_statements(connection)
+        )
+        select_unsupported = f"SELECT {settings.UNSUPPORTED_SETTING_SQL}"
+        [(unsupported_setting,)] = connection.execute(select_unsupported).fetchall()
+        settings.reject_unsupported_setting(unsupported_setting)
+        self.applied_migrations = migrating.migrate(connection, self.location, self.clock.now())
+        self._schema_identity = joined.read_schema_identity(connection, self.location.schema)
 
     @property
     def listener_healthy(self) -> bool:
         """False while a connection for wake-ups cannot be opened."""
-        return not self._wakeups.disconnected_threads
+        return self._wakeups.is_healthy
 
     def _start_threads(self) -> None:
         self._wakeups.start()
@@ -170,11 +159,13 @@ class PostgresStore(RemoteStore):
         self.name_cache.clear()
         return connection
 
-    def _with_spare_connection(self, work: Callable[[Connection], object]) -> None:
+    def _run_on_spare_connection(self, work: Callable[[Connection], object]) -> None:
         """Runs a notification or poll on a pooled connection, without waiting behind
         transactions."""
-        pool = self.work_pool
-        (pool if pool.in_use_count < pool.size else self._settling_pool).run(work, 1)
+        pool = self._main_connections
+        if pool.in_use_count >= pool.size:
+            pool = self._settlement_connections
+        pool.run(work, _SHORT_POOL_WAIT_S)
 
     def start(self, *, prefer_for_maintenance: bool = False) -> None:
         # A claim does not check that its cached queue is current. So a process that receives needs
@@ -185,113 +176,112 @@ class PostgresStore(RemoteStore):
     def delegate_maintenance(self) -> None:
         """Leaves periodic maintenance to another process. Until this process has a waiter or calls
         `start`, it also stops polling every second."""
-        self._wakeups.polls_without_waiters, self._maintenance.runs_at_intervals = False, False
+        self._wakeups.polls_without_waiters = False
+        self._maintenance.runs_at_intervals = False
 
     def _dispatch(
-        self, operation: Operation[T], deadline: float, abandoned: Callable[[T], object] | None
+        self, operation: Operation[T], deadline: float, on_abandoned: Callable[[T], object] | None
     ) -> T:
         """Runs the operation inline if the store is idle, which saves two thread switches, and
-        otherwise in the thread pool.
-
-        If a signal handler or gevent can interrupt the calling thread, only sends run inline,
-        because an interrupted send leaves nothing to undo. Other operations also go to the pool if
-        it can merge them into a batch.
-        """
-        interruptible = (
+        otherwise in the thread pool."""
+        is_interruptible = (
             threading.current_thread() is threading.main_thread() or forks.is_gevent_patched()
         )
-        # A send is `try_without_write_lock` (one statement might be enough), and has a `size` (it adds data).
+        # Only a send both adds data and can do without a transaction.
         is_send = operation.try_without_write_lock and operation.estimated_bytes
-        if (
-            is_send or not (interruptible or operation.merge_spec)
-        ) and not self._thread_pool.is_busy:
+        # An interrupted send leaves nothing to undo. Any other operation needs the thread pool if a
+        # signal handler or gevent could interrupt it, or if it can be merged into a batch there.
+        may_run_inline = is_send or not (is_interruptible or operation.merge_spec)
+        if may_run_inline and not self._thread_pool.is_busy:
             # This is `acquire(False)`. After a direct call, a signal handler could raise before the
             # result is stored, and leak the lock. Python runs no handler while it unpacks a `map`.
             (acquired,) = map(self._caller.acquire, (False,))
             if acquired:
-                self._caller_interruptible = interruptible
+                self._is_inline_run_interruptible = is_interruptible
                 try:
-                    return self._run(operation, deadline, waits_for_locks=False)
+                    return self._run_with_retries(operation, deadline, waits_for_locks=False)
                 except LockContended:
                     pass  # the thread pool runs it again, and can wait longer
                 finally:
                     self._caller.release()
-        return super()._dispatch(operation, deadline, abandoned)
+        return super()._dispatch(operation, deadline, on_abandoned)
 
-    def _run(self, operation: Operation[T], deadline: float, waits_for_locks: bool) -> T:
-        """Runs the operation in its own transaction, retrying after conflicts. Unless
-        `waits_for_locks` is set, it raises Contended after a short wait for a lock."""
+    def _run_with_retries(
+        self, operation: Operation[T], deadline: float, waits_for_locks: bool
+    ) -> T:
+        """Runs the operation on a pooled connection, and retries it after conflicts. Unless
+        `waits_for_locks` is set, it raises LockContended after a short wait for a lock."""
 
-        def run_on(connection: Connection) -> T:
+        def run_with_lock_timeout(connection: Connection) -> T:
             started = monotonic()
-            wait_s = (
-                max(deadline - started, _FIRST_LOCK_WAIT_S)
-                if waits_for_locks
-                else _FIRST_LOCK_WAIT_S
-            )
-            wait_s = _NO_WAIT_S if operation.fail_fast_if_locked else wait_s
+            if operation.fail_fast_if_locked:
+                lock_timeout_s = _FAIL_FAST_LOCK_WAIT_S
+            elif waits_for_locks:
+                lock_timeout_s = max(deadline - started, _FIRST_LOCK_WAIT_S)
+            else:
+                lock_timeout_s = _FIRST_LOCK_WAIT_S
             try:
-                return self._run_on(connection, operation, wait_s)
+                return self._run_and_commit(connection, operation, lock_timeout_s)
             except LockNotAvailable as error:
-                # The runner shortens the timeout where it risks a deadlock. So a timeout before
-                # `wait_s` calls for an ordinary retry, not for a longer wait.
-                if waits_for_locks or monotonic() - started < wait_s:
+                # The runner shortens the timeout where it risks a deadlock. So an early timeout
+                # calls for an ordinary retry, not for a longer wait.
+                if waits_for_locks or monotonic() - started < lock_timeout_s:
                     raise
                 raise LockContended from error
 
-        def run() -> T:
-            pool = self.work_pool
+        def try_once() -> T:
+            pool = self._main_connections
             if operation.is_settlement and pool.in_use_count == pool.size:
-                pool = self._settling_pool
-            return pool.run(run_on, deadline - monotonic())
+                pool = self._settlement_connections
+            return pool.run(run_with_lock_timeout, deadline - monotonic())
 
-        return failures.with_retries(run, deadline, self._meter.record_retry)
+        return failures.with_retries(try_once, deadline, self._meter.record_retry)
 
-    def _run_on(self, connection: Connection, operation: Operation[T], wait_s: float) -> T:
-        """Runs and commits the operation on this connection.
-
-        The runner raises one of four exceptions to have the operation restarted:
-
-        - NeedsExclusiveLock: it must run `alone`, while no other transaction writes.
-        - Outdated: it must look up its queues and topics again.
-        - LockedLate: it must take `locks` on keys, such as FIFO groups, at its beginning.
-        - NeedsTransaction: it cannot run `unlocked`, that is, as one autocommitted statement.
-        """
+    def _run_and_commit(
+        self, connection: Connection, operation: Operation[T], lock_timeout_s: float
+    ) -> T:
+        """Runs and commits the operation on this connection. If the runner finds that it should
+        have begun differently, for example with more locks, the operation starts again."""
         runner = self.runner_for(connection)
+        # The server keeps a plan for a nearly empty table until the next ANALYZE, however much the
+        # table grows. We count busy time, so the slower the plans are, the sooner they go.
         if runner.busy_s_since_plan_reset >= REPLAN_S:
             runner.busy_s_since_plan_reset = 0
             connection.execute("DISCARD PLANS", prepare=False)
-        started, alone = monotonic(), False
-        locks, name_change_restarts = NO_LOCKS, 0
-        unlocked = operation.try_without_write_lock and operation.estimated_bytes > 0
+        started = monotonic()
+        exclude_other_writers = False
+        initial_locks = NO_LOCKS
+        catalog_conflict_count = 0
+        allow_autocommit_send = operation.try_without_write_lock and operation.estimated_bytes > 0
         while True:
-            lock_version = name_change_restarts >= _MAX_RESTARTS
             runner.reset(
                 operation,
-                exclusive_fence=alone,
-                lock_timeout_s=wait_s,
-                locks=locks,
-                allow_autocommit_send=unlocked,
-                lock_catalog_version=lock_version,
+                lock_timeout_s=lock_timeout_s,
+                initial_locks=initial_locks,
+                exclude_other_writers=exclude_other_writers,
+                # Short changes of queues or topics could otherwise restart a long one forever.
+                block_catalog_changes=catalog_conflict_count >= _MAX_CATALOG_CONFLICTS,
+                allow_autocommit_send=allow_autocommit_send,
             )
             try:
                 result = runner.run(operation)
                 runner.increment_version_if_changed()
                 break
-            except (
-                NeedsExclusiveLock,
-                RestartOperation,
-                RestartWithLocks,
-                NeedsTransaction,
-            ) as restart:
+            except RestartOperation:  # usually because cached queues or topics were stale
                 connection.rollback()
-                # Every reason but an outdated cache rules out a single autocommitted statement.
-                unlocked = unlocked and isinstance(restart, RestartOperation)
-                name_change_restarts += (
-                    isinstance(restart, RestartOperation) and runner.has_changed_catalogue
-                )
-                alone = alone or isinstance(restart, NeedsExclusiveLock)
-                locks = restart.locks if isinstance(restart, RestartWithLocks) else locks
+                if runner.has_changed_catalog:
+                    catalog_conflict_count += 1
+            except NeedsTransaction:
+                connection.rollback()
+                allow_autocommit_send = False
+            except NeedsExclusiveLock:
+                connection.rollback()
+                allow_autocommit_send = False
+                exclude_other_writers = True
+            except RestartWithLocks as restart:
+                connection.rollback()
+                allow_autocommit_send = False
+                initial_locks = restart.locks
         runner.busy_s_since_plan_reset += monotonic() - started
         if runner.in_transaction:
             with classify_commit_errors(connection, repeatable=runner.repeatable):
@@ -299,9 +289,9 @@ class PostgresStore(RemoteStore):
         runner.invalidate_cache_after_commit()
         self.publish_effects(runner.take_effects())
         # Leases might have expired during the commit. A result that holds leases has a method
-        # `check_leases_after_commit`, which drops or reports the expired ones.
-        recheck = getattr(result, "check_leases_after_commit", None)
-        return result if recheck is None else recheck(self.clock.now())
+        # which drops or reports the expired ones.
+        check_leases = getattr(result, "check_leases_after_commit", None)
+        return result if check_leases is None else check_leases(self.clock.now())
 
     def runner_for(self, connection: Connection) -> PostgresRunner:
         """Returns the connection's runner, creating it on first use."""
@@ -319,17 +309,17 @@ class PostgresStore(RemoteStore):
                 self._synchronous,
                 self.deadlines.earliest,
                 encoding=connection.info.parameter_status("server_encoding") or "UTF8",
-                queue_floors=self._floors,
+                floors_by_queue=self._scan_floors,
             )
             runner.publish_autocommitted_effects = self.publish_effects
-            runner.expects_follow_ups = lambda: monotonic() < self._follow_ups_until
+            runner.expects_follow_ups = lambda: monotonic() < self._expects_follow_ups_until
             self._runners[connection] = runner
         return runner
 
     def publish_effects(self, effects: Sequence[Effect]) -> None:
         """Publishes committed effects, such as wake-ups, here and to other processes."""
-        if self._floors:
-            self._floors.on_commit(effects)
+        if self._scan_floors:
+            self._scan_floors.on_commit(effects)
         super().publish_effects(effects)
         self._wakeups.on_commit(effects)
 
@@ -337,59 +327,65 @@ class PostgresStore(RemoteStore):
         deadline = monotonic() + DEFAULT_LOCK_TIMEOUT_S
 
         def begin() -> PostgresTransaction:
-            connection = self.work_pool.getconn(deadline - monotonic())
+            connection = self._main_connections.getconn(deadline - monotonic())
             try:
                 return PostgresTransaction(
-                    self, self.work_pool, connection, self.runner_for(connection)
+                    self, self._main_connections, connection, self.runner_for(connection)
                 )
             except BaseException:
-                self.work_pool.putconn(connection)
+                self._main_connections.putconn(connection)
                 raise
 
         return failures.with_retries(begin, deadline, self._meter.record_retry)
 
     def join_transaction(self, connection: Any) -> JoinedTransaction | AsyncJoinedTransaction:
-        self.check_usable()  # raises if the store cannot be used now
+        self.check_usable()
         return joined.join(
             connection,
             self.clock,
             self.location.schema,
-            self._tables,
+            self._schema_identity,
             self.check_usable,
             self._expect_follow_ups,
         )
 
     def _expect_follow_ups(self) -> None:
-        self._follow_ups_until = monotonic() + _EXPECT_FOLLOW_UPS_S
+        """Called when the application's transaction has left work for after its commit. We do not
+        see that commit, so for a while each claim first runs any such work that is committed."""
+        self._expects_follow_ups_until = monotonic() + _EXPECT_FOLLOW_UPS_S
 
     def _create_maintenance(self, passes: Sequence[MaintenancePass]) -> Maintenance:
-        infrequent = [
-            each._replace(
-                interval_ms=max(
-                    each.interval_ms,
-                    _MIN_DUE_PASS_INTERVAL_MS if each.due_kind else _MIN_OTHER_PASS_INTERVAL_MS,
-                )
+        """Runs the periodic maintenance passes less often than they ask for."""
+        slowed_passes = []
+        for each in passes:
+            # For a pass with a `due_kind`, the poller finds due work within a second, and the pass
+            # then runs regardless of its interval.
+            min_interval_ms = (
+                _MIN_POLLED_PASS_INTERVAL_MS if each.due_kind else _MIN_OTHER_PASS_INTERVAL_MS
             )
-            for each in passes
-        ]
-        return super()._create_maintenance(infrequent)
+            slowed_passes.append(each._replace(interval_ms=max(each.interval_ms, min_interval_ms)))
+        return super()._create_maintenance(slowed_passes)
 
     def vacuum(self, *, full: bool = False) -> None:
         self.check_usable()
         try:
-            schema.vacuum(self.location, full=full)
+            vacuuming.vacuum(self.location, full=full)
         except psycopg.Error as error:
             raise_translated(error)
 
     def _warnings(self) -> list[str]:
         with suppress(psycopg.Error, Unavailable):
-            return self.work_pool.run(partial(schema.vacuum_warnings, location=self.location), 1)
+            find_warnings = partial(vacuuming.vacuum_warnings, location=self.location)
+            return self._main_connections.run(find_warnings, _SHORT_POOL_WAIT_S)
         return []
 
     def probe(self) -> HealthProbe:
         started = perf_counter()
         try:
-            size = self.work_pool.run(lambda each: each.execute(_SELECT_SIZE).fetchone(), 1)
+            size_row = self._main_connections.run(
+                lambda connection: connection.execute(_SELECT_DATABASE_SIZE).fetchone(),
+                _SHORT_POOL_WAIT_S,
+            )
         except (psycopg.Error, Unavailable) as error:
             self._meter.record_failure("read", "probe", started, error)
             return HealthProbe(
@@ -397,25 +393,23 @@ class PostgresStore(RemoteStore):
                 free_pages=None,
                 file_bytes=None,
                 log_bytes=None,
-                is_at_original_location=False,  # the database was not found where it was opened
+                is_at_original_location=False,
                 sends_refused=False,
             )
         self._meter.record_success("read", started)
         return HealthProbe(
             ping_s=perf_counter() - started,
             free_pages=None,
-            file_bytes=size[0] if size else None,
+            file_bytes=size_row[0] if size_row else None,
             log_bytes=None,
             is_at_original_location=True,
             sends_refused=False,
         )
 
     def pool_stats(self) -> Pool:
-        pools = (self.work_pool, self._settling_pool)
-        idle, in_use = (
-            sum(each.idle_count for each in pools),
-            sum(each.in_use_count for each in pools),
-        )
+        pools = (self._main_connections, self._settlement_connections)
+        idle = sum(each.idle_count for each in pools)
+        in_use = sum(each.in_use_count for each in pools)
         return Pool(
             max_open=sum(each.size for each in pools),
             open=idle + in_use,
@@ -427,14 +421,14 @@ class PostgresStore(RemoteStore):
 
     def _drain(self, timeout: float) -> None:
         self._thread_pool.close_and_wait(timeout)
-        # Also wait for an operation that is running inline, by acquiring its lock.
-        if try_acquire(
-            self._caller,
-            min(timeout, _INTERRUPTED_SEND_WAIT_S) if self._caller_interruptible else timeout,
-        ):
+        # Also wait for an operation that is running inline, by acquiring its lock. A signal handler
+        # might be closing the store in the middle of that operation, which then cannot finish.
+        if self._is_inline_run_interruptible:
+            timeout = min(timeout, _INTERRUPTED_SEND_WAIT_S)
+        if try_acquire(self._caller, timeout):
             self._caller.release()
 
     def _release(self) -> None:
         self._wakeups.stop()  # after the last commit, so that its notification is still sent
-        self.work_pool.close()
-        self._settling_pool.close()
+        self._main_connections.close()
+        self._settlement_connections.close()

@@ -1,4 +1,8 @@
-"""Transactions that the application holds open (`mq.transaction()`), each on its own connection."""
+"""The transaction that an application opens with `mq.transaction()`.
+
+It keeps a pooled connection until it ends, and runs both queue operations and the application's own
+SQL there. The operations' effects, such as wake-ups for receivers, are published after the commit.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ from mqlite.stores.postgres.failures import (
     is_lost_insert_race,
     raise_translated,
 )
-from mqlite.stores.postgres.notifications.wakeups import has_follow_ups
+from mqlite.stores.postgres.notifications.channels import has_follow_ups
 from mqlite.stores.postgres.pool import ConnectionPool
 from mqlite.stores.postgres.runner import PostgresRunner
 from mqlite.stores.remote import RemoteStore
@@ -44,8 +48,7 @@ class PostgresTransaction(BackendTransaction):
         runner: PostgresRunner,
     ) -> None:
         super().__init__(store, store.meters.storage)
-        # `release_resources` is how a held transaction releases its resources when it ends.
-        self.release_resources = self._return_connection
+        self.release_resources = self._return_connection  # the base class calls this at the end
         self._open = True
         self._pool = pool
         self._connection = connection
@@ -53,8 +56,8 @@ class PostgresTransaction(BackendTransaction):
         self._cancel_lock = new_lock()
         """Keeps the connection from returning to the pool during `cancel`, which could otherwise
         cancel a statement of the connection's next user."""
-        runner.reset()  # resets the runner's state
-        runner.begin_transaction()  # sends BEGIN
+        runner.reset()
+        runner.begin_transaction()
 
     @property
     def is_open(self) -> bool:
@@ -74,12 +77,12 @@ class PostgresTransaction(BackendTransaction):
     def _run(self, operation: Operation[T], *, is_retry: bool = False) -> T:
         """Runs an operation in a savepoint. If it violates a unique index because another
         transaction has just inserted the same value, it is retried once."""
-        effects_before = len(self._runner.effects)
+        earlier_effect_count = len(self._runner.effects)
         try:
             with self._connection.transaction():  # nested, so psycopg uses a savepoint
                 return self._runner.run(operation)
         except BaseException as error:
-            del self._runner.effects[effects_before:]
+            del self._runner.effects[earlier_effect_count:]
             self._runner.clear_private_cache()
             if is_lost_insert_race(error) and not is_retry:
                 self._check_open()
@@ -87,6 +90,7 @@ class PostgresTransaction(BackendTransaction):
             raise_translated(error)
 
     def _execute(self, sql: str, parameters: Parameters) -> Any:
+        """Runs a statement of the application."""
         # If the application rolls back to a savepoint, it may undo changes to queues or topics. The
         # runner has cached those changes, so it must drop that cache.
         if "rollback" in sql.lower():
@@ -100,12 +104,12 @@ class PostgresTransaction(BackendTransaction):
         return cursor
 
     def _commit(self, last: Operation[None] | None) -> Sequence[Effect]:
-        """Runs the operation `last`, if any, and commits. Returns the effects to publish."""
+        """Runs `last`, an optional final operation, and commits. Returns the effects to publish."""
         if self._connection.info.transaction_status == TransactionStatus.INERROR:
             raise errors.InFailedSqlTransaction  # the server would roll back and report success
         if last is not None:
             self._runner.run(last)
-        self._runner.increment_version_if_changed()  # records in the database whether queues or topics have changed
+        self._runner.increment_version_if_changed()
         with classify_commit_errors(self._connection, repeatable=False):
             self._connection.commit()
         self._runner.invalidate_cache_after_commit()
@@ -123,16 +127,14 @@ class PostgresTransaction(BackendTransaction):
             self.store.publish_effects(effects)
 
     def _run_follow_ups(self) -> None:
-        """Runs the *follow-ups*: work that the transaction left for after its commit, to avoid
+        """Runs the follow-ups: work that the transaction left for after its commit, to avoid
         holding locks. Running them now lets the application see their results as soon as its commit
         returns. If this fails, a maintenance pass does the work later."""
         with suppress(MqliteError):
-            # Each run handles one chunk, and returns its size.
-            while (
-                self.store.run(follow_up_runner.run_due(wait_for_lock=True))
-                >= follow_up_runner.MAX_FOLLOW_UPS_PER_TRANSACTION
-            ):
-                pass
+            while True:
+                run_count = self.store.run(follow_up_runner.run_due(wait_for_lock=True))
+                if run_count < follow_up_runner.MAX_FOLLOW_UPS_PER_TRANSACTION:
+                    return
 
     def _rollback(self) -> None:
         self._runner.effects.clear()

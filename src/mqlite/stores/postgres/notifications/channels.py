@@ -1,61 +1,73 @@
-"""Assigns wake-ups to NOTIFY channels, so that a process receives only those that it may wait for.
+"""The format of notifications, and the NOTIFY channels on which they are sent.
 
-Callers wait on an *id*: that of a queue, or the number of a `WakeWaiters`, such as the end of a job. A
-notification's payload is a comma-separated list of *words*. The word "7" wakes one receiver of
-queue 7, and "-7" wakes all waiters on that id.
-
-Every listener subscribes to the schema's *common* channel, which is the only one that version 0.2
-and the SQL function `mqlite_send` use.
+A waiting thread or task waits on an id: that of a queue, or that of a signal such as the end of a
+job. A notification's payload is a comma-separated list of wake-up codes. The code "7" wakes one
+receiver of queue 7, and "-7" wakes all waiters on the id 7. Ids are spread over many channels, so
+that a process receives only the notifications that it may wait for.
 """
 
 from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 from typing import Final
 
-from mqlite.engine.steps import WakeWaiters
+from mqlite.engine.steps import LIMIT_SLOT_DUE, Effect, WakeWaiters, WorkDue
 
-FOLLOW_UP_WAKE_CODE: Final = "0"
-"""The word for a commit that has left work for a maintenance pass. No queue has this id."""
+_FOLLOW_UP_ID: Final = 0  # no queue has this id
+FOLLOW_UP_WAKE_CODE: Final = str(_FOLLOW_UP_ID)
+"""Announces a follow-up: work that an application's transaction has left for after its commit."""
+FOLLOW_UP_DUE: Final = LIMIT_SLOT_DUE
+"""The kind of timed work under which follow-ups are scheduled. They share it with job limits."""
+
 NOTIFY_ENABLED_CONDITION: Final = "current_setting('mqlite.notify', true) IS DISTINCT FROM 'off'"
 """SQL: whether notifications are enabled. An application turns them off for two-phase commit, since
 PREPARE TRANSACTION fails after NOTIFY."""
 NOTIFY: Final = f"SELECT pg_notify(key, value) FROM json_each_text($1::text::json) WHERE {NOTIFY_ENABLED_CONDITION}"
 """Sends one notification for each entry of a JSON object, which maps channels to payloads."""
 
-_QUEUE_CHANNELS: Final = 256
-_MAX_WORDS: Final = 500
-"""The most words in one notification, whose payload holds 8,000 bytes. Further words are dropped,
-and their waiters are woken by their own next poll."""
+_QUEUE_CHANNEL_COUNT: Final = 256
+_MAX_CODES_PER_NOTIFICATION: Final = 500
+"""A payload holds 8,000 bytes. Further codes are dropped, and the next poll wakes their waiters."""
+
+
+def has_follow_ups(effects: Sequence[Effect]) -> bool:
+    """Whether an application's transaction with these effects has recorded a follow-up."""
+    return any(isinstance(effect, WorkDue) and effect.kind == FOLLOW_UP_DUE for effect in effects)
 
 
 def common_channel(schema: str) -> str:
+    """Returns the channel to which all listeners of a schema subscribe. Version 0.2 and the stored
+    function `mqlite_send` use only this one."""
     return f"mqlite_{blake2b(schema.encode(), digest_size=8).hexdigest()}"
 
 
-def channel_for(common: str, id_: int) -> str:
-    """Returns the channel for an id. `FOLLOW_UP_WAKE_CODE` and rare signals use the common channel, all other
-    signals share one, and queues are spread over `_QUEUE_CHANNELS`."""
-    if not id_ or id_ >= WakeWaiters.FIRST_RARE:
-        return common
-    return f"{common}_signals" if id_ >= WakeWaiters.FIRST else f"{common}_{id_ % _QUEUE_CHANNELS}"
+def channel_for(common_channel_name: str, id_: int) -> str:
+    """Returns the channel on which the waiters on an id are woken."""
+    # Queues have the lowest ids, then come frequent signals, and then signals that are rarely sent.
+    is_rare_signal = id_ >= WakeWaiters.FIRST_RARE
+    if id_ == _FOLLOW_UP_ID or is_rare_signal:
+        return common_channel_name
+    is_signal = id_ >= WakeWaiters.FIRST
+    if is_signal:
+        return f"{common_channel_name}_signals"
+    return f"{common_channel_name}_{id_ % _QUEUE_CHANNEL_COUNT}"
 
 
-def build_notify_parameters(common: str, words: Iterable[str], *channels: str) -> tuple[str]:
-    """Returns the parameters of `NOTIFY` for these words. Each of `channels` is notified even if it
-    has no words."""
-    by_channel: dict[str, list[str]] = defaultdict(list, {channel: [] for channel in channels})
-    # Short words come first, so that `FOLLOW_UP_WAKE_CODE` is never dropped.
-    for word in sorted(words, key=len):
-        by_channel[channel_for(common, abs(int(word)))].append(word)
-    return (
-        json.dumps(
-            {
-                name: ",".join(channel_words[:_MAX_WORDS])
-                for name, channel_words in by_channel.items()
-            }
-        ),
-    )
+def build_notify_parameters(
+    common_channel_name: str, wake_codes: Iterable[str], *, always_notify: Iterable[str] = ()
+) -> tuple[str]:
+    """Returns the parameters with which the statement `NOTIFY` sends these codes. The channels in
+    `always_notify` get a notification even if there is no code for them."""
+    codes_by_channel: dict[str, list[str]] = defaultdict(list, {name: [] for name in always_notify})
+    # Short codes come first, so that `FOLLOW_UP_WAKE_CODE` is never dropped.
+    for code in sorted(wake_codes, key=len):
+        id_ = abs(int(code))
+        codes_by_channel[channel_for(common_channel_name, id_)].append(code)
+    payload_by_channel = {
+        channel: ",".join(codes[:_MAX_CODES_PER_NOTIFICATION])
+        for channel, codes in codes_by_channel.items()
+    }
+    return (json.dumps(payload_by_channel),)

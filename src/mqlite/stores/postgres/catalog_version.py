@@ -1,0 +1,53 @@
+"""The SQL that reads, checks and increments the catalog version.
+
+The version is a counter in the table `mqlite_catalogue`, which every change to a queue or topic
+increments. A process compares it with the version of its cached queues and topics. Every
+transaction reads it in the same round trip as its BEGIN, so that text is built here too.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from mqlite.stores.postgres import fence, settings
+from mqlite.stores.postgres.statements import qualify_tables
+
+_SELECT_VERSION: Final = "SELECT version FROM mqlite_catalogue"
+_SELECT_AND_LOCK_VERSION: Final = f"{_SELECT_VERSION} FOR NO KEY UPDATE"
+SELECT_VERSION_AND_ISOLATION: Final = (
+    f"SELECT version, {settings.IS_READ_COMMITTED_SQL} FROM mqlite_catalogue"
+)
+CHECK_VERSION: Final = (
+    f"{_SELECT_VERSION} WHERE version = $1 AND {fence.LOCK_SHARED_AS_CONDITION}"
+    f" AND {settings.IS_READ_COMMITTED_SQL}"
+)
+"""A subquery for a write that runs outside a transaction. It takes the shared lock that keeps
+queues from being deleted, and returns a row if the version is `$1`.
+
+Above READ COMMITTED it never returns a row, because the version that it reads there would be from
+before its wait for the lock.
+"""
+INCREMENT_VERSION: Final = "UPDATE mqlite_catalogue SET version = version + 1 RETURNING version"
+
+
+def build_begin_sql(
+    schema: str,
+    *,
+    lock_timeout_ms: int,
+    read_only: bool,
+    exclude_other_writers: bool,
+    block_catalog_changes: bool,
+) -> str:
+    """Returns statements that begin a transaction and lock the catalog table. The last one selects
+    the version. A `lock_timeout_ms` of 0 leaves the session's timeout in place."""
+    commands = ["BEGIN ISOLATION LEVEL READ COMMITTED"]
+    if exclude_other_writers:
+        exclusive_timeout_ms = min(lock_timeout_ms, fence.EXCLUSIVE_WAIT_MS)
+        commands.append(f"SET LOCAL lock_timeout = {exclusive_timeout_ms}")
+        commands.append(qualify_tables(schema, fence.LOCK_EXCLUSIVE))
+    if lock_timeout_ms:
+        commands.append(f"SET LOCAL lock_timeout = {lock_timeout_ms}")
+    if not (exclude_other_writers or read_only):
+        commands.append(qualify_tables(schema, fence.LOCK_SHARED))
+    select_version = _SELECT_AND_LOCK_VERSION if block_catalog_changes else _SELECT_VERSION
+    return "; ".join([*commands, qualify_tables(schema, select_version)])

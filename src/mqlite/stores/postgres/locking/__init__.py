@@ -1,0 +1,1 @@
+"""The locks that let many transactions write to the same queues concurrently."""

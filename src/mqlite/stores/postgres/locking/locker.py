@@ -1,0 +1,152 @@
+"""Takes a transaction's locks, and sets its lock timeout, so that deadlocks are rare and short.
+
+Before some statements, the transaction must lock a key: a text that names something which may have
+no row to lock, such as a FIFO group. If waiting for such a lock could deadlock, the operation
+restarts instead. If waiting for a row could deadlock, the wait gets a short timeout.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from psycopg.errors import LockNotAvailable
+
+from mqlite.engine.statements import LockKeySpec
+from mqlite.engine.steps import Operation, Row
+from mqlite.errors import Unavailable
+from mqlite.stores.postgres.locks import NO_LOCKS, TRY_ENGINE_LOCKS, KeyLocks
+
+_DEADLOCK_RISK_TIMEOUT_MS: Final = 150
+"""The timeout for a wait that may be a deadlock. The server would take much longer to detect one,
+so this lets the store retry the operation sooner."""
+_SET_TIMEOUT: Final = "SELECT set_config('lock_timeout', $1, true)"
+_SET_TIMEOUT_AND_PLANNER: Final = f"{_SET_TIMEOUT}, " + ", ".join(
+    f"set_config('{setting}', '0', true)"
+    for setting in (
+        "enable_seqscan",
+        "enable_hashjoin",
+        "enable_mergejoin",
+        "jit",
+        "max_parallel_workers_per_gather",
+    )
+)
+"""Sets the lock timeout to `$1`, and forces index scans for statements on jobs. Otherwise the
+server would keep a full scan that it planned for a small table, even while one request adds
+thousands of rows. JIT and parallel workers never pay off here, so they are turned off too."""
+
+
+class RestartWithLocks(Exception):
+    """The operation holds locks, and needs one that another transaction holds. Waiting could
+    deadlock, so the operation must restart, and take all of `locks` at its beginning."""
+
+    def __init__(self, locks: KeyLocks) -> None:
+        super().__init__()
+        self.locks = locks
+
+
+class TransactionLocker:
+    """Tracks the key locks and the lock timeout of one connection's current transaction."""
+
+    def __init__(self, execute: Callable[[str, Sequence[Any]], list[Row]]) -> None:
+        """`execute` runs a statement in the current transaction, and begins one if needed."""
+        self._execute = execute
+        self.reset(operation=None, initial_locks=NO_LOCKS, timeout_ms=0)
+
+    def reset(
+        self, *, operation: Operation[Any] | None, initial_locks: KeyLocks, timeout_ms: int
+    ) -> None:
+        """Prepares for the transaction of `operation`, or for an application's transaction if that
+        is None. `timeout_ms` is the lock timeout with which the transaction begins."""
+        self._in_app_transaction = operation is None
+        self._is_single_write = operation is not None and not operation.read_only
+        """Whether the transaction consists of one operation, which writes."""
+        self._fails_fast = operation is not None and operation.fail_fast_if_locked
+        """Whether a lock timeout is reported as Unavailable, so that the store does not retry."""
+        self._initial_timeout_ms = timeout_ms
+        self._current_timeout_ms = timeout_ms
+        self._held = initial_locks
+        self._began_with_key_locks = initial_locks != NO_LOCKS
+        self._may_hold_job_rows = False
+
+    def take_initial_locks(self) -> None:
+        """Takes the locks given to `reset`. Call it right after the transaction has begun."""
+        if self._held != NO_LOCKS:
+            self._take(self._held)
+
+    def lock_keys(self, key_spec: LockKeySpec, parameter_rows: Sequence[Sequence[Any]]) -> None:
+        """Locks the keys that `key_spec` finds in a statement's parameters, for the rest of the
+        transaction. Raises RestartWithLocks if it must not wait for one of them."""
+        keys = (key for row in parameter_rows for key in key_spec.lock_names(row))
+        needed = KeyLocks.for_keys(key_spec.kind, keys, in_app_transaction=self._in_app_transaction)
+        missing = needed.minus(self._held)
+        if missing == NO_LOCKS:
+            return
+        # A transaction that holds the engine's exclusive advisory locks must not wait for a key.
+        may_wait = not self._held.engine_lock_keys
+        if may_wait:
+            self._set_timeout(self._initial_timeout_ms)
+            self._take(missing)
+        elif not self._try_take_without_waiting(missing):
+            raise RestartWithLocks(self._held.plus(missing))
+        # An application's locks are not remembered, because a rollback to a savepoint drops them.
+        if not self._in_app_transaction:
+            self._held = self._held.plus(missing)
+
+    def set_timeout_for_statement(self, *, uses_jobs_table: bool) -> None:
+        """Sets the lock timeout for the next statement.
+
+        A wait for a row might be a deadlock if the operation began with key locks, or has used the
+        jobs table, whose rows are locked in no fixed order. The timeout is then short.
+        """
+        is_first_use_of_jobs = (
+            uses_jobs_table and self._is_single_write and not self._may_hold_job_rows
+        )
+        if is_first_use_of_jobs:
+            self._may_hold_job_rows = True
+        timeout_ms = self._current_timeout_ms
+        if self._may_hold_job_rows or self._began_with_key_locks:
+            timeout_ms = min(self._initial_timeout_ms, _DEADLOCK_RISK_TIMEOUT_MS)
+        if is_first_use_of_jobs:
+            self._current_timeout_ms = timeout_ms
+            self._execute(_SET_TIMEOUT_AND_PLANNER, (str(timeout_ms),))
+        self._set_timeout(timeout_ms)
+
+    @property
+    def gives_up_after_timeout(self) -> bool:
+        """Whether a statement's lock timeout is final. If the operation may hold rows of jobs, the
+        cause might be a deadlock, so even an operation that fails fast is retried."""
+        return self._fails_fast and not self._may_hold_job_rows
+
+    def _set_timeout(self, timeout_ms: int) -> None:
+        if timeout_ms != self._current_timeout_ms:
+            self._current_timeout_ms = timeout_ms
+            self._execute(_SET_TIMEOUT, (str(timeout_ms),))
+
+    def _take(self, wanted: KeyLocks) -> None:
+        try:
+            self._execute(*wanted.build_statement())
+        except LockNotAvailable as error:
+            if self._fails_fast and wanted.row_lock_keys:
+                raise open_transaction_error("key") from error
+            raise
+
+    def _try_take_without_waiting(self, wanted: KeyLocks) -> bool:
+        """Takes the locks if they are free, and returns whether it got all of them."""
+        if not wanted.row_lock_keys:
+            refusals = self._execute(TRY_ENGINE_LOCKS, ([*wanted.engine_lock_keys],))
+            return not refusals
+        previous_timeout_ms = self._current_timeout_ms
+        # Rows are locked by an INSERT, which has no NOWAIT option.
+        self._set_timeout(timeout_ms=1)
+        try:
+            self._execute(*wanted.build_statement())
+        except LockNotAvailable:
+            return False
+        self._set_timeout(previous_timeout_ms)
+        return True
+
+
+def open_transaction_error(locked_item: str) -> Unavailable:
+    """Returns the error for an operation that may not wait for a locked key or message."""
+    return Unavailable(f"an open transaction holds the {locked_item}", reason="open_transaction")

@@ -1,0 +1,106 @@
+"""Sends wake-ups to other processes, in batches and from a background thread.
+
+A thread that has committed only adds a wake-up code to a set, so it never waits for the NOTIFY.
+`channels.py` describes the codes.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from typing import Final
+
+import psycopg
+
+from mqlite.errors import Unavailable
+from mqlite.runtime.interrupts import InterruptibleEvent
+from mqlite.stores.postgres.connections import Connection
+from mqlite.stores.postgres.notifications.channels import NOTIFY, build_notify_parameters
+from mqlite.stores.postgres.notifications.outages import OutageTracker
+
+_SHORTEST_PAUSE_S: Final = 0.002
+_LONGEST_PAUSE_S: Final = 0.02
+"""The sender pauses after each notification, because one costs a commit and reaches every
+listener. Under load the pause doubles from the shortest to the longest, so a single message is
+announced immediately and a stream of messages in batches."""
+
+
+class NotificationSender:
+    """Collects wake-up codes from any thread, and sends them on the thread that calls `run`."""
+
+    def __init__(
+        self,
+        common_channel: str,
+        private_channel: str,
+        run_on_pooled_connection: Callable[[Callable[[Connection], object]], object],
+        outages: OutageTracker,
+        stopped: threading.Event,
+    ) -> None:
+        self.must_interrupt_listener = False
+        """Whether to notify `private_channel`, which ends the wait of this process's listener."""
+        self.has_work = InterruptibleEvent()
+        """Wakes `run`. Set it after setting `must_interrupt_listener` or `stopped`."""
+        self._common_channel = common_channel
+        self._private_channel = private_channel
+        self._run_on_pooled_connection = run_on_pooled_connection
+        self._outages = outages
+        self._stopped = stopped
+        self._unsent_codes: set[str] = set()
+
+    def wake_one_receiver(self, queue_id: int) -> None:
+        self._unsent_codes.add(str(queue_id))
+        if not self.has_work.is_set():
+            self.has_work.set()
+
+    def wake_all_waiters(self, queue_or_signal_id: int) -> None:
+        self._unsent_codes.add(str(-queue_or_signal_id))  # a negative code wakes all waiters
+        if not self.has_work.is_set():
+            self.has_work.set()
+
+    def run(self) -> None:
+        """Sends batches until `stopped` is set. It then sends once more, because the process might
+        exit right after its last commit."""
+        pause_s = _SHORTEST_PAUSE_S
+        consecutive_failures = 0
+        while True:
+            self.has_work.clear()
+            is_last_round = self._stopped.is_set()
+            if self._unsent_codes or self.must_interrupt_listener:
+                try:
+                    self._run_on_pooled_connection(self._send_batch)
+                except (psycopg.Error, Unavailable) as error:
+                    consecutive_failures += 1
+                    if consecutive_failures == 1:
+                        continue  # retry at once: an idle timeout might have ended the connection
+                    should_retry = self._outages.pause_after_failure("sender", error)
+                    if should_retry:
+                        continue
+                    return
+                consecutive_failures = 0
+                self._outages.disconnected_threads.discard("sender")
+                time.sleep(0 if is_last_round else pause_s)
+                is_under_load = bool(self._unsent_codes)
+                pause_s = min(2 * pause_s, _LONGEST_PAUSE_S) if is_under_load else _SHORTEST_PAUSE_S
+            if is_last_round:
+                return
+            self.has_work.wait()
+
+    def _send_batch(self, connection: Connection) -> None:
+        """Sends everything that is pending. After a failure, all of it is pending again."""
+        codes = self._unsent_codes.copy()
+        interrupts_listener = self.must_interrupt_listener
+        self._unsent_codes -= codes
+        if interrupts_listener:
+            self.must_interrupt_listener = False
+        try:
+            always_notify = [self._private_channel] if interrupts_listener else []
+            connection.execute(
+                NOTIFY,
+                build_notify_parameters(self._common_channel, codes, always_notify=always_notify),
+            )
+        except BaseException:
+            self._unsent_codes |= codes
+            if interrupts_listener:
+                self.must_interrupt_listener = True
+            raise

@@ -1,0 +1,1 @@
+"""Creates, upgrades and vacuums mqlite's tables in a PostgreSQL schema."""

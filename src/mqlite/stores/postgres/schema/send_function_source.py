@@ -1,0 +1,268 @@
+"""The PL/pgSQL source of `mqlite_send`, which sends a message from a trigger or from any language.
+
+The function does what `engine/messages/send.py` does for one message, and reuses the engine's
+statements where possible. Its phases are defined below in the order in which they run, and
+`SEND_BYTES_SOURCE` joins them.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from mqlite.engine import content, names
+from mqlite.engine.messages import send
+from mqlite.engine.state import dedup, fifo, follow_ups
+from mqlite.engine.statements import LockKind, Sql
+from mqlite.stores.postgres import fence, locks, settings, statements
+from mqlite.stores.postgres.notifications.channels import (
+    FOLLOW_UP_WAKE_CODE,
+    NOTIFY_ENABLED_CONDITION,
+)
+from mqlite.types.limits import (
+    DEFAULT_MAX_MESSAGE_BYTES,
+    MAX_PRIORITY,
+    MAX_PROPERTIES,
+    MAX_PROPERTIES_BYTES,
+    MAX_TEXT_BYTES,
+)
+from mqlite.types.messages import MESSAGE_TEXT_FIELDS
+
+OPTIONAL_ARGUMENTS: Final = {
+    "group_id": "text DEFAULT ''",
+    "message_id": "text DEFAULT ''",
+    "priority": "integer DEFAULT 0",
+    "properties": "jsonb DEFAULT '{}'",
+    "correlation_id": "text DEFAULT ''",
+    "reply_to": "text DEFAULT ''",
+    "content_type": "text DEFAULT ''",
+    "subject": "text DEFAULT ''",
+    "at": "timestamptz DEFAULT NULL",
+    "ttl": "interval DEFAULT NULL",
+}
+"""The declarations of the arguments that follow `queue` and `body`. A NULL counts as omitted,
+because a trigger may pass on the value of a nullable column."""
+CHANNEL_PLACEHOLDER: Final = "CHANNEL"
+"""Replaced by the schema's notification channel when the function is installed."""
+
+
+def _inline_parameters(sql: Sql, *expressions: str) -> str:
+    """Returns the statement with these expressions in place of its parameters."""
+    translated = statements.translate_with_locks(sql)
+    return re.sub(r"\$(\d+)(::text\[\])?", lambda match: expressions[int(match[1]) - 1], translated)
+
+
+def _as_perform(select: str) -> str:
+    """Rewrites a SELECT whose result is not used, as PL/pgSQL requires."""
+    return select.strip().replace("SELECT", "PERFORM", 1)
+
+
+def _lock_key(kind: LockKind, key_expression: str) -> str:
+    """Returns statements that lock a FIFO group or a deduplication key of the queue. They take the
+    same locks as a send from Python in an application's transaction."""
+    key = f"target.id || E'\\n' || {key_expression}"
+    # These three arrays correspond to the fields of `locks.KeyLocks`.
+    legacy_lock_keys = f"ARRAY[{key}]"
+    engine_lock_keys = "ARRAY[]::text[]"  # an application's transaction must not hold these
+    row_lock_keys = f"ARRAY['{locks.row_lock_key(kind, '')}' || {key}]"
+    key_arrays = (legacy_lock_keys, engine_lock_keys, row_lock_keys)
+    lock_rows = _inline_parameters(Sql.no_lock(locks.LOCK_ROWS), *key_arrays).strip()
+    lock_advisory = _inline_parameters(Sql.no_lock(locks.LOCK_ADVISORY), *key_arrays)
+    return f"{lock_rows}; {_as_perform(lock_advisory)}"
+
+
+# Times are in epoch milliseconds. `due` is 0 unless the message is scheduled, and `visible` is when
+# it can first be claimed. `life` is the time to live, or 0 for none. `described` is the properties
+# as JSON text. The other variables are explained at the phase that uses them.
+_DECLARATIONS: Final = f"""
+#variable_conflict use_column
+DECLARE
+    target record;
+    subscription record;
+    known record;
+    sent_at bigint := floor(extract(epoch FROM clock_timestamp()) * 1000);
+    due bigint := coalesce(floor(extract(epoch FROM at) * 1000), 0);
+    visible bigint := greatest(due, sent_at);
+    life bigint := coalesce(floor(extract(epoch FROM ttl) * 1000), 0);
+    described text := coalesce(nullif(properties, '{{}}')::text, '');
+    digest bytea := sha256(body);
+    identity text := CASE
+        WHEN coalesce(message_id, '') = '' THEN encode(digest, 'hex')
+        WHEN length(convert_to(message_id, 'UTF8'), 'UTF8') <= {names.MAX_INDEXED_CHARS} THEN message_id
+        ELSE 'sha256:' || encode(sha256(convert_to(message_id, 'UTF8')), 'hex') END;
+    place text;
+    first bigint := 1;
+    payload bigint;
+    number bigint := 0;"""
+
+_TEXT_ARGUMENT_LIST: Final = ", ".join(
+    name for name, declaration in OPTIONAL_ARGUMENTS.items() if declaration.startswith("text")
+)
+_TEXT_LIMIT_CHECKS: Final = "".join(
+    f"""ELSIF octet_length({name}) > {MAX_TEXT_BYTES} THEN
+        RAISE '{name} is over the limit of {MAX_TEXT_BYTES} bytes' USING ERRCODE = 'program_limit_exceeded';
+    """
+    for name in MESSAGE_TEXT_FIELDS
+)
+_VALIDATE_ARGUMENTS: Final = f"""
+    IF NOT {settings.IS_READ_COMMITTED_SQL} THEN
+        RAISE 'mqlite_send works in READ COMMITTED only, and this transaction is %',
+            upper(current_setting('transaction_isolation')) USING ERRCODE = 'feature_not_supported';
+    ELSIF body IS NULL THEN
+        RAISE 'body must not be NULL' USING ERRCODE = 'null_value_not_allowed';
+    ELSIF length(body) > {DEFAULT_MAX_MESSAGE_BYTES} THEN
+        RAISE 'body is % bytes, the limit is {DEFAULT_MAX_MESSAGE_BYTES} bytes', length(body)
+            USING ERRCODE = 'program_limit_exceeded';
+    ELSIF abs(priority) > {MAX_PRIORITY} THEN
+        RAISE 'priority must be -{MAX_PRIORITY} to {MAX_PRIORITY}' USING ERRCODE = 'invalid_parameter_value';
+    ELSIF jsonb_typeof(properties) <> 'object' OR properties @? 'strict $.* ? (@.type() != "string")' THEN
+        RAISE 'properties must be an object of texts' USING ERRCODE = 'invalid_parameter_value';
+    ELSIF octet_length(described) > {MAX_PROPERTIES_BYTES}
+       OR (SELECT count(*) FROM jsonb_object_keys(properties)) > {MAX_PROPERTIES} THEN
+        RAISE 'properties are over the limit of {MAX_PROPERTIES_BYTES} bytes of JSON, or {MAX_PROPERTIES} keys'
+            USING ERRCODE = 'program_limit_exceeded';
+    {_TEXT_LIMIT_CHECKS}
+    ELSIF at IS NOT NULL AND due <= sent_at THEN
+        RAISE 'at must be in the future' USING ERRCODE = 'invalid_parameter_value';
+    ELSIF ttl IS NOT NULL AND life <= 0 THEN
+        RAISE 'ttl must be positive' USING ERRCODE = 'invalid_parameter_value';
+    END IF;
+    IF getdatabaseencoding() = 'SQL_ASCII' THEN -- it accepts bytes that no receiver could decode
+        PERFORM convert_to(concat_ws(' ', {_TEXT_ARGUMENT_LIST}, described), 'UTF8');
+    END IF;"""
+
+# Reads the queue's row into `target`, after taking the lock that keeps queues from being deleted.
+# If the name is that of a topic, the function instead calls itself for each subscription.
+_FIND_QUEUE_OR_SEND_TO_TOPIC: Final = f"""
+    {fence.LOCK_SHARED};
+    SELECT * INTO target FROM mqlite_queues WHERE name = queue AND deleted_at IS NULL;
+    IF NOT FOUND THEN
+        PERFORM 1 FROM mqlite_topics WHERE name = queue;
+        IF NOT FOUND THEN
+            RAISE 'queue % does not exist', quote_literal(queue) USING ERRCODE = 'undefined_object';
+        END IF;
+        PERFORM 1 FROM mqlite_subscriptions WHERE topic = queue AND expr <> '';
+        IF FOUND THEN
+            RAISE 'the topic % has filters, which the database cannot run', quote_literal(queue)
+                USING ERRCODE = 'feature_not_supported', HINT = 'Send by mqlite.outbox, or to a queue.';
+        END IF;
+        FOR subscription IN
+            SELECT q.name FROM mqlite_subscriptions AS s JOIN mqlite_queues AS q ON q.id = s.queue_id
+             WHERE s.topic = queue ORDER BY s.name
+        LOOP
+            number := mqlite_send(subscription.name, body, {", ".join(OPTIONAL_ARGUMENTS)});
+        END LOOP;
+        RETURN number;
+    END IF;"""
+
+_REQUIRE_GROUP_ID: Final = """
+    IF target.ordering_mode = 'group_fifo' AND coalesce(group_id, '') = '' THEN
+        RAISE 'queue % requires a group_id', quote_literal(queue) USING ERRCODE = 'invalid_parameter_value';
+    END IF;"""
+
+# `identity` is the message's deduplication key. If an earlier send (`known`) has used that key
+# within the queue's window, the function returns the sequence number of that send.
+_SELECT_EARLIER_SEND: Final = _inline_parameters(
+    dedup.SELECT_STORED_KEY, "target.id", "identity", "sent_at - target.dedup_window_ms"
+)
+_RETURN_IF_DUPLICATE: Final = f"""
+    IF target.dedup_window_ms > 0 THEN
+        {_lock_key("dedup", "identity")};
+        FOR known IN {_SELECT_EARLIER_SEND}
+        LOOP
+            IF known.body_digest <> digest THEN
+                RAISE 'message_id % was already used with another body', quote_literal(message_id)
+                    USING ERRCODE = 'unique_violation';
+            END IF;
+            RETURN known.seq;
+        END LOOP;
+    END IF;"""
+
+# Sets `place` to the message's FIFO group, or to NULL for none. A `strict_fifo` queue is the single
+# group ''. Sets `first` to 0 if the group has earlier messages, which block the new one.
+#
+# Those messages might finish before this transaction commits, and then nothing would unblock the
+# new one. So the function records a follow-up: a request, due at once (time 0), that maintenance
+# check the group again after the commit.
+_JOIN_FIFO_GROUP: Final = f"""
+    place := CASE target.ordering_mode WHEN 'strict_fifo' THEN '' ELSE nullif(group_id, '') END;
+    IF place IS NOT NULL THEN
+        {_lock_key("group_send", "place")};
+        {_as_perform(_inline_parameters(fifo.SELECT_NONEMPTY_GROUP, "target.id", "place"))};
+        first := CASE WHEN FOUND THEN 0 ELSE 1 END;
+    END IF;
+    IF first = 0 THEN
+        {_inline_parameters(follow_ups.INSERT_FOLLOW_UP, "'group'", "target.id", "place", "0")};
+    END IF;"""
+
+_COLUMN_EXPRESSIONS: Final = {
+    "queue_id": "target.id",
+    "state": "CASE WHEN due > 0 THEN 'scheduled' ELSE 'active' END",
+    "sort_at": "CASE target.claim_order WHEN 'due_time' THEN visible ELSE 0 END",
+    "visible_at": "visible",
+    "enqueued_at": "sent_at",
+    "ttl_ms": "life",
+    "expires_at": "CASE WHEN life > 0 THEN visible + life ELSE 0 END",
+    "group_id": "nullif(group_id, '')",
+    "body_size": "length(body)",
+    "payload_id": "payload",
+    "properties": "CASE WHEN payload IS NULL THEN described ELSE '' END",
+    "body": "CASE WHEN payload IS NULL THEN body ELSE '' END",
+    "line": "place",  # the FIFO group
+    "head": "first",  # whether the message is first in that group
+    "job_id": "''",
+    "priority": "coalesce(priority, 0)",
+    **{
+        name: f"coalesce({name}, '')"
+        for name in ("message_id", "correlation_id", "reply_to", "content_type", "subject")
+    },
+}
+"""The value for each column of the new message. Any other column gets the argument of its name."""
+_COLUMN_LIST: Final = send.INSERT_MESSAGES_PREFIX.text.partition("(")[2].rpartition(")")[0]
+"""The text between the parentheses of the engine's "INSERT INTO mqlite_messages (...) VALUES"."""
+_VALUE_LIST: Final = ", ".join(
+    _COLUMN_EXPRESSIONS.get(name, name) for name in re.findall(r"\w+", _COLUMN_LIST)
+)
+_INSERT_MESSAGE: Final = f"""
+    {send.INSERT_MESSAGES_PREFIX.text} ({_VALUE_LIST})
+    RETURNING seq INTO number;
+"""
+
+# Inserts the message, and sets `number` to its sequence number. A large body goes into a separate
+# row, whose id is `payload`.
+_STORE_MESSAGE: Final = f"""
+    IF length(body) + octet_length(described) > {content.MAX_INLINE_BYTES} THEN
+        {content.INSERT_PAYLOADS_PREFIX.text} (body, described) RETURNING id INTO payload;
+    END IF;
+    IF target.default_ttl_ms > 0 THEN
+        life := least(nullif(life, 0), target.default_ttl_ms);
+    END IF;
+    {_INSERT_MESSAGE}
+    IF target.dedup_window_ms > 0 THEN
+        {_inline_parameters(dedup.UPSERT_KEY, "target.id", "identity", "digest", "number", "sent_at")};
+    END IF;"""
+
+# Wakes a receiver of the queue. For a blocked message, it announces the follow-up instead.
+_NOTIFY: Final = f"""
+    IF (due = 0 OR first = 0) AND {NOTIFY_ENABLED_CONDITION} THEN
+        PERFORM pg_notify('{CHANNEL_PLACEHOLDER}', CASE first WHEN 1 THEN target.id::text ELSE '{FOLLOW_UP_WAKE_CODE}' END);
+    END IF;"""
+
+SEND_BYTES_SOURCE: Final = (
+    _DECLARATIONS
+    + "\nBEGIN"
+    + _VALIDATE_ARGUMENTS
+    + _FIND_QUEUE_OR_SEND_TO_TOPIC
+    + _REQUIRE_GROUP_ID
+    + _RETURN_IF_DUPLICATE
+    + _JOIN_FIFO_GROUP
+    + _STORE_MESSAGE
+    + _NOTIFY
+    + "\n    RETURN number;\nEND\n"
+)
+"""The function for a `body` of the type `bytea`."""
+
+SEND_TEXT_SOURCE: Final = f"""
+    SELECT mqlite_send(queue, convert_to(body, 'UTF8'), {", ".join(OPTIONAL_ARGUMENTS)})
+"""
+"""The overload for a `body` of the type `text`, in plain SQL."""
