@@ -97,7 +97,7 @@ class Message(BaseMessage):
     @property
     def _runner(self) -> RequestRunner:
         if self.mq is None:
-            raise _not_received()
+            raise _not_received_error()
         return self.mq
 
 
@@ -122,27 +122,30 @@ class AsyncMessage(BaseMessage):
     @property
     def _runner(self) -> AsyncRequestRunner:
         if self.mq is None:
-            raise _not_received()
+            raise _not_received_error()
         return self.mq
 
 
 def _inputs(job_id: str, type: Any) -> RequestGenerator[list[Any]]:
     """Fetches the results of the jobs that this job comes after, without waiting for them. `job_id`
     is empty for a message that is not a job, which has no inputs."""
+    if not job_id:
+        return []
+    job = yield from jobs.get_job(job_id)
     results = []
-    for predecessor_id in (yield from jobs.get_job(job_id)).after if job_id else ():
+    for predecessor_id in job.after:
         results.append((yield from jobs.wait_job(predecessor_id, timeout=0, type=type)))
     return results
 
 
-def _not_received() -> TypeError:
+def _not_received_error() -> TypeError:
     return TypeError("this message was not received from a queue")
 
 
 def wrap_messages(
     message_class: Callable[..., M], queue: str, received: Received, mq: Any
 ) -> list[M]:
-    """Wraps claimed messages in the class `message_class`, whose methods settle them through `mq`."""
+    """Wraps claimed messages in `message_class`, whose methods settle them through `mq`."""
     # The constructor takes the fields of `MessageData`, then `queue`, `lease_deadline` and `mq`.
     astuple = msgspec.structs.astuple
     return [

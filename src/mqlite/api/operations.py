@@ -1,15 +1,15 @@
-"""The base classes of handles, with a sync and an async method for each operation. A handle is the
-`mq` object that `mqlite.open` or `mqlite.connect` returns.
+"""The base classes of handles, with a sync and an async method for each operation.
 
-Each function in `mqlite.requests` builds a request. `blocking(function)` makes a sync method that
-runs that request, and `make_async_method(function)` makes an async one. The methods that create receivers and
-workers are in the subclasses in `mqlite.queue`, because `mqlite.receiver` imports this module.
+A handle is the `mq` object that `mqlite.open` or `mqlite.connect` returns. Each function in
+`mqlite.requests` builds a request. `make_sync_method` and `make_async_method` turn such a function
+into a method that builds the request and runs it. The subclasses in `mqlite.queue` add the methods
+that create receivers and workers, because `mqlite.receiver` imports this module.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable
 from functools import cached_property, partial
 from types import TracebackType
 from typing import (
@@ -23,6 +23,7 @@ from typing import (
 from weakref import WeakSet
 
 from mqlite.api.messages import AsyncMessage, Message, wrap_messages
+from mqlite.api.queue_watcher import QueueWatcher
 from mqlite.clock import Clock
 from mqlite.requests import (
     activity,
@@ -58,8 +59,8 @@ T = TypeVar("T")
 def _receive_method(
     function: Callable[P, Request[Received]],
 ) -> Callable[Concatenate[BaseMQ, P], list[Message]]:
-    """Like `blocking`, for a request that receives messages. The method returns them as `Message`
-    objects."""
+    """Like `make_sync_method`, for a request that receives messages. The method returns them as
+    `Message` objects."""
 
     def method(mq: BaseMQ, /, *args: P.args, **kwargs: P.kwargs) -> list[Message]:
         return mq._receive(function(*args, **kwargs))
@@ -155,46 +156,9 @@ class AsyncTransactionOperations(AsyncOutboxOperations):
 
 
 class _RunningReceiver(Protocol):
-    """A loop that receives messages through a handle. The handle calls `on_handle_closed` when it closes."""
+    """A loop that receives messages through a handle, and must end when the handle closes."""
 
     def on_handle_closed(self) -> None: ...
-
-
-class QueueWatcher(Protocol):
-    """Notifies a worker's loop of new messages, so that the worker needs no long polls. It is
-    unrelated to a topic's subscriptions. `embedded/worker_wakeups.py` implements it.
-
-    The store wakes only one waiting receiver for each new message. So a worker that is woken must
-    either claim (take) messages from that queue, or call `pass_on_wakeups`.
-    """
-
-    def receives_commit_notifications(self) -> bool:
-        """Whether the store is notified of other processes' commits, instead of polling."""
-        ...
-
-    def take_woken_queues(self) -> list[str]:
-        """Returns the queues for which the worker was woken since the last call."""
-        ...
-
-    def pass_on_wakeups(self) -> None:
-        """Wakes other receivers for the queues that this worker has not claimed from."""
-        ...
-
-    def claimable_by_queue(self, queues: Collection[str]) -> dict[str, bool]:
-        """Returns whether each queue has a claimable message."""
-        ...
-
-    def take_cancellation_flag(self, queues: Collection[str]) -> bool:
-        """Whether a running job of these queues may have been canceled since the last call."""
-        ...
-
-    def stop_watching_queues(self) -> None:
-        """Stops waiting for new messages."""
-        ...
-
-    def close(self) -> None:
-        """Stops waiting for new messages and for cancellations."""
-        ...
 
 
 class BaseHandle(ABC):
@@ -311,18 +275,18 @@ class BaseMQ(TransactionOperations, BaseHandle):
         return messages
 
     def _claim(self, request: Request[T], deliver: Callable[[T], R]) -> R:
-        """Runs a request that claims messages, and converts its result with `deliver`. Subclasses
-        override this to undo the claim if the request or the conversion is interrupted."""
+        """Runs a request that claims (leases) messages, and passes its result through `deliver`.
+        Subclasses override this to give the messages back if either call is interrupted."""
         return deliver(self.do(request))
 
     @property
     def _needs_round_trips(self) -> bool:
-        """Whether each request needs a network round trip."""
+        """Whether each request crosses the network, to a broker or to a database server."""
         return True
 
     def _watch_queues(self, wake: Callable[[], object]) -> tuple[BaseMQ, QueueWatcher]:
-        """Returns a handle to claim messages with, and a subscription that calls `wake` when new
-        messages may have arrived. Only handles that are not `remote` support this."""
+        """Returns a handle to claim messages with, and a watcher that calls `wake` when new
+        messages may have arrived. A broker's client does not support this."""
         raise NotImplementedError
 
     @abstractmethod

@@ -5,39 +5,33 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from importlib import import_module
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
-from mqlite.api.messages import BaseMessage
-from mqlite.engine.names import check_name
-from mqlite.errors import InvalidArgument, PermissionDenied
+from mqlite.errors import PermissionDenied
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.frontend.lifecycle_hooks import Hooks
 from mqlite.receiver.options import MAX_CONCURRENCY, RunOptions, validate_receiver_options
-from mqlite.receiver.outcomes import H
+from mqlite.receiver.outcomes import Handler
 from mqlite.receiver.reports import log
-from mqlite.receiver.routes import Route
-from mqlite.receiver.signatures import effective_signature, is_async, is_generator
+from mqlite.receiver.signatures import is_async
 from mqlite.requests import checks, jobs
 from mqlite.requests.base import RequestGenerator
 from mqlite.requests.queues import list_queues
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.tasks import periodic, unattended
-from mqlite.tasks.arguments import UnknownParameter
-from mqlite.tasks.connection import AppConnection, AppLocation, create_missing_queues
-from mqlite.tasks.execution import DEFAULT_UNKNOWN_WAIT, UnknownTasks, build_task_route
-from mqlite.tasks.names import Declaration, default_name
+from mqlite.tasks.connection import AppConnection, create_missing_queues
+from mqlite.tasks.location import AppLocation
 from mqlite.tasks.options import (
-    DEFAULT_QUEUE,
     AppOptions,
-    TaskBehavior,
     TaskOptions,
     warn_at_user_code,
     warn_of_ineffective_options,
 )
-from mqlite.tasks.rules import TaskRules
+from mqlite.tasks.registry import TaskRegistry, validate_name
+from mqlite.tasks.rules import validate_task_defaults
 from mqlite.tasks.task import PreparedJob, Task, TaskJob
+from mqlite.tasks.unknown_tasks import DEFAULT_UNKNOWN_WAIT, UnknownTasks
 from mqlite.types.jobs import Job, OutJob
-from mqlite.types.limits import MAX_PRIORITY
 from mqlite.types.times import Duration
 
 if TYPE_CHECKING:
@@ -47,14 +41,8 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 V = TypeVar("V")
+HookT = TypeVar("HookT", bound=Handler)
 _Calls = Iterable[OutJob | list[OutJob]]
-
-_WORKER_SIDE_OPTIONS: Final = (
-    *("retries", "retry_on", "backoff", "max_backoff", "timeout"),
-    *("cron", "every", "timezone"),
-)
-"""The options that are not stored in a job. Workers look them up by the task's name, so a second
-declaration with that name changes them for all the task's jobs."""
 
 
 class DeclareTask(Protocol):
@@ -107,35 +95,25 @@ class App:
         **defaults: Unpack[AppOptions],
     ) -> None:
         checks.check_known_keys(defaults, AppOptions, "option")
-        # Validate the defaults now, by building the rules of a dummy task.
-        TaskRules("app", lambda: None, cast(TaskBehavior, defaults))
+        validate_task_defaults(defaults)
         self._connection = AppConnection(location, token, schema, max_result_bytes)
         self._defaults = defaults
-        self._include = checks.validate_collection(include, "include")
-        self._unknown = UnknownTasks(unknown_wait, "unknown_wait")
-        """Decides what happens to a job whose task or parameters this worker does not know."""
+        self._included_modules = checks.validate_collection(include, "include")
+        self._registry = TaskRegistry(UnknownTasks(unknown_wait, "unknown_wait"))
         self._queues = dict.fromkeys(
-            _validated_name(q, "queue") for q in checks.validate_collection(queues, "queues")
+            validate_name(queue, "queue") for queue in checks.validate_collection(queues, "queues")
         )
         """The queue names, as an ordered set."""
-        self._tasks: dict[str, Task[..., Any, Any]] = {}
-        self._declarations: dict[str, tuple[Declaration, Mapping[str, Any]]] = {}
-        """For each task name, the function that was declared and its options. They are compared
-        with a later declaration of the same name."""
-        self._routes: dict[str, Route] = {}
-        """For each task name, the handler that workers call, with its timeout and retry rules."""
-        self._aliases: dict[str, str] = {}
-        """Maps each alias to its task's name."""
         self._concurrency = checks.validate_integer(concurrency, "concurrency", 1, MAX_CONCURRENCY)
         self._strict_order = checks.validate_bool(strict_order, "strict_order")
         self._weights: dict[str, int] = {**queues} if isinstance(queues, Mapping) else {}
         for queue, weight in self._weights.items():
-            validate_receiver_options(queue, {"weight": weight})  # only to validate the weight
-        if strict_order and len({*self._weights.values()}) > 1:
+            validate_receiver_options(queue, {"weight": weight})
+        if strict_order and len(set(self._weights.values())) > 1:
             warn_at_user_code("the weights of queues have no effect with strict_order")
         warn_of_ineffective_options(defaults)
         self._hooks = Hooks()
-        self._running: Workers | None = None
+        self._active_workers: Workers | None = None
         """The workers of the latest `run` or `arun`, for `stop`."""
 
     @overload
@@ -195,7 +173,7 @@ class App:
     @property
     def tasks(self) -> Mapping[str, Task[..., Any, Any]]:
         """The declared tasks, by name."""
-        return MappingProxyType(self._tasks)
+        return MappingProxyType(self._registry.tasks)
 
     @property
     def queues(self) -> Collection[str]:
@@ -218,7 +196,8 @@ class App:
 
         If `on` is given, the jobs are enqueued in your own open transaction, which `on` names.
         """
-        return self._task_jobs(self._connection.enqueue(_validated_jobs(calls), self.queues, on))
+        new_jobs = _flatten_and_validate(calls)
+        return self._to_task_jobs(self._connection.enqueue(new_jobs, self.queues, on))
 
     @overload
     async def aenqueue_batch(
@@ -228,26 +207,25 @@ class App:
     async def aenqueue_batch(self, calls: _Calls, /, *, on: Any = None) -> list[TaskJob[Any]]: ...
     async def aenqueue_batch(self, calls: _Calls, /, *, on: Any = None) -> list[TaskJob[Any]]:
         """`enqueue_batch` for async callers."""
-        return self._task_jobs(
-            await self._connection.enqueue_async(_validated_jobs(calls), self.queues, on)
-        )
+        new_jobs = _flatten_and_validate(calls)
+        return self._to_task_jobs(await self._connection.enqueue_async(new_jobs, self.queues, on))
 
     def get_job(self, id: str | UUID) -> TaskJob[Any]:
         """Return the `TaskJob` with this id, whichever task it belongs to."""
         return TaskJob(self, checks.validate_job_id(id, "id"))
 
-    def on_child_start(self, hook: H) -> H:
+    def on_child_start(self, hook: HookT) -> HookT:
         """Call the decorated function in each worker process, before its first job."""
         self._hooks.add_start(hook)
         return hook
 
-    def on_child_stop(self, hook: H) -> H:
+    def on_child_stop(self, hook: HookT) -> HookT:
         """Call the decorated function after the last job of a worker process, unless it is
         killed."""
         self._hooks.add_stop(hook)
         return hook
 
-    def around_job(self, hook: H) -> H:
+    def around_job(self, hook: HookT) -> HookT:
         """Wrap each attempt in the decorated function; see `Workers.around_job`. The `subject` of
         the message that it gets is the task's name."""
         self._hooks.add_around(hook)
@@ -256,22 +234,22 @@ class App:
     def run(self, *, handle_signals: bool = True) -> bool:
         """Run the tasks in this process until `stop`, SIGINT or SIGTERM; see `Workers.run`. Unlike
         `mqlite worker`, it cannot end a sync task that hangs."""
-        workers = self._running = self._workers()
+        workers = self._active_workers = self._workers()
         if workers.needs_loop:
             return asyncio.run(self.arun(handle_signals=handle_signals))
         return workers.run(self.mq, handle_signals=handle_signals)
 
     async def arun(self, *, handle_signals: bool = False) -> bool:
         """`run` on the caller's event loop, until `stop` or until its task is canceled."""
-        workers = self._running = self._workers()
+        workers = self._active_workers = self._workers()
         mq = await self._connection.async_handle()
         return await workers.run_async(mq, handle_signals=handle_signals)
 
     def stop(self) -> None:
         """Make `run` or `arun` return, or `mqlite worker` exit, once the running tasks have
         finished."""
-        if self._running is not None:
-            self._running.stop()
+        if self._active_workers is not None:
+            self._active_workers.stop()
 
     def prepare(self) -> None:
         """Create the tables, queues and schedules now. Workers do this when they start."""
@@ -283,90 +261,12 @@ class App:
         self._connection.close()
 
     def __repr__(self) -> str:
-        return f"<App with {len(self._tasks)} tasks>"
+        return f"<App with {len(self.tasks)} tasks>"
 
     def _declare(self, function: Any, options: TaskOptions) -> Task[..., Any, Any]:
-        """Validates a task, and registers it together with the handler that runs its jobs."""
-        if isinstance(function, Task):
-            function = function.function
-        if not callable(function) or isinstance(function, type):
-            raise InvalidArgument(
-                f"a task must be a function, got {type(function).__name__}; options are keywords, as"
-                " in task(name=...)"
-            )
-        if is_generator(function):
-            raise InvalidArgument("a task must not be a generator: calling it would do nothing")
-        try:
-            effective_signature(function)
-        except (TypeError, ValueError) as error:
-            raise InvalidArgument(
-                f"cannot read the parameters of this task ({error}); call it from a plain function"
-            ) from None
-        name = _validated_name(
-            options["name"] if "name" in options else default_name(function), "name"
-        )
-        declaration = Declaration(function)
-        self._check_name_available(name, declaration, options)
-        aliases = self._validated_aliases(name, options.get("aliases", ()))
-        queue = _validated_name(options.get("queue", DEFAULT_QUEUE), "queue")
-        priority = checks.validate_integer(
-            options.get("priority", 0), "priority", -MAX_PRIORITY, MAX_PRIORITY
-        )
-        task: Task[..., Any, Any] = Task(
-            self, function, TaskRules(name, function, options), queue, priority
-        )
-
-        def call(message: Any) -> Any:
-            try:
-                args, kwargs = task._arguments.decode(message.body, message.properties)
-            except UnknownParameter as error:
-                raise self._unknown.postpone_or_reject(message, str(error)) from None
-            return function(*args, **kwargs)
-
-        self._routes[name] = build_task_route(
-            task._rules, call, is_async=is_async(function), decode_result=self._decode_result
-        )
-        self._tasks[name] = task
-        self._aliases |= dict.fromkeys(aliases, name)
-        self._declarations[name] = declaration, options
-        self._queues[queue] = None
+        task = self._registry.declare(self, function, options)
+        self._queues[task.queue] = None
         return task
-
-    def _check_name_available(
-        self, name: str, declaration: Declaration, options: Mapping[str, Any]
-    ) -> None:
-        """Raises InvalidArgument if a different function is already declared with this name. Warns
-        if the same function is declared again with other worker-side options."""
-        if name not in self._declarations:
-            return
-        earlier, earlier_options = self._declarations[name]
-        if declaration.is_newer_version_of(earlier):
-            return
-        if not declaration.has_same_callable(earlier):
-            raise InvalidArgument(
-                f"there is already a task {name!r}; give one of them another name="
-            )
-        if changed := [
-            key for key in _WORKER_SIDE_OPTIONS if options.get(key) != earlier_options.get(key)
-        ]:
-            warn_at_user_code(
-                f"task {name!r} is declared again with another {changed[0]}, which now applies to all"
-                " its jobs; to keep both, give one of them another name="
-            )
-
-    def _validated_aliases(self, name: str, option: str | Iterable[str]) -> list[str]:
-        """Returns the validated aliases. Raises InvalidArgument if a name would refer to two
-        tasks."""
-        candidates = (
-            [option] if isinstance(option, str) else checks.validate_collection(option, "aliases")
-        )
-        aliases = [_validated_name(alias, "aliases") for alias in candidates]
-        for each in (name, *aliases):
-            # The task to which `each` refers so far. An unused name counts as this task's own.
-            owner = each if each in self._tasks else self._aliases.get(each, name)
-            if owner != name:
-                raise InvalidArgument(f"the name {each!r} already belongs to task {owner!r}")
-        return aliases
 
     def _workers(self) -> Workers:
         """Builds the workers that run this app's queues."""
@@ -375,83 +275,82 @@ class App:
 
         self._import_tasks()
         workers = TaskWorkers(
-            self._start, max_running=self._concurrency, strict_order=self._strict_order
+            self._startup_requests, max_running=self._concurrency, strict_order=self._strict_order
         )
         workers.hooks = self._hooks
-        uses_loop = any(is_async(route.handler) for route in self._routes.values())
+        routes = self._registry.routes.values()
+        has_async_task = any(is_async(route.handler) for route in routes)
         # If the whole worker is killed, a prefetched job loses an attempt without having started.
         # So do not prefetch if any task has only one attempt.
-        prefetch = all(route.may_restart_after_crash for route in self._routes.values())
+        may_prefetch = all(route.may_restart_after_crash for route in routes)
         for queue in self.queues:
             options: RunOptions = {"concurrency": self._concurrency}
             if queue in self._weights:
                 options["weight"] = self._weights[queue]
-            if not prefetch:
+            if not may_prefetch:
                 options["prefetch"] = 0
-            workers.route(queue, self._route, uses_loop=uses_loop, **options)
+            workers.route(queue, self._registry.find_route, uses_loop=has_async_task, **options)
         return workers
 
     def _worker_setup(self, endpoint: str, token: str) -> tuple[Workers, Callable[[], MQ] | None]:
-        """Returns what `mqlite worker` needs: the workers, and the function that opens a handle
-        (None if the command should open one itself). `endpoint` and `token` come from that
-        command's flags and environment."""
-        self._running = self._workers()
-        return self._running, self._connection.worker_handle_opener(endpoint, token)
+        """Returns the workers for `mqlite worker`, and the function that opens their handle.
 
-    def _start(self, mq: MQ | AsyncMQ) -> RequestGenerator[None]:
-        """Yields the requests that a worker makes when it starts."""
-        self._connection.use_worker_handle(mq)
+        The function is None if the command should open the handle itself. `endpoint` and `token`
+        come from the command's flags and environment.
+        """
+        self._active_workers = self._workers()
+        return self._active_workers, self._connection.factory.opener_for_worker(endpoint, token)
+
+    def _startup_requests(self, worker_mq: MQ | AsyncMQ) -> RequestGenerator[None]:
+        """Yields the database requests that a worker makes when it starts."""
+        self._connection.use_worker_handle(worker_mq)
         yield from self._create_queues_and_schedules()
         yield from unattended.warn_of_unserved_queues(self.queues)
 
-    def _route(self, message: BaseMessage) -> Route:
-        """Returns the handler for a message, whose subject is the task's name."""
-        name = self._aliases.get(message.subject, message.subject)
-        return self._routes.get(name) or self._unknown.route(f"task {name[:255]!r} is not declared")
-
     def _decode_result(self, job: Job) -> Any:
-        """Returns the job's result, converted to its task's return type if the task is declared
-        here."""
-        task = self._tasks.get(self._aliases.get(job.subject, job.subject))
-        return job.result if task is None else task._arguments.decode_result(job.result)
+        return self._registry.decode_result(job)
 
-    def _task_jobs(self, enqueued: list[Job]) -> list[TaskJob[Any]]:
+    def _to_task_jobs(self, enqueued: list[Job]) -> list[TaskJob[Any]]:
         return [TaskJob(self, job.id, duplicate=job.duplicate) for job in enqueued]
 
     def _import_tasks(self) -> None:
-        for module in self._include:
+        for module in self._included_modules:
             import_module(module)
 
-    def _check_delivery_limits(self) -> RequestGenerator[None]:
+    def _warn_of_low_delivery_limits(self) -> RequestGenerator[None]:
         """Warns if a queue, such as one created by hand, allows fewer deliveries than a task has
         attempts."""
         try:
-            max_deliveries = {
-                each.name: each.config.max_delivery_count for each in (yield list_queues())
-            }
+            stored_queues = yield list_queues()
         except PermissionDenied:
             return
-        for task in self._tasks.values():
-            if (attempts := task._rules.retry_policy.max_attempts) > max_deliveries.get(
-                task.queue, attempts
-            ):
+        max_deliveries = {queue.name: queue.config.max_delivery_count for queue in stored_queues}
+        for task in self.tasks.values():
+            max_attempts = task._rules.retry_policy.max_attempts
+            if task.queue in max_deliveries and max_attempts > max_deliveries[task.queue]:
                 log.warning(
-                    "task %s has %d attempts, but queue %r allows only %d; raise its max_delivery_count",
-                    *(task.name, attempts, task.queue, max_deliveries[task.queue]),
+                    "task %s has %d attempts, but queue %r allows only %d; raise its"
+                    " max_delivery_count",
+                    task.name,
+                    max_attempts,
+                    task.queue,
+                    max_deliveries[task.queue],
                 )
 
     def _create_queues_and_schedules(self) -> RequestGenerator[None]:
         """Yields the requests that create the app's queues and schedules."""
         yield from create_missing_queues(self.queues)
-        yield from self._check_delivery_limits()
+        yield from self._warn_of_low_delivery_limits()
         schedules = {
             (task.queue, task.name): task._rules.build_schedule(task.priority)
-            for task in self._tasks.values()
+            for task in self.tasks.values()
             if task._rules.cron
         }
+        known_names = self._registry.names_and_aliases()
         try:
-            known = {*self._tasks, *self._aliases}
-            yield from periodic.sync_schedules(schedules, self.queues, known.__contains__)
+            yield from periodic.sync_schedules(
+                schedules, self.queues, is_known_task=lambda name: name in known_names
+            )
         except PermissionDenied:
             if schedules:
                 log.warning(
@@ -460,12 +359,7 @@ class App:
                 )
 
 
-def _validated_name(name: str, field: str) -> str:
-    check_name(checks.validate_text(name, field), field)
-    return name
-
-
-def _validated_jobs(calls: _Calls) -> list[OutJob]:
-    """Returns the calls as a flat list of validated jobs. The enqueue request is built only because
-    building it does that work."""
+def _flatten_and_validate(calls: _Calls) -> list[OutJob]:
+    """Returns the calls as a flat list of validated jobs."""
+    # Building an enqueue request does that work. The request is not sent.
     return cast(jobs.Enqueue, jobs.enqueue_batch(calls)).jobs

@@ -1,9 +1,13 @@
-"""Converts the arguments of a task to the body of its message and back, by their annotations."""
+"""Converts the arguments of a task to the JSON body of its message, and back.
+
+The parameters' annotations decide how values are decoded. When a job is enqueued, each value is
+also decoded once as a trial, so that the caller gets an error if it would not arrive unchanged.
+"""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from itertools import chain, repeat
@@ -34,7 +38,7 @@ from mqlite.serialization.encoders import (
 from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
 
 Decode = Callable[[bytes], Any]
-_Call = tuple[tuple[Any, ...], dict[str, Any]]
+_ArgsAndKwargs = tuple[tuple[Any, ...], dict[str, Any]]
 
 POSITIONAL_COUNT_PROPERTY: Final = "mqlite.positional"
 """The message property that says how many arguments of a decorated task were passed by position.
@@ -43,6 +47,7 @@ The body stores arguments by name. But a decorator's wrapper can tell `args` fro
 worker uses this count to pass them as the original call did.
 """
 
+_KEYWORD_KINDS: Final = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 _UNANNOTATED_HINT: Final = (
     "; without an annotation that resolves at run time, only plain JSON is accepted"
 )
@@ -56,7 +61,7 @@ class TaskBody(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     kwargs: dict[str, msgspec.Raw] = {}
 
 
-_read_body: Final = msgspec.json.Decoder(TaskBody).decode
+_decode_body: Final = msgspec.json.Decoder(TaskBody).decode
 
 
 class UnknownParameter(Exception):
@@ -67,72 +72,77 @@ class _ParameterCodec(NamedTuple):
     """How to decode and check the values of one parameter."""
 
     decode: Decode
-    exact: bool
-    """Whether to refuse an object that the worker would receive as plain JSON or as another
-    class."""
-    annotated: bool
+    requires_exact_class: bool
+    """Whether to refuse an object that would lose its class, as when a dataclass would arrive as a
+    dict."""
+    is_annotated: bool
     """Whether the parameter has an annotation other than `Any` that could be resolved."""
 
 
 class ArgumentCodec:
     """Encodes and decodes the arguments and the result of one task."""
 
-    def __init__(self, task: str, function: Callable[..., Any]) -> None:
-        self._task = task
+    def __init__(self, task_name: str, function: Callable[..., Any]) -> None:
+        self._task_name = task_name
         self._function = function
-        self._wrapped = is_wrapped(function)
-        """Whether a decorator has wrapped the function."""
-        self._outer_parameters = _Parameters(
-            task, function, effective_signature(function, lenient=True)
-        )
-        """The parameters of the function as it is called, with its decorators applied."""
-        self._inner_parameters = _Parameters(task, function, undecorated_signature(function))
-        """The parameters of the undecorated function."""
+        self._is_decorated = is_wrapped(function)
+        # `lenient` makes a parameter optional if a decorator might supply its argument.
+        signature = effective_signature(function, lenient=True)
+        self._signature_codec = _SignatureCodec(task_name, function, signature)
+        """For the parameters that callers see, with the function's decorators applied."""
+        self._legacy_codec = _SignatureCodec(task_name, function, undecorated_signature(function))
+        """For the parameters of the undecorated function, which version 0.2.0 used."""
 
     def encode(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], get_max_body_bytes: Callable[[], int]
     ) -> tuple[bytes, dict[str, str]]:
-        """Returns the body and the properties of the message. `get_max_body_bytes` returns the maximum body
-        size.
+        """Returns the body and the properties of the message.
 
+        `get_max_body_bytes` may have to open the database, so it is called only for a large body.
         Raises TypeError as a direct call would, MessageTooLarge, or InvalidArgument for a value
         that would not arrive unchanged.
         """
-        body = self._outer_parameters.encode(args, kwargs, get_max_body_bytes)
-        return body, {POSITIONAL_COUNT_PROPERTY: str(len(args))} if self._wrapped else {}
+        body = self._signature_codec.encode(args, kwargs, get_max_body_bytes)
+        properties = {POSITIONAL_COUNT_PROPERTY: str(len(args))} if self._is_decorated else {}
+        return body, properties
 
-    def decode(self, data: bytes, properties: dict[str, str]) -> _Call:
-        """Returns the call's args and kwargs. Raises InvalidPayload or UnknownParameter, neither of
-        which quotes a value."""
+    def decode(self, data: bytes, properties: dict[str, str]) -> _ArgsAndKwargs:
+        """Returns the call's arguments, and removes the positional count from `properties`.
+
+        Raises InvalidPayload or UnknownParameter. Their texts never include an argument's value.
+        """
         try:
-            body = _read_body(to_utf8_without_bom(data) or b"{}")
+            body = _decode_body(to_utf8_without_bom(data) or b"{}")
         except _DECODE_ERRORS as error:
             raise InvalidPayload(describe_mismatch(error)) from None
-        positional_count = properties.pop(POSITIONAL_COUNT_PROPERTY, "")
-        if not self._wrapped:
-            return self._outer_parameters.decode(body)
+        count_text = properties.pop(POSITIONAL_COUNT_PROPERTY, "")
+        if not self._is_decorated:
+            return self._signature_codec.decode(body)
         # The length check keeps `int` from failing on a huge number in a malformed message.
-        if positional_count.isdecimal() and len(positional_count) < 10:
-            return self._outer_parameters.decode_as_called(body, int(positional_count))
+        if count_text.isdecimal() and len(count_text) < 10:
+            return self._signature_codec.decode_with_positional_count(body, int(count_text))
+        return self._decode_without_count(body)
+
+    def _decode_without_count(self, body: TaskBody) -> _ArgsAndKwargs:
+        """Decodes a decorated task's message that lacks a valid positional count."""
         if not body.args:
-            # A message without the count may come from version 0.2.0, which stored arguments under
-            # the parameter names of the undecorated function and passed them by position. Try that
-            # reading first.
+            # The message may come from version 0.2.0, which stored arguments under the parameter
+            # names of the undecorated function and passed them by position. Try that first.
             with suppress(InvalidPayload, UnknownParameter, InvalidArgument):
-                args, kwargs = self._inner_parameters.decode(body)
-                if self._outer_parameters.accepts(args, kwargs):
+                args, kwargs = self._legacy_codec.decode(body)
+                if self._signature_codec.accepts(args, kwargs):
                     return args, kwargs
-        return self._outer_parameters.decode_as_called(body, len(body.args))
+        return self._signature_codec.decode_with_positional_count(body, len(body.args))
 
     def decode_by_name(self, data: bytes, properties: dict[str, str]) -> dict[str, Any]:
         """Returns a message's arguments by parameter name. Raises the errors of `decode`."""
-        return self._outer_parameters.by_name(*self.decode(data, properties))
+        return self._signature_codec.arguments_by_name(*self.decode(data, properties))
 
     @cached_property
     def _result_decoder(self) -> Decode | None:
-        kind = return_type_of(self._function)
+        return_type = return_type_of(self._function)
         try:
-            return None if kind is Any else make_annotation_decoder(kind)
+            return None if return_type is Any else make_annotation_decoder(return_type)
         except (InvalidArgument, NameError, TypeError):
             return None
 
@@ -144,42 +154,37 @@ class ArgumentCodec:
         try:
             return self._result_decoder(msgspec.json.encode(result))
         except _DECODE_ERRORS as error:
-            if self._wrapped:
-                return result  # the annotation is the inner function's, not the wrapper's
+            if self._is_decorated:
+                return result  # a decorator can return another type than the annotated one
             raise InvalidArgument(
-                f"the result of {self._task} is not of its return type: {describe_mismatch(error)}"
+                f"the result of {self._task_name} is not of its return type:"
+                f" {describe_mismatch(error)}"
             ) from None
 
 
-class _Parameters:
-    """Encodes and decodes calls for one signature. Annotations are resolved at first use, because
-    their names may not exist at declaration time."""
+class _SignatureCodec:
+    """Encodes and decodes the calls of one signature."""
 
     def __init__(
-        self, task: str, function: Callable[..., Any], signature: inspect.Signature
+        self, task_name: str, function: Callable[..., Any], signature: inspect.Signature
     ) -> None:
-        self._task = task
+        self._task_name = task_name
         self._function = function
         self._signature = signature
         self._parameters = signature.parameters
-        self._codecs: dict[str, _ParameterCodec] = {}
-        by_kind = {each.kind: each.name for each in self._parameters.values()}
-        self._var_args = by_kind.get(inspect.Parameter.VAR_POSITIONAL, "")
-        """The name of the `*args` parameter, or "" if there is none."""
-        self._var_kwargs = by_kind.get(inspect.Parameter.VAR_KEYWORD, "")
-        """The name of the `**kwargs` parameter, or "" if there is none."""
-        self._positional = [p.name for p in self._parameters.values() if p.kind in POSITIONAL_KINDS]
-        """The names of the parameters that can be passed by position, in order."""
-        self._keywords = {
-            each.name
-            for each in self._parameters.values()
-            if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)
-        }
-        """The names of the parameters that can be passed by keyword."""
-        ordinary = by_kind.keys() <= {inspect.Parameter.POSITIONAL_OR_KEYWORD}
-        self._ordinary_names = [*self._parameters] if ordinary else None
-        """The parameter names if all are positional-or-keyword, and otherwise None. A call that
-        passes all of them in order can skip the slow `Signature.bind`."""
+        self._parameter_codecs: dict[str, _ParameterCodec] = {}
+        """Filled at first use, because an annotation may name a class that is defined later."""
+
+        parameters = signature.parameters.values()
+        name_by_kind = {each.kind: each.name for each in parameters}
+        self._var_args_name = name_by_kind.get(inspect.Parameter.VAR_POSITIONAL, "")
+        self._var_kwargs_name = name_by_kind.get(inspect.Parameter.VAR_KEYWORD, "")
+        self._positional_names = [each.name for each in parameters if each.kind in POSITIONAL_KINDS]
+        self._keyword_names = {each.name for each in parameters if each.kind in _KEYWORD_KINDS}
+        is_simple = all(each.kind is each.POSITIONAL_OR_KEYWORD for each in parameters)
+        self._fast_path_names = list(self._parameters) if is_simple else None
+        """All parameter names, or None if the signature has a `/`, `*` or `**`. A call that passes
+        exactly these parameters, in order, can skip the slow `Signature.bind`."""
 
     def accepts(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
         try:
@@ -188,130 +193,156 @@ class _Parameters:
             return False
         return True
 
-    def by_name(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    def arguments_by_name(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         named = dict(self._signature.bind(*args, **kwargs).arguments)
-        keywords: dict[str, Any] = named.pop(self._var_kwargs, {})
+        keywords: dict[str, Any] = named.pop(self._var_kwargs_name, {})
         return named | keywords
 
     def encode(
-        self, args: Sequence[Any], kwargs: Mapping[str, Any], limit: Callable[[], int]
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], get_max_body_bytes: Callable[[], int]
     ) -> bytes:
-        """Returns the message body for a call. Arguments are stored by name where Python allows, so
-        that a later version of the task can add parameters anywhere."""
-        names = self._ordinary_names
-        # Check the call with `bind`, unless it passes exactly the ordinary parameters in order.
-        if names is None or names[len(args) :] != [*kwargs] or len(args) > len(names):
+        """Returns the message body for a call."""
+        names = self._fast_path_names
+        passes_all_in_order = (
+            names is not None and len(args) <= len(names) and names[len(args) :] == [*kwargs]
+        )
+        if not passes_all_in_order:
             try:
                 self._signature.bind(*args, **kwargs)
             except TypeError as error:
-                raise TypeError(f"{self._task}(): {error}") from None
-        check_estimated_size((*args, *kwargs.values()), limit)
-        # If some arguments go to `*args`, those before them must stay positional too.
-        uses_var_args = len(args) > len(self._positional)
-        # Each entry is (name, key, value). `name` is the parameter that receives the value. `key`
-        # is the value's key in `body.kwargs`, or None if the value goes into `body.args`.
-        entries = [
-            (name, name if name in self._keywords and not uses_var_args else None, value)
-            for name, value in zip(self._positional_names(), args, strict=False)
-        ]
-        entries += [(self._parameter_of(key), key, value) for key, value in kwargs.items()]
-        encoded = [self._encode_value(*each) for each in entries]
-        if (size := sum(map(len, encoded))) > DEFAULT_MAX_MESSAGE_BYTES:
-            check_size(size, limit())
+                raise TypeError(f"{self._task_name}(): {error}") from None
+
+        # Encoding and the trial decoding each multiply the memory that a huge value needs, so check
+        # the size before each. A size within the default limit is left for the enqueue to check.
+        check_estimated_size((*args, *kwargs.values()), get_max_body_bytes)
+        arguments = self._match_to_parameters(args, kwargs)
+        encoded_values = [self._encode_value(*argument) for argument in arguments]
+        size = sum(map(len, encoded_values))
+        if size > DEFAULT_MAX_MESSAGE_BYTES:
+            check_size(size, get_max_body_bytes())
+
         body = TaskBody()
-        for (name, key, value), data in zip(entries, encoded, strict=True):
-            if key is None:
-                body.args.append(self._verify_round_trip(name, key, value, data))
+        for (parameter, body_key, value), data in zip(arguments, encoded_values, strict=True):
+            verified_json = self._verify_round_trip(parameter, body_key, value, data)
+            if body_key is None:
+                body.args.append(verified_json)
             else:
-                body.kwargs[key] = self._verify_round_trip(name, key, value, data)
+                body.kwargs[body_key] = verified_json
         return msgspec.json.encode(body)
 
-    def decode(self, body: TaskBody) -> _Call:
+    def _match_to_parameters(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> list[tuple[str, str | None, Any]]:
+        """Returns (parameter name, key in `TaskBody.kwargs`, value) for each argument. The key is
+        None for a value that goes into `TaskBody.args`.
+
+        Values are stored by name where Python allows, so that a later version of the task can add
+        parameters anywhere.
+        """
+        # If some values go to `*args`, those before them must stay positional too.
+        uses_var_args = len(args) > len(self._positional_names)
+        receiving_parameters = chain(self._positional_names, repeat(self._var_args_name))
+        arguments: list[tuple[str, str | None, Any]] = []
+        for parameter, value in zip(receiving_parameters, args, strict=False):
+            store_by_name = parameter in self._keyword_names and not uses_var_args
+            arguments.append((parameter, parameter if store_by_name else None, value))
+        for keyword, value in kwargs.items():
+            arguments.append((self._parameter_for_keyword(keyword), keyword, value))
+        return arguments
+
+    def decode(self, body: TaskBody) -> _ArgsAndKwargs:
         """Decodes a call, passing as many arguments by position as possible."""
-        # A fast path for a body that names exactly the ordinary parameters, in order.
-        if not body.args and [*body.kwargs] == self._ordinary_names:
+        if not body.args and [*body.kwargs] == self._fast_path_names:
             return tuple(map(self._decode_value, body.kwargs, body.kwargs.values())), {}
-        args, kwargs = self.decode_as_called(body, 0)
+        args, kwargs = self.decode_with_positional_count(body, positional_count=0)
         bound = self._signature.bind(*args, **kwargs)
         return bound.args, bound.kwargs
 
-    def decode_as_called(self, body: TaskBody, count: int) -> _Call:
-        """Decodes a call, passing `count` arguments by position as far as the current signature
-        allows."""
-        if not self._var_kwargs and (unknown := body.kwargs.keys() - self._parameters.keys()):
-            raise UnknownParameter(f"task {self._task!r} has no parameter {min(unknown)[:100]!r}")
+    def decode_with_positional_count(self, body: TaskBody, positional_count: int) -> _ArgsAndKwargs:
+        """Decodes a call. Values that were stored by name are passed by position until there are
+        `positional_count` positional arguments, as far as the signature allows."""
+        if not self._var_kwargs_name and (unknown := body.kwargs.keys() - self._parameters.keys()):
+            raise UnknownParameter(
+                f"task {self._task_name!r} has no parameter {min(unknown)[:100]!r}"
+            )
         try:
             self._signature.bind(*body.args, **body.kwargs)
         except TypeError as error:
-            raise InvalidPayload(f"{self._task}(): {error}") from None
-        args = [*map(self._decode_value, self._positional_names(), body.args)]
+            raise InvalidPayload(f"{self._task_name}(): {error}") from None
+        receiving_parameters = chain(self._positional_names, repeat(self._var_args_name))
+        args = [*map(self._decode_value, receiving_parameters, body.args)]
         kwargs = {
-            k: self._decode_value(self._parameter_of(k), raw) for k, raw in body.kwargs.items()
+            keyword: self._decode_value(self._parameter_for_keyword(keyword), raw)
+            for keyword, raw in body.kwargs.items()
         }
-        # Turn arguments that were stored by name back into positional ones.
-        for name in self._positional[len(args) : count]:
-            if name not in kwargs or name not in self._keywords:
+        for parameter in self._positional_names[len(args) : positional_count]:
+            if parameter not in kwargs or parameter not in self._keyword_names:
                 break
-            args.append(kwargs.pop(name))
+            args.append(kwargs.pop(parameter))
         return tuple(args), kwargs
 
-    def _positional_names(self) -> Iterator[str]:
-        """Yields the name of the parameter that receives each positional argument."""
-        return chain(self._positional, repeat(self._var_args))
-
-    def _parameter_of(self, keyword: str) -> str:
+    def _parameter_for_keyword(self, keyword: str) -> str:
         """Returns the name of the parameter that receives this keyword argument."""
-        return keyword if keyword in self._keywords else self._var_kwargs
+        return keyword if keyword in self._keyword_names else self._var_kwargs_name
 
-    def _encode_value(self, name: str, key: str | None, value: Any) -> bytes:
+    def _encode_value(self, parameter: str, body_key: str | None, value: Any) -> bytes:
         try:
             return to_json(value)
         except InvalidArgument as error:
-            raise self._argument_error(name, key, error) from None
+            raise self._argument_error(parameter, body_key, error) from None
 
     def _verify_round_trip(
-        self, name: str, key: str | None, value: Any, data: bytes
+        self, parameter: str, body_key: str | None, value: Any, data: bytes
     ) -> msgspec.Raw:
         """Returns `data`, the JSON of `value`. Raises InvalidArgument if the worker would not
         decode it to the same value."""
         # A default of None makes None valid, even if the annotation omits it.
-        if value is None and self._parameters[name].default is None:
+        if value is None and self._parameters[parameter].default is None:
             return msgspec.Raw(data)
-        codec = self._codec(name)
+        codec = self._parameter_codec(parameter)
         try:
-            return check_json_round_trip(codec.decode, value, data, require_same_types=codec.exact)
+            return check_json_round_trip(
+                codec.decode, value, data, require_same_types=codec.requires_exact_class
+            )
         except InvalidArgument as error:
-            raise self._argument_error(name, key, error) from None
+            raise self._argument_error(parameter, body_key, error) from None
 
-    def _argument_error(self, name: str, key: str | None, error: Exception) -> InvalidArgument:
-        hint = "" if self._codec(name).annotated else _UNANNOTATED_HINT
-        return InvalidArgument(f"argument {key or name!r} of {self._task}: {error}{hint}")
+    def _argument_error(
+        self, parameter: str, body_key: str | None, error: Exception
+    ) -> InvalidArgument:
+        hint = "" if self._parameter_codec(parameter).is_annotated else _UNANNOTATED_HINT
+        return InvalidArgument(
+            f"argument {body_key or parameter!r} of {self._task_name}: {error}{hint}"
+        )
 
-    def _decode_value(self, name: str, raw: msgspec.Raw) -> Any:
+    def _decode_value(self, parameter: str, raw: msgspec.Raw) -> Any:
         data = bytes(raw)
-        if data == b"null" and self._parameters[name].default is None:
+        if data == b"null" and self._parameters[parameter].default is None:
             return None
         try:
-            return self._codec(name).decode(data)
+            return self._parameter_codec(parameter).decode(data)
         except _DECODE_ERRORS as error:
-            raise InvalidPayload(f"argument {name!r}: {describe_mismatch(error)}") from None
+            raise InvalidPayload(f"argument {parameter!r}: {describe_mismatch(error)}") from None
 
-    def _codec(self, name: str) -> _ParameterCodec:
+    def _parameter_codec(self, parameter: str) -> _ParameterCodec:
         """Returns a parameter's cached codec. Raises InvalidArgument if its type cannot be
         decoded."""
-        if name not in self._codecs:
-            kind = resolve_annotation(
-                self._function, self._parameters[name].annotation, include_extras=True
+        if parameter not in self._parameter_codecs:
+            annotation = resolve_annotation(
+                self._function, self._parameters[parameter].annotation, include_extras=True
             )
             try:
-                decode = make_annotation_decoder(kind)
+                decode = make_annotation_decoder(annotation)
             except (InvalidArgument, NameError, TypeError) as error:
                 raise InvalidArgument(
-                    f"parameter {name!r} of {self._task}: {error}; for a database row, pass its id"
+                    f"parameter {parameter!r} of {self._task_name}: {error}; for a database row,"
+                    " pass its id"
                 ) from None
             # A `Path` that is passed for `str | Path` arrives as a string. The annotation allows
             # that, so such a parameter does not require the exact class.
-            members = get_args(kind) if get_origin(kind) in (Union, UnionType) else ()
+            members = get_args(annotation) if get_origin(annotation) in (Union, UnionType) else ()
             is_str_or_path = str in members and Path in members
-            self._codecs[name] = _ParameterCodec(decode, not is_str_or_path, kind is not Any)
-        return self._codecs[name]
+            self._parameter_codecs[parameter] = _ParameterCodec(
+                decode, requires_exact_class=not is_str_or_path, is_annotated=annotation is not Any
+            )
+        return self._parameter_codecs[parameter]

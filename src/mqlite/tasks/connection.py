@@ -1,27 +1,22 @@
-"""Connects an `App` to its database or broker, at first use.
+"""Holds an `App`'s handles to its database or broker, and makes the app's requests through them.
 
-The app's *location* says where to connect. It is a path, a URL, a *handle* (an `MQ`, the object
-that `mqlite.open` or `mqlite.connect` returns), a function that opens a handle, or None to use the
-environment.
+A handle is the object that `mqlite.open` or `mqlite.connect` returns. The app opens one sync handle
+at first use, and derives its async handles from that one. A request can also run in a `transaction`
+of the user's own: the database connection or ORM session that the user passed as `on=`.
 """
 
 from __future__ import annotations
 
-import os
-import re
 import threading
-from collections.abc import AsyncGenerator, Callable, Collection, Iterator
+from collections.abc import AsyncGenerator, Collection
 from contextlib import suppress
-from functools import partial
-from typing import Any, Final, TypeVar
-from urllib.parse import parse_qs
+from typing import Any, NamedTuple, TypeVar
 
 import mqlite
 from mqlite.errors import InvalidArgument, NotFound, PermissionDenied
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.body_limit import max_body_bytes
-from mqlite.receiver.reports import log
-from mqlite.requests import checks, jobs, queues
+from mqlite.requests import jobs, queues
 from mqlite.requests.base import (
     Request,
     RequestGenerator,
@@ -32,242 +27,127 @@ from mqlite.requests.base import (
 from mqlite.runtime import forks
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
-from mqlite.runtime.text_input import strip_quotes_and_whitespace
-from mqlite.stores.factory import explain_missing_postgres_extra
-from mqlite.stores.relative_paths import current_directory, using_base_directory
 from mqlite.stores.transactions.orm import is_postgres_connection
-from mqlite.stores.urls import (
-    UrlObject,
-    is_libsql_url,
-    is_server_url,
-    normalize_server_url,
-    url_object_to_text,
-)
+from mqlite.stores.urls import is_server_url
 from mqlite.tasks import unattended
 from mqlite.tasks.execution import QUEUE_SETTINGS
-from mqlite.tasks.options import warn_at_user_code
+from mqlite.tasks.location import (
+    DEFAULT_SCHEMA,
+    AppLocation,
+    HandleFactory,
+    max_message_bytes_from_env,
+    size_limits as size_limits,  # MOVED
+)
 from mqlite.tasks.transactions import is_async_connection, is_mqlite_handle
-from mqlite.transport.endpoint import is_same_endpoint
-from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, MAX_CONFIGURABLE_RESULT_BYTES, Job, OutJob
-from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
+from mqlite.types.jobs import Job, OutJob
 from mqlite.types.times import Duration
 from mqlite.wire.codec import MAX_REQUEST_BYTES
 
 T = TypeVar("T")
 
-AppLocation = str | os.PathLike[str] | UrlObject | MQ | Callable[[], MQ] | None
 
-_DEFAULT_SCHEMA: Final = "public"
-_BROKER_URL: Final = re.compile(r"(https?|mqlites?)://", re.IGNORECASE)
-
-
-def create_missing_queues(names: Collection[str]) -> RequestGenerator[None]:
-    """Creates the missing queues, if permitted. Existing queues keep their settings."""
-    with suppress(PermissionDenied):
-        present = {queue.name for queue in (yield queues.list_queues())}
-        for name in sorted({*names} - present):
-            yield queues.create_queue(name, **QUEUE_SETTINGS)
-
-
-def _create_queues_for_jobs(
-    new_jobs: list[OutJob], names: Collection[str]
-) -> RequestGenerator[None]:
-    """Creates the app's missing queues, and warns if no running worker serves a new job's queue."""
-    yield from create_missing_queues(names)
-    yield from unattended.warn_of_unserved_new_queues({job.queue for job in new_jobs})
+class _CachedAsyncHandle(NamedTuple):
+    handle: AsyncMQ
+    closer: AsyncGenerator[None] | None = None
+    """Keeps alive the generator from `_close_with_loop`, if the handle has one."""
 
 
 class AppConnection:
     """An app's handles to its database or broker. Safe to share between threads, event loops and
-    forked processes.
-
-    Several methods take `on`, the application's own connection or transaction. They then make their
-    request inside that transaction.
-    """
+    forked processes."""
 
     def __init__(
         self,
         location: AppLocation,
         token: str = "",
-        schema: str = _DEFAULT_SCHEMA,
+        schema: str = DEFAULT_SCHEMA,
         max_result_bytes: int | None = None,
     ) -> None:
-        """Raises InvalidArgument."""
-        location = url_object_to_text(location)
-        if not (
-            location is None or callable(location) or isinstance(location, str | os.PathLike | MQ)
-        ):
-            raise InvalidArgument(
-                "the location must be a path, a URL, a sync handle or a function that opens one, got"
-                f" {type(location).__name__}"
-            )
-        self.location: str | os.PathLike[str] | MQ | Callable[[], MQ] | None = location
-        self._token = token
-        self._schema = schema
-        self._max_result_bytes = max_result_bytes
-        self._directory = current_directory()
-        """The directory to which relative paths refer, even after a later `chdir`."""
-        self._resolved_databases: dict[object, str | os.PathLike[str]] = {}
-        """The results of `_database`, by the database's configured name."""
-        self._mq: MQ | None = location if isinstance(location, MQ) else None
+        """Takes the arguments of `App` that have the same names. Raises InvalidArgument."""
+        self.factory = HandleFactory(location, token, schema, max_result_bytes)
+        self._mq: MQ | None = self.factory.user_handle
         self._open_locks: dict[object, threading.Lock] = {}
         """The locks that let only one thread open `_mq`; `mq` explains why there are several."""
-        self._async_handles: dict[object, tuple[AsyncMQ, AsyncGenerator[None] | None]] = {}
-        """The async handles, each with the generator that closes it, if any.
+        self._async_handles_by_loop: dict[Any, _CachedAsyncHandle] = {}
+        """A broker's client works on only one event loop, so each loop gets its own. A handle on a
+        database serves all loops, and has the key None."""
 
-        A broker's client works on only one event loop, so its key is that loop. A handle on a
-        database serves all loops, and has the key None.
-        """
-        checks.validate_text(schema, "schema")
-        if max_result_bytes is not None:
-            checks.validate_integer(
-                max_result_bytes,
-                "max_result_bytes",
-                DEFAULT_MAX_RESULT_BYTES,
-                MAX_CONFIGURABLE_RESULT_BYTES,
-            )
-        if location is not None:
-            for problem in self._option_warnings(self._mq):
-                warn_at_user_code(problem)
+    # Settings
+
+    def configured_location(self) -> tuple[str, str | None] | None:
+        """Returns the address and token of the app's broker or database, without opening it."""
+        return self.factory.address_and_token()
+
+    def for_database(self, database: str) -> AppConnection:
+        """Returns a connection to another database, with the same schema and result limit."""
+        return AppConnection(lambda: self.factory.open_other_database(database))
+
+    def max_result_bytes(self) -> int:
+        return self.factory.max_result_bytes()
+
+    def max_body_bytes(self) -> int:
+        """Returns the maximum size of a message body. A broker's limit is unknown here, so the
+        limit on requests stands in for it."""
+        if self._mq is None and not self.factory.location_is_function:
+            # The settings show the limit, so there is no need to open a handle.
+            return MAX_REQUEST_BYTES if self.factory.broker_url() else max_message_bytes_from_env()
+        return MAX_REQUEST_BYTES if isinstance(self.mq, mqlite.Client) else max_body_bytes(self.mq)
+
+    # Handles
 
     @property
     def mq(self) -> MQ:
-        """The sync handle, which is opened at first use."""
+        """The shared sync handle, which is opened at first use."""
         if self._mq is None:
             # Use a separate lock for each process id and each `threading.Lock` class. A lock from
             # before a fork may stay held forever in the new process. A lock from before gevent
             # replaced `threading.Lock` would block all greenlets, not only the waiting one.
-            with self._open_locks.setdefault(
-                (forks.reset_if_forked_and_get_pid(), threading.Lock), new_lock()
-            ):
+            lock_key = forks.reset_if_forked_and_get_pid(), threading.Lock
+            with self._open_locks.setdefault(lock_key, new_lock()):
                 if self._mq is None:
                     self._mq = self.open()
         return self._mq
 
+    def open(self) -> MQ:
+        """Returns a new sync handle, which the caller must close."""
+        return self.factory.open()
+
     def use_worker_handle(self, handle: MQ | AsyncMQ) -> None:
-        """Uses a worker's handle as the app's own, unless the app has one open already. Tasks then
-        enqueue to the database or broker that the worker's flags have selected."""
+        """Derives the shared sync handle from a worker's handle, unless it is open already. Tasks
+        then enqueue to the database or broker that the worker's flags have selected."""
         if self._mq is None:
             self._mq = handle.blocking()
 
-    def open(self) -> MQ:
-        """Returns a new handle, which the caller must close."""
-        location = self.location
-        if isinstance(location, MQ):
-            return location.blocking()
-        if callable(location):
-            with using_base_directory(self._directory):
-                opened = location()
-            if not isinstance(opened, MQ):
-                raise InvalidArgument(
-                    f"the location must return a sync handle, got {type(opened).__name__}"
-                )
-            if problem := self._schema_warning(opened):
-                log.warning("%s", problem)
-            return opened
-        if endpoint := self._endpoint():
-            return mqlite.connect(endpoint, token=self._token_for(endpoint))
-        return self._open_database()
+    async def async_handle(self) -> AsyncMQ:
+        """Returns an async handle for the running event loop. If the sync handle is not open yet,
+        another thread opens it, so that the loop is not blocked."""
+        mq: Any = self._mq or await asyncio.to_thread(lambda: self.mq)
+        loop = asyncio.get_running_loop() if mq.remote else None
+        if loop not in self._async_handles_by_loop:
+            if isinstance(mq, mqlite.Client):
+                self._forget_closed_loops()
+                client = mqlite.AsyncClient.like(mq)  # same broker and options as `mq`
+                closer = _close_with_loop(client)
+                self._async_handles_by_loop[loop] = _CachedAsyncHandle(client, closer)
+                await anext(closer)  # starting the generator registers it with the loop
+            else:
+                handle = mqlite.AsyncEmbedded(mq.opened)  # shares the open database with `mq`
+                self._async_handles_by_loop[loop] = _CachedAsyncHandle(handle)
+        return self._async_handles_by_loop[loop].handle
 
-    def _token_for(self, endpoint: str) -> str:
-        """Returns the token for this broker. If the app has none, MQLITE_TOKEN is used, but only
-        for the broker in MQLITE_ENDPOINT, so that it is never sent to another one."""
-        is_env_endpoint = is_same_endpoint(endpoint, _env("MQLITE_ENDPOINT"))
-        return self._token or (_env("MQLITE_TOKEN") if is_env_endpoint else "")
-
-    def configured_location(self) -> tuple[str, str | None] | None:
-        """Returns (broker URL, token) or (database, None), without opening anything.
-
-        Returns None if the location is a handle or a function.
-        """
-        if callable(self.location) or isinstance(self.location, MQ):
-            return None
-        if endpoint := self._endpoint():
-            return endpoint, self._token_for(endpoint)
-        return os.fspath(self._database()), None
-
-    def for_database(self, database: str) -> AppConnection:
-        """Returns a connection to another database, with the same schema and result limit."""
-        return AppConnection(lambda: _open(self._resolve(database), self._max_result_bytes))
-
-    def _open_database(self) -> MQ:
-        if self.location is None:
-            for problem in self._option_warnings(None):
-                log.warning("%s", problem)
-        return _open(self._database(), self._max_result_bytes)
-
-    def worker_handle_opener(self, endpoint: str, token: str) -> Callable[[], MQ] | None:
-        """Returns the function with which `mqlite worker` opens its handle. `endpoint` and `token`
-        come from that command's flags and environment.
-
-        Returns None if the app has no settings to add, so that the command can open the handle in
-        its usual way.
-        """
-        if self.location is not None:
-            if endpoint and not is_same_endpoint(endpoint, self._endpoint()):
-                log.warning(
-                    "the app has its own location; --endpoint and MQLITE_ENDPOINT are ignored"
-                )
-            return self.open
-        if endpoint:
-            needs_app_token = self._token and not token
-            return partial(mqlite.connect, endpoint, token=self._token) if needs_app_token else None
-        has_default_options = self._schema == _DEFAULT_SCHEMA and not (
-            self._token or self._max_result_bytes
-        )
-        return (
-            None
-            if has_default_options and self._directory == current_directory()
-            else self._open_database
-        )
-
-    def max_result_bytes(self) -> int:
-        """The `max_result_bytes` with which the app would open a database."""
-        return int(size_limits(self._max_result_bytes)["max_result_bytes"])
-
-    def max_body_bytes(self) -> int:
-        """Returns the maximum body size. A broker's limit is unknown here, so the request size
-        limit is used instead."""
-        if self._mq is None and not callable(self.location):
-            return MAX_REQUEST_BYTES if self._endpoint() else _max_message_bytes()
-        return MAX_REQUEST_BYTES if isinstance(self.mq, mqlite.Client) else max_body_bytes(self.mq)
-
-    def _option_warnings(self, mq: MQ | None) -> Iterator[str]:
-        """Yields a warning for each option that has no effect on this location. `mq` is the
-        location if that is a handle, and otherwise None."""
-        if self._max_result_bytes and (mq or callable(self.location) or self._endpoint()):
-            yield (
-                "max_result_bytes has no effect, because the app does not open the database itself; pass"
-                " it to mqlite.open, or set MQLITE_MAX_RESULT_BYTES for the broker"
-            )
-        if self._token and not self._endpoint():
-            yield (
-                "token has no effect, because the app's location is not a broker's URL; a libSQL"
-                " token belongs in the URL, as authToken"
-            )
-        if mq is not None:
-            yield from filter(None, [self._schema_warning(mq)])
-        elif self._schema != _DEFAULT_SCHEMA and not (callable(self.location) or self._endpoint()):
-            database = self._configured_database()
-            if not is_server_url(database) or is_libsql_url(database):
-                yield "schema has no effect, because the app's database is not PostgreSQL"
-            elif _schema_in(database) not in ("", self._schema):
-                yield "schema has no effect, because the URL names another schema"
-
-    def _schema_warning(self, mq: MQ) -> str:
-        """Returns a warning if a handle that the user opened ignores the app's schema, or ""."""
-        if self._schema == _DEFAULT_SCHEMA or not isinstance(mq, mqlite.Embedded):
-            return ""
-        if getattr(mq.opened.location, "schema", "") == self._schema:
-            return ""
-        return "schema has no effect on a handle that you open; put ?schema= in its URL"
+    def _forget_closed_loops(self) -> None:
+        closed_loops = [loop for loop in self._async_handles_by_loop.copy() if loop.is_closed()]
+        for loop in closed_loops:
+            self._async_handles_by_loop.pop(loop, None)
 
     def close(self) -> None:
         """Closes the handles that this connection opened. The next use opens them again."""
-        self._async_handles.clear()
-        if self._mq is not None and self._mq is not self.location:
+        self._async_handles_by_loop.clear()
+        if self._mq is not None and self._mq is not self.factory.user_handle:
             mq, self._mq = self._mq, None
             mq.close()
+
+    # Requests
 
     def run(self, request: RequestOrGenerator[T]) -> T:
         return run_requests(self.mq, request)
@@ -282,129 +162,76 @@ class AppConnection:
     async def wait_async(self, job_id: str, timeout: Duration | None) -> Job:  # noqa: ASYNC109
         return await self.run_async(jobs.get_job(job_id, wait=timeout))
 
-    def enqueue(self, new_jobs: list[OutJob], queue_names: Collection[str], on: Any) -> list[Job]:
-        """Enqueues the jobs, in the transaction `on` if there is one. If a job's queue does not
-        exist, creates the missing ones of `queue_names` and tries again."""
-        refuse_async_connection(on)
-        target = self.mq if on is None else self._join(on)
+    def enqueue(
+        self, new_jobs: list[OutJob], queue_names: Collection[str], transaction: Any
+    ) -> list[Job]:
+        """Enqueues the jobs, in the user's transaction unless that is None. If a job's queue does
+        not exist, creates the missing ones of `queue_names` and tries again."""
+        refuse_async_connection(transaction)
+        handle = self.mq if transaction is None else self._handle_in(transaction)
         try:
-            return run_requests(target, jobs.Enqueue(jobs=new_jobs))
+            return run_requests(handle, jobs.Enqueue(jobs=new_jobs))
         except NotFound:
-            # A queue is missing. On PostgreSQL, create it with the app's own handle. On SQLite,
-            # create it inside the application's transaction, which may hold the write lock and
-            # would then block the app's handle.
-            run_requests(
-                self.mq if is_postgres_connection(on) else target,
-                _create_queues_for_jobs(new_jobs, queue_names),
-            )
-        return run_requests(target, jobs.Enqueue(jobs=new_jobs))
+            # On PostgreSQL, create the queue outside of the user's transaction. On SQLite, create
+            # it inside, because the transaction may hold the write lock and would block `self.mq`.
+            creator = self.mq if is_postgres_connection(transaction) else handle
+            run_requests(creator, _create_queues_for_jobs(new_jobs, queue_names))
+        return run_requests(handle, jobs.Enqueue(jobs=new_jobs))
 
     async def enqueue_async(
-        self, new_jobs: list[OutJob], queue_names: Collection[str], on: Any
+        self, new_jobs: list[OutJob], queue_names: Collection[str], transaction: Any
     ) -> list[Job]:
-        if on is None:
-            target: Any = await self.async_handle()
-        elif is_async_connection(on):
-            if self._mq is None and is_postgres_connection(on):
-                await self.async_handle()  # open now, or `_join` would block the loop to do so
-            target = self._join(on)
+        if transaction is None:
+            handle: Any = await self.async_handle()
+        elif is_async_connection(transaction):
+            if self._mq is None and is_postgres_connection(transaction):
+                await self.async_handle()  # open now, or `_handle_in` would block the loop to do so
+            handle = self._handle_in(transaction)
         else:
-            # `on` is a sync connection that belongs to this thread, so use it here, blocking.
-            return self.enqueue(new_jobs, queue_names, on)
+            # A sync connection belongs to this thread, so use it here although that blocks.
+            return self.enqueue(new_jobs, queue_names, transaction)
         try:
-            return await run_requests_async(target, jobs.Enqueue(jobs=new_jobs))
+            return await run_requests_async(handle, jobs.Enqueue(jobs=new_jobs))
         except NotFound:
-            creator = await self.async_handle() if is_postgres_connection(on) else target
+            creator = await self.async_handle() if is_postgres_connection(transaction) else handle
             await run_requests_async(creator, _create_queues_for_jobs(new_jobs, queue_names))
-        return await run_requests_async(target, jobs.Enqueue(jobs=new_jobs))
+        return await run_requests_async(handle, jobs.Enqueue(jobs=new_jobs))
 
-    def signal_in_transaction(self, request: Request[Job], on: Any) -> Job:
-        """Makes a request that signals a job, inside the transaction `on`."""
-        return run_requests(self._join(on), request)
+    def signal_in_transaction(self, request: Request[Job], transaction: Any) -> Job:
+        """Runs a request that sends a signal to a job, inside the user's transaction."""
+        return run_requests(self._handle_in(transaction), request)
 
-    async def signal_in_transaction_async(self, request: Request[Job], on: Any) -> Job:
-        if is_postgres_connection(on):
-            await self.async_handle()  # open now, or `_join` would block the loop to do so
-        return await run_requests_async(self._join(on), request)
+    async def signal_in_transaction_async(self, request: Request[Job], transaction: Any) -> Job:
+        if is_postgres_connection(transaction):
+            await self.async_handle()  # open now, or `_handle_in` would block the loop to do so
+        return await run_requests_async(self._handle_in(transaction), request)
 
-    def _join(self, on: Any) -> Any:
-        """Returns a handle whose requests run in the transaction `on`."""
-        if is_mqlite_handle(on):
-            return on
-        unopened = self._mq is None and not callable(self.location) and not self._endpoint()
-        if unopened and not (
-            is_server_url(self._configured_database()) or is_postgres_connection(on)
-        ):
-            # Opening the SQLite file now could wait for a lock that `on` itself holds, so
-            # `outbox_creating_tables` decides whether to open it.
+    def _handle_in(self, transaction: Any) -> Any:
+        """Returns a handle whose requests run inside the user's transaction."""
+        if is_mqlite_handle(transaction):
+            return transaction
+        is_unopened_sqlite_file = (
+            self._mq is None
+            and self.factory.is_database_location()
+            and not is_server_url(self.factory.configured_database())
+            and not is_postgres_connection(transaction)
+        )
+        if is_unopened_sqlite_file:
+            # Opening the file creates mqlite's tables, which could wait for a lock that the user's
+            # transaction holds. So `open_file` is called only if that transaction has not begun.
             from mqlite.embedded.joined import outbox_creating_tables
 
             return outbox_creating_tables(
-                on, self._database(), lambda: self.mq, _max_message_bytes()
+                transaction,
+                self.factory.resolved_database(),
+                open_file=lambda: self.mq,
+                max_message_bytes=max_message_bytes_from_env(),
             )
         if join := getattr(self.mq, "join", None):
-            return join(on)
-        # A broker's client cannot join a transaction, so write to the tables through `on` itself.
-        return mqlite.outbox(on, schema=self._schema)
-
-    def _endpoint(self) -> str:
-        """Returns the broker's URL, or "" if the location is not a broker."""
-        if self.location is None:
-            return _env("MQLITE_ENDPOINT")
-        is_broker = isinstance(self.location, str) and _BROKER_URL.match(
-            strip_quotes_and_whitespace(self.location)
-        )
-        return str(self.location) if is_broker else ""
-
-    def _configured_database(self) -> str | os.PathLike[str]:
-        if isinstance(self.location, str | os.PathLike):
-            return self.location
-        return os.environ.get("MQLITE_DB") or "file:./mq.db"
-
-    def _database(self) -> str | os.PathLike[str]:
-        """Returns the database as an absolute path, or as a URL with the app's schema. The result
-        is cached, so it stays the same after `close`."""
-        configured = self._configured_database()
-        key = os.fspath(configured)
-        if key not in self._resolved_databases:
-            self._resolved_databases[key] = self._resolve(configured)
-        return self._resolved_databases[key]
-
-    def _resolve(self, database: str | os.PathLike[str]) -> str | os.PathLike[str]:
-        """Makes a path absolute, or adds the app's schema to a PostgreSQL URL that has none."""
-        if not is_server_url(database):
-            from mqlite.stores.sqlite.location import resolve_in_directory
-
-            return resolve_in_directory(database, self._directory)
-        if self._schema == _DEFAULT_SCHEMA or is_libsql_url(database) or _schema_in(database):
-            return database
-        with explain_missing_postgres_extra():  # explains what to install if the import fails
-            from mqlite.stores.postgres.earlier_schema import with_schema
-
-        return with_schema(normalize_server_url(database), self._schema)
-
-    async def async_handle(self) -> AsyncMQ:
-        """Returns an async handle for the running event loop. If the sync handle is not open yet,
-        another thread opens it, so that the loop is not blocked."""
-        mq = self._mq or await asyncio.to_thread(lambda: self.mq)
-        key = asyncio.get_running_loop() if mq.remote else None
-        if key not in self._async_handles:
-            if isinstance(mq, mqlite.Client):
-                # Forget the clients of event loops that have been closed.
-                for loop in [each for each in self._async_handles.copy() if each.is_closed()]:  # type: ignore[attr-defined]
-                    self._async_handles.pop(loop, None)
-                client = mqlite.AsyncClient.like(mq)
-                closing = _close_with_loop(client)
-                self._async_handles[key] = client, closing
-                await anext(closing)  # starting the generator registers it with the loop
-            else:
-                self._async_handles[key] = mqlite.AsyncEmbedded(mq.opened), None  # type: ignore[attr-defined]
-        return self._async_handles[key][0]
-
-
-def _open(database: str | os.PathLike[str], max_result_bytes: int | None) -> MQ:
-    synchronous = _env("MQLITE_SYNC").upper() or "NORMAL"
-    return mqlite.open(database, synchronous=synchronous, **size_limits(max_result_bytes))
+            return join(transaction)
+        # A broker's client cannot join a transaction. An outbox writes to mqlite's tables directly,
+        # through the user's connection.
+        return mqlite.outbox(transaction, schema=self.factory.schema)
 
 
 async def _close_with_loop(client: AsyncMQ) -> AsyncGenerator[None]:
@@ -418,37 +245,22 @@ async def _close_with_loop(client: AsyncMQ) -> AsyncGenerator[None]:
         await client.close()
 
 
-def refuse_async_connection(on: Any) -> None:
-    if on is not None and is_async_connection(on):
+def refuse_async_connection(transaction: Any) -> None:
+    if transaction is not None and is_async_connection(transaction):
         raise InvalidArgument("on= is an async connection or transaction; await aenqueue")
 
 
-def _schema_in(url: str) -> str:
-    return parse_qs(strip_quotes_and_whitespace(url).rpartition("?")[2]).get("schema", [""])[-1]
+def create_missing_queues(names: Collection[str]) -> RequestGenerator[None]:
+    """Creates the missing queues, if permitted. Existing queues keep their settings."""
+    with suppress(PermissionDenied):
+        existing_queues = yield queues.list_queues()
+        for name in sorted(set(names) - {queue.name for queue in existing_queues}):
+            yield queues.create_queue(name, **QUEUE_SETTINGS)
 
 
-def size_limits(max_result_bytes: int | None = None) -> dict[str, Any]:
-    """Returns the size limits to pass to `mqlite.open`. The environment supplies those that are not
-    given."""
-    return {
-        "max_message_bytes": _max_message_bytes(),
-        "max_result_bytes": max_result_bytes
-        or _size_from_env("MQLITE_MAX_RESULT_BYTES", DEFAULT_MAX_RESULT_BYTES),
-    }
-
-
-def _max_message_bytes() -> int:
-    return _size_from_env("MQLITE_MAX_MESSAGE_BYTES", DEFAULT_MAX_MESSAGE_BYTES)
-
-
-def _size_from_env(variable: str, default: int) -> int:
-    text = _env(variable)
-    with suppress(ValueError):
-        if (size := int(text or default)) > 0:
-            return size
-    log.warning("%s is ignored: %r is not a positive whole number", variable, text)
-    return default
-
-
-def _env(name: str) -> str:
-    return strip_quotes_and_whitespace(os.environ.get(name, ""))
+def _create_queues_for_jobs(
+    new_jobs: list[OutJob], names: Collection[str]
+) -> RequestGenerator[None]:
+    """Creates the app's missing queues, and warns if no running worker serves a new job's queue."""
+    yield from create_missing_queues(names)
+    yield from unattended.warn_of_unserved_new_queues({job.queue for job in new_jobs})

@@ -1,11 +1,10 @@
 """Defines `TaskContext`, through which a running task reads its job, stores progress and waits.
 
-A job that waits is parked: it gives up its worker, and later runs its task again from the top.
-Steps and checkpoints are stored values that let such a run, or a retry, skip finished work.
+A job that waits is parked: it gives up its worker, and later runs its task again from the top. One
+attempt can therefore consist of several runs. Steps and checkpoints are stored values that let a
+later run skip finished work.
 
-`RequestGenerator` has nothing to do with a task's steps: it is the type of a generator that yields
-database requests. `_run` and `_run_async` execute such generators, so that the sync and async
-methods share their logic.
+The sync and async methods share their logic as generators that yield database requests.
 """
 
 from __future__ import annotations
@@ -28,10 +27,9 @@ from mqlite.requests.base import (
     run_requests_async,
 )
 from mqlite.runtime.lazy_imports import asyncio
-from mqlite.tasks import step_calls, transactions
+from mqlite.tasks import step_calls, transactions, waits
 from mqlite.tasks.resumable import JobRun, save_with_retries
 from mqlite.tasks.retries import attempt_number_of
-from mqlite.tasks.step_calls import decode_stored_value
 from mqlite.types.jobs import MAX_JOBS_PER_PAGE, Job, OutJob
 from mqlite.types.times import Duration
 
@@ -54,10 +52,12 @@ class TaskContext:
     directly, outside of a job.
     """
 
-    _on: Any = None
+    _transaction: Any = None
     """The transaction from `using`, in which steps and checkpoints are stored."""
-    _has_warned = False
-    """Whether this attempt has logged the warning that `job.result()` keeps its worker occupied."""
+    _has_warned_of_blocking_result = False
+    """Whether this run has logged the warning that `job.result()` keeps its worker occupied."""
+    _cached_job_run: JobRun | None = None
+    """None until the task needs `_job_run`. Most tasks never do."""
 
     def __init__(
         self,
@@ -70,7 +70,7 @@ class TaskContext:
         self.name = message.subject if message else ""
         self.attempt = attempt_number_of(message) if message else 1
         self.max_attempts = max_attempts
-        self._decode = decode
+        self._decode_result = decode
 
     @property
     def canceled(self) -> bool:
@@ -80,30 +80,30 @@ class TaskContext:
 
     def report_progress(self, progress: float, note: str = "") -> None:
         """Record progress from 0 to 1, with a note. Raises LockLost once the task is `canceled`."""
-        self._run(self._report_progress(progress, note))
+        self._execute(self._report_progress(progress, note))
 
     async def areport_progress(self, progress: float, note: str = "") -> None:
         """`report_progress` for async tasks."""
-        await self._run_async(self._report_progress(progress, note))
+        await self._execute_async(self._report_progress(progress, note))
 
     def inputs(self) -> list[Any]:
         """Return the results of the jobs that precede this one in its chain, in order.
 
         Each result is decoded to the return type of its task.
         """
-        return self._run(self._inputs())
+        return self._execute(self._inputs())
 
     async def ainputs(self) -> list[Any]:
         """`inputs` for async tasks."""
-        return await self._run_async(self._inputs())
+        return await self._execute_async(self._inputs())
 
     def failed_jobs(self) -> list[Job]:
         """For an `on_failure` task: the jobs of its chain that have failed, oldest first."""
-        return self._run(self._failed_jobs())
+        return self._execute(self._failed_jobs())
 
     async def afailed_jobs(self) -> list[Job]:
         """`failed_jobs` for async tasks."""
-        return await self._run_async(self._failed_jobs())
+        return await self._execute_async(self._failed_jobs())
 
     def step(self, name: str, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call `fn` and store its result. Later runs of the job get the stored result without
@@ -118,14 +118,13 @@ class TaskContext:
         if self.message is None:
             return step_calls.require_sync_result(name, fn(*args, **kwargs))
         job_run = self._job_run
-        if stored := self._run(job_run.begin_step(name)):
+        if stored := self._execute(job_run.begin_step(name)):
             return step_calls.decode_step_result(name, fn, stored.value)
-        transactions.check_transaction(self.message.mq, self._on, allow_async=False)
+        transactions.check_transaction(self.message.mq, self._transaction, allow_async=False)
         with job_run.executing_step(name):
-            request = job_run.build_result_request(
-                name, step_calls.require_sync_result(name, fn(*args, **kwargs))
-            )
-            self._save(request, self._on)
+            result = step_calls.require_sync_result(name, fn(*args, **kwargs))
+            request = job_run.build_result_request(name, result)
+            self._save(request, self._transaction)
         return step_calls.decode_step_result(name, fn, request.value)
 
     @overload
@@ -145,15 +144,15 @@ class TaskContext:
         job_run = self._job_run
         async with job_run.finish_steps_before_parking():
             with job_run.async_step_in_progress():
-                if stored := await self._run_async(job_run.begin_step(name)):
+                if stored := await self._execute_async(job_run.begin_step(name)):
                     return step_calls.decode_step_result(name, fn, stored.value)
-                transactions.check_transaction(self.message.mq, self._on, allow_async=True)
+                transactions.check_transaction(self.message.mq, self._transaction, allow_async=True)
                 with job_run.executing_step(name):
                     result = fn(*args, **kwargs)
-                    request = job_run.build_result_request(
-                        name, await result if isawaitable(result) else result
-                    )
-                    await self._save_async(request, self._on)
+                    if isawaitable(result):
+                        result = await result
+                    request = job_run.build_result_request(name, result)
+                    await self._save_async(request, self._transaction)
         return step_calls.decode_step_result(name, fn, request.value)
 
     def checkpoint(self, name: str, value: Any, *, on: Any = None) -> None:
@@ -165,19 +164,19 @@ class TaskContext:
         Raises LockLost and MessageTooLarge.
         """
         if self.message is not None:
-            on = self._on if on is None else on
-            self._save(self._run(self._job_run.build_checkpoint_request(name, value)), on)
-            self._job_run.stop_if_draining()
+            transaction = self._transaction if on is None else on
+            request = self._execute(self._job_run.build_checkpoint_request(name, value))
+            self._save(request, transaction)
+            self._job_run.park_if_worker_is_stopping()
 
     async def acheckpoint(self, name: str, value: Any, *, on: Any = None) -> None:
         """`checkpoint` for async tasks."""
         if self.message is not None:
-            on = self._on if on is None else on
-            await self._save_async(
-                await self._run_async(self._job_run.build_checkpoint_request(name, value)), on
-            )
+            transaction = self._transaction if on is None else on
+            request = await self._execute_async(self._job_run.build_checkpoint_request(name, value))
+            await self._save_async(request, transaction)
             async with self._job_run.finish_steps_before_parking():
-                self._job_run.stop_if_draining()
+                self._job_run.park_if_worker_is_stopping()
 
     @overload
     def restore(self, name: str, default: D, *, type: type[T]) -> T | D: ...
@@ -188,7 +187,7 @@ class TaskContext:
     def restore(self, name: str, default: Any = None, *, type: Any = Any) -> Any:
         """Return the last committed value of a checkpoint, decoded to `type`, or `default` if there
         is none."""
-        return self._run(self._restore_checkpoint(name, default, type))
+        return self._execute(self._restore_checkpoint(name, default, type))
 
     @overload
     async def arestore(self, name: str, default: D, *, type: type[T]) -> T | D: ...
@@ -198,7 +197,7 @@ class TaskContext:
     async def arestore(self, name: str, default: Any = None, *, type: Any = ...) -> Any: ...
     async def arestore(self, name: str, default: Any = None, *, type: Any = Any) -> Any:
         """`restore` for async tasks."""
-        return await self._run_async(self._restore_checkpoint(name, default, type))
+        return await self._execute_async(self._restore_checkpoint(name, default, type))
 
     def sleep(self, name: str, duration: Duration) -> None:
         """Park the job for this long.
@@ -206,11 +205,11 @@ class TaskContext:
         A parked job occupies no worker. Afterwards the task runs again from the top, and this call
         returns immediately.
         """
-        self._run(self._job_run_for_wait("sleep").sleep(name, duration))
+        self._execute(waits.sleep(self._job_run_for_wait("sleep"), name, duration))
 
     async def asleep(self, name: str, duration: Duration) -> None:
         """`sleep` for async tasks."""
-        await self._wait_async(self._job_run_for_wait("sleep").sleep(name, duration))
+        await self._wait_async(waits.sleep(self._job_run_for_wait("sleep"), name, duration))
 
     @overload
     def wait_signal(self, name: str, timeout: Duration | None = None, *, type: type[T]) -> T: ...
@@ -228,7 +227,7 @@ class TaskContext:
 
         To keep waiting after a timeout, call `wait_signal` again.
         """
-        return self._run(self._receive_signal(name, timeout, type))
+        return self._execute(self._receive_signal(name, timeout, type))
 
     @overload
     async def await_signal(
@@ -264,14 +263,15 @@ class TaskContext:
 
         Raises JobFailed if a child failed or was canceled.
         """
-        return [
-            *map(self._result_of, self._run(self._job_run_for_wait("gather").gather(name, calls)))
-        ]
+        children = self._execute(waits.gather(self._job_run_for_wait("gather"), name, calls))
+        return [self._result_of(child) for child in children]
 
     async def agather(self, name: str, calls: Iterable[OutJob]) -> list[Any]:
         """`gather` for async tasks."""
-        children = await self._wait_async(self._job_run_for_wait("gather").gather(name, calls))
-        return [*map(self._result_of, children)]
+        children = await self._wait_async(
+            waits.gather(self._job_run_for_wait("gather"), name, calls)
+        )
+        return [self._result_of(child) for child in children]
 
     def using(self, *, on: Any) -> TaskContext:
         """Return a copy of this context that stores steps and checkpoints in the transaction `on`.
@@ -282,120 +282,121 @@ class TaskContext:
         if self.message is not None:
             _ = self._job_run  # create the `JobRun` now, so that both contexts share it
         other = copy(self)
-        other._on = on
+        other._transaction = on
         return other
 
     @property
     def _job_run(self) -> JobRun:
-        """The `JobRun`, which holds the state of this run's steps and waits.
-
-        Most tasks have no steps, so it is created at first use, and cached in the attribute
-        `_job_run`. The test `"_job_run" in vars(self)` therefore means "this run has used a step,
-        checkpoint or wait, or `using`". If two threads create it at once, `setdefault` gives both
-        the same object.
-        """
-        job_run: JobRun = vars(self).get("_job_run") or vars(self).setdefault(
-            "_job_run", JobRun(self.message)
-        )
+        """The state of this run's steps and waits, which is created at first use."""
+        if self._cached_job_run is not None:
+            return self._cached_job_run
+        # If two threads get here at once, `setdefault` gives both the same object.
+        job_run: JobRun = vars(self).setdefault("_cached_job_run", JobRun(self.message))
         return job_run
+
+    def _job_run_for_wait(self, method_name: str) -> JobRun:
+        """Returns `_job_run`. Raises InvalidArgument outside of a job, where no wait can work."""
+        if self.message is None:
+            raise InvalidArgument(
+                f"{method_name} parks a job, but this function was called directly; enqueue it, in"
+                " a test inside testing.open_app"
+            )
+        return self._job_run
+
+    # The worker's message handler uses these four after the task's function has ended.
 
     @property
     def _park_request(self) -> ParkOutcome | None:
-        """The request to park the job, if this run has reached a point at which it must stop."""
-        return self._job_run.park_request if "_job_run" in vars(self) else None
+        """The outcome that parks the job, if this run has reached a point at which it must stop."""
+        return self._cached_job_run.park_outcome if self._cached_job_run else None
 
     def _mark_records_that_caused(self, error: BaseException) -> None:
         """Marks the stored timeouts, signals or failed gathers that caused the attempt's error, so
-        that a retry of the job or a new signal can replace them."""
-        if "_job_run" in vars(self):
-            self._run(self._job_run.mark_fatal_records(error))
+        that a manual retry of the job or a new signal can replace them."""
+        if self._cached_job_run:
+            self._execute(self._cached_job_run.mark_fatal_records(error))
 
     async def _mark_records_that_caused_async(self, error: BaseException) -> None:
-        if "_job_run" in vars(self) and isinstance(error, Exception):
-            await self._run_async(self._job_run.mark_fatal_records(error))
+        if self._cached_job_run and isinstance(error, Exception):
+            await self._execute_async(self._cached_job_run.mark_fatal_records(error))
 
     def _rejection_for_unstorable_result(self, error: BaseException) -> Reject | None:
-        """Returns a `Reject` if the error means that a step's result cannot be stored, and
-        otherwise None. Such a job must not be retried: it would call the step's function again,
-        repeat its side effects, and fail in the same way."""
-        if "_job_run" in vars(self) and error is self._job_run.unstorable_result_error:
+        """Returns a `Reject` if the error means that a step's result cannot be stored. Such a job
+        must not be retried: it would repeat the step's side effects, and fail in the same way."""
+        if self._cached_job_run and error is self._cached_job_run.unstorable_result_error:
             return Reject("InvalidResult", str(error))
         return None
 
-    def _job_run_for_wait(self, what: str) -> JobRun:
-        """Returns the `JobRun` for the wait method named `what`. Raises InvalidArgument outside of
-        a job."""
-        if self.message is None:
-            raise InvalidArgument(
-                f"{what} parks a job, but this function was called directly; enqueue it, in a test"
-                " inside testing.open_app"
-            )
-        return self._job_run
+    # Helpers of the public methods
 
     async def _wait_async(self, requests: RequestGenerator[T]) -> T:
         """Executes the requests of a sleep, signal wait or gather. If they park the job, the async
         steps that are in progress finish first."""
         if self.message is None:
-            return self._run(requests)
+            # `await_signal` was called outside of a job. Starting its generator raises the error.
+            return self._execute(requests)
         await asyncio.sleep(0)  # let steps that were scheduled together with this wait begin
         async with self._job_run.finish_steps_before_parking():
-            return await self._run_async(requests)
+            return await self._execute_async(requests)
 
     def _restore_checkpoint(
         self, name: str, default: Any, value_type: Any
     ) -> RequestGenerator[Any]:
-        stored = None if self.message is None else (yield from self._job_run.load_checkpoint(name))
-        return (
-            default
-            if stored is None
-            else decode_stored_value(stored.value, value_type, f"checkpoint {name!r}")
-        )
+        if self.message is None:
+            return default
+        stored = yield from self._job_run.load_checkpoint(name)
+        if stored is None:
+            return default
+        return step_calls.decode_stored_value(stored.value, value_type, f"checkpoint {name!r}")
 
     def _receive_signal(
         self, name: str, timeout: Duration | None, value_type: Any
     ) -> RequestGenerator[Any]:
-        decoded_as = step_calls.require_decodable_type(value_type)
-        signal = yield from self._job_run_for_wait("wait_signal").wait_signal(name, timeout)
-        return (yield from self._job_run.decode_signal(signal, decoded_as))
+        step_calls.check_type_is_decodable(value_type)
+        job_run = self._job_run_for_wait("wait_signal")
+        signal = yield from waits.wait_signal(job_run, name, timeout)
+        return (yield from waits.decode_signal(job_run, signal, value_type))
 
-    def _save(self, request: SaveCheckpoint, on: Any) -> None:
-        """Stores a step or checkpoint, in the transaction `on` if there is one. Raises LockLost."""
-        message: Any = self.message
-        message.claim.raise_if_lost()  # raises if the worker has lost the job's lease
-        if on is None:
-            self._run(
-                save_with_retries(request)
-            )  # `save_with_retries` retries after a transient error
-        else:
-            transactions.save_step(message.mq, on, request)
-            self._job_run.track_transaction(on)
-
-    async def _save_async(self, request: SaveCheckpoint, on: Any) -> None:
+    def _save(self, request: SaveCheckpoint, transaction: Any) -> None:
+        """Stores a step or checkpoint, in the task's own transaction unless that is None. Raises
+        LockLost if the worker has lost the job's lease."""
         message: Any = self.message
         message.claim.raise_if_lost()
-        if on is None:
-            await self._run_async(save_with_retries(request))
-        elif transactions.is_async_connection(on):
-            await transactions.save_step_async(message.mq, on, request)
-            self._job_run.track_transaction(on)
+        if transaction is None:
+            self._execute(save_with_retries(request))
+        else:
+            transactions.save_step(message.mq, transaction, request)
+            self._job_run.track_transaction(transaction)
+
+    async def _save_async(self, request: SaveCheckpoint, transaction: Any) -> None:
+        message: Any = self.message
+        message.claim.raise_if_lost()
+        if transaction is None:
+            await self._execute_async(save_with_retries(request))
+        elif transactions.is_async_connection(transaction):
+            await transactions.save_step_async(message.mq, transaction, request)
+            self._job_run.track_transaction(transaction)
         else:
             # A sync connection belongs to this thread, so use it here although that blocks.
-            self._save(request, on)
+            self._save(request, transaction)
 
     def _report_progress(self, progress: float, note: str) -> RequestGenerator[None]:
         if self.message is not None:
             yield jobs.report_progress(self.message.queue, *self.message.lease, progress, note)
 
     def _inputs(self) -> RequestGenerator[list[Any]]:
+        if not self.id:
+            return []
+        job = yield from jobs.get_job(self.id)
         results = []
-        predecessor_ids = (yield from jobs.get_job(self.id)).after if self.id else ()
-        for id_ in predecessor_ids:
-            results.append(self._result_of((yield from jobs.get_job(id_))))
+        for predecessor_id in job.after:
+            predecessor = yield from jobs.get_job(predecessor_id)
+            results.append(self._result_of(predecessor))
         return results
 
     def _result_of(self, job: Job) -> Any:
         """Returns another job's decoded result, or None if that job has not completed."""
-        return self._decode(job) if job.state == "completed" else None
+        return self._decode_result(job) if job.state == "completed" else None
 
     def _failed_jobs(self) -> RequestGenerator[list[Job]]:
         """Returns the failed jobs that this job directly depends on, oldest first. They are picked
@@ -417,7 +418,7 @@ class TaskContext:
             )
         return [job for job in reversed(failed + page) if job.id in predecessor_ids]
 
-    def _run(self, requests: RequestOrGenerator[T]) -> T:
+    def _execute(self, requests: RequestOrGenerator[T]) -> T:
         """Executes requests synchronously, on the database or broker that delivered the message."""
         message = self.message
         if message is None:
@@ -425,13 +426,13 @@ class TaskContext:
             return run_requests(None, requests)  # type: ignore[arg-type]
         if not isinstance(message, AsyncMessage):
             return run_requests(message._runner, requests)
-        with message.mq.blocking() as mq:
-            return run_requests(mq, requests)
+        with message.mq.blocking() as sync_mq:
+            return run_requests(sync_mq, requests)
 
-    async def _run_async(self, requests: RequestOrGenerator[T]) -> T:
+    async def _execute_async(self, requests: RequestOrGenerator[T]) -> T:
         if isinstance(self.message, AsyncMessage):
             return await run_requests_async(self.message._runner, requests)
-        return await asyncio.to_thread(self._run, requests)
+        return await asyncio.to_thread(self._execute, requests)
 
     def __repr__(self) -> str:
         return f"<TaskContext {self.name} job {self.id} attempt {self.attempt}>"
@@ -450,11 +451,16 @@ class TaskScope:
     """
 
     def __init__(
-        self, message: Any, max_attempts: int = 1, decode: DecodeResult = lambda job: job.result
+        self,
+        message: Any,
+        max_attempts: int = 1,
+        decode_result: DecodeResult = lambda job: job.result,
     ) -> None:
         outer = current_task()
-        shared = outer.message is message
-        self._context = outer if shared else TaskContext(message, max_attempts, decode)
+        if outer.message is message:
+            self._context = outer
+        else:
+            self._context = TaskContext(message, max_attempts, decode_result)
 
     def __enter__(self) -> TaskContext:
         self._token = _current_task_context.set(self._context)

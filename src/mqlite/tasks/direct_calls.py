@@ -25,14 +25,15 @@ def call_task_directly(
 ) -> T:
     """Calls a task's function. Inside a running job, the function gets a context that stores
     nothing."""
-    if (caller := current_task()).message is None:
+    caller = current_task()
+    if caller.message is None:  # no job is running
         return function(*args, **kwargs)
-    context = _DirectCall(caller)
+    context = _DirectCallContext(caller)
     with _as_current_task(context):
         result = function(*args, **kwargs)
-    return (
-        cast(T, _await_in_context(context, result)) if isinstance(result, CoroutineType) else result
-    )
+    if isinstance(result, CoroutineType):
+        return cast(T, _await_in_context(context, result))
+    return result
 
 
 async def _await_in_context(context: TaskContext, coroutine: Coroutine[Any, Any, T]) -> T:
@@ -50,7 +51,7 @@ def _as_current_task(context: TaskContext) -> Generator[None]:
         _current_task_context.reset(token)
 
 
-class _DirectCall(TaskContext):
+class _DirectCallContext(TaskContext):
     """The context of a directly called task. It describes the caller's job, but steps, checkpoints
     and waits behave as they do outside of a job."""
 
@@ -59,11 +60,11 @@ class _DirectCall(TaskContext):
         self.__dict__ = caller.__dict__
 
     def step(self, name: str, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
-        self._warn_of_step(name)
+        self._warn_of_unstored_step(name)
         return _NO_JOB_CONTEXT.step(name, fn, *args, **kwargs)
 
     async def astep(self, name: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        self._warn_of_step(name)
+        self._warn_of_unstored_step(name)
         return await _NO_JOB_CONTEXT.astep(name, fn, *args, **kwargs)
 
     def checkpoint(self, name: str, value: Any, *, on: Any = None) -> None:
@@ -72,19 +73,25 @@ class _DirectCall(TaskContext):
     async def acheckpoint(self, name: str, value: Any, *, on: Any = None) -> None:
         pass
 
-    def _restore_checkpoint(self, name: str, default: Any, kind: Any) -> RequestGenerator[Any]:
-        return _NO_JOB_CONTEXT._restore_checkpoint(name, default, kind)
+    def _restore_checkpoint(
+        self, name: str, default: Any, value_type: Any
+    ) -> RequestGenerator[Any]:
+        return _NO_JOB_CONTEXT._restore_checkpoint(name, default, value_type)
 
-    def _job_run_for_wait(self, what: str) -> JobRun:
-        return _NO_JOB_CONTEXT._job_run_for_wait(what)
+    def _job_run_for_wait(self, method_name: str) -> JobRun:
+        """Raises InvalidArgument, as every wait does outside of a job."""
+        return _NO_JOB_CONTEXT._job_run_for_wait(method_name)
 
-    def _warn_of_step(self, name: str) -> None:
-        """Warns once per run that a step is not stored, unless the call is inside a stored step."""
-        if not (self._job_run.has_warned_of_unstored_step or self._job_run.enclosing_step_name()):
-            self._job_run.has_warned_of_unstored_step = True
-            log.warning(
-                "step %r is not stored, because task %s called its task directly; make that call a"
-                " step, or use gather",
-                name,
-                self.name,
-            )
+    def _warn_of_unstored_step(self, name: str) -> None:
+        """Warns that a step is not stored, once for each run of the caller's job."""
+        job_run = self._job_run
+        # If the caller made the direct call inside a step, that step stores the call's result.
+        if job_run.has_warned_of_unstored_step or job_run.enclosing_step_name():
+            return
+        job_run.has_warned_of_unstored_step = True
+        log.warning(
+            "step %r is not stored, because task %s called its task directly; make that call a"
+            " step, or use gather",
+            name,
+            self.name,
+        )

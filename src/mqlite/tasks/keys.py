@@ -37,43 +37,51 @@ def to_storable_key(key: str) -> str:
 class TaskKeys:
     """The `unique` and `limit` options of one task."""
 
-    def __init__(self, task: str, function: Callable[..., Any], options: TaskBehavior) -> None:
-        """`task` is the task's name. Raises InvalidArgument for an invalid option."""
-        self._task = task
+    def __init__(self, task_name: str, function: Callable[..., Any], options: TaskBehavior) -> None:
+        """Raises InvalidArgument for an invalid option."""
+        self._task_name = task_name
+        # `lenient` makes a parameter optional if a decorator might supply its argument.
         self._signature = effective_signature(function, lenient=True)
         # Debouncing merges calls by their unique key, so it implies `unique=True`.
-        self._unique = unique = options.get("unique", False) or bool(options.get("debounce"))
+        self._unique = options.get("unique", False) or bool(options.get("debounce"))
+        """A key template, a function that returns a key, True for a key from all arguments, or
+        False for no key."""
         limit = options.get("limit")
-        self._limit = jobs.limit(task, concurrency=limit) if isinstance(limit, int) else limit
+        self._limit = jobs.limit(task_name, concurrency=limit) if isinstance(limit, int) else limit
+        """A `Limit` whose key is a template, a function that returns a `Limit`, or None."""
+        self._check_unique_option(self._unique)
+        self._check_limit_option(limit)
+
+    def _check_unique_option(self, unique: object) -> None:
         if isinstance(unique, str):
             self._check_template(unique, "unique")
         elif not (isinstance(unique, bool) or callable(unique)):
             raise InvalidArgument(
-                f"unique must be True, a template such as '{{user_id}}' or a function, got {unique!r}"
+                "unique must be True, a template such as '{user_id}' or a function, got"
+                f" {unique!r}"
             )
-        if isinstance(self._limit, Limit):
-            # Check the key only if the user wrote it. A limit that was built from a number above
-            # has the task's name as its key.
-            if self._limit is limit:
-                self._check_template(self._limit.key, "limit")
-        elif not (self._limit is None or callable(self._limit)):
+
+    def _check_limit_option(self, limit: object) -> None:
+        if isinstance(limit, Limit):
+            self._check_template(limit.key, "limit")
+        elif not (limit is None or isinstance(limit, int) or callable(limit)):
             raise InvalidArgument(
                 f"limit must be a number, made by mqlite.limit, or a function, got {limit!r}"
             )
 
     def warn_if_key_looks_like_template(self, options: Mapping[str, Any]) -> None:
-        """Warns if a key that is passed to `using` looks like a template, because it is used
-        literally."""
+        """Warns if a key in the options of `Task.using` looks like a template. Such a key is used
+        literally; only the keys in a task's declaration are templates."""
         limit = options.get("limit")
         keys = {"unique": options.get("unique"), "limit": getattr(limit, "key", None)}
         for option, key in keys.items():
-            if isinstance(key, str) and (name := self._named_parameter(key)):
+            if isinstance(key, str) and (name := self._guess_intended_parameter(key)):
                 warn_at_user_code(
                     f"the {option} key given to using() names the parameter {name!r} of"
-                    f" {self._task}, but it is not a template; pass the value itself"
+                    f" {self._task_name}, but it is not a template; pass the value itself"
                 )
 
-    def _named_parameter(self, key: str) -> str:
+    def _guess_intended_parameter(self, key: str) -> str:
         """Returns the parameter that a constant key was probably meant to refer to, or "".
 
         That is the case if the key consists only of parameter names, as in "user_id" or "user.id",
@@ -89,15 +97,16 @@ class TaskKeys:
     def prefix_with_task_name(self, key: str) -> str:
         """Prefixes a unique key with the task's name. Unique keys are compared across a whole
         queue, so the keys of two tasks in one queue could otherwise collide."""
-        return to_storable_key(f"{self._task}:{key}")
+        return to_storable_key(f"{self._task_name}:{key}")
 
     def unique_key_of_call(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], *, default_to_all_arguments: bool
     ) -> str:
-        """Returns the unique key of a call, or "" if it has none. With `default_to_all_arguments`, a task without a
-        `unique` option gets a key from all its arguments."""
+        """Returns the unique key of a call, or "" if it has none. With `default_to_all_arguments`,
+        a task without a `unique` option gets a key from all its arguments."""
         if isinstance(self._unique, str):
-            return self.prefix_with_task_name(self._filled(self._unique, "unique", args, kwargs))
+            key: Any = self._fill_template(self._unique, "unique", args, kwargs)
+            return self.prefix_with_task_name(key)
         if callable(self._unique):
             key = self._unique(*args, **kwargs)
             if key is None:
@@ -108,15 +117,14 @@ class TaskKeys:
         if not (self._unique or default_to_all_arguments):
             return ""
         # Omit default values, so that adding a parameter does not change existing keys.
-        declared = self._signature.parameters
+        parameters = self._signature.parameters
         arguments = {
             name: value
             for name, value in self._signature.bind(*args, **kwargs).arguments.items()
-            if not _is_default(value, declared[name].default)
+            if not _is_default(value, parameters[name].default)
         }
-        return self.prefix_with_task_name(
-            hashlib.sha256(canonical_json(arguments)).hexdigest()[:32]
-        )
+        digest = hashlib.sha256(canonical_json(arguments)).hexdigest()
+        return self.prefix_with_task_name(digest[:32])
 
     def limit_of_call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Limit | None:
         """Returns the limit of a call, with its key filled in, or None if it has no limit."""
@@ -124,26 +132,26 @@ class TaskKeys:
         if limit is None:
             return None
         if isinstance(limit, Limit):
-            key = self._filled(limit.key, "limit", args, kwargs)
+            key = self._fill_template(limit.key, "limit", args, kwargs)
             return msgspec.structs.replace(limit, key=to_storable_key(key))
         returned_limit = limit(*args, **kwargs)
         if not isinstance(returned_limit, Limit | None):
             raise InvalidArgument(
-                f"limit of {self._task} must return mqlite.limit(...) or None, got"
+                f"limit of {self._task_name} must return mqlite.limit(...) or None, got"
                 f" {type(returned_limit).__name__}"
             )
-        return returned_limit and msgspec.structs.replace(
-            returned_limit, key=to_storable_key(returned_limit.key)
-        )
+        if returned_limit is None:
+            return None
+        return msgspec.structs.replace(returned_limit, key=to_storable_key(returned_limit.key))
 
-    def _filled(
+    def _fill_template(
         self, template: str, option: str, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> str:
         """Fills a key template with the arguments of a call. `option` names the option in
         errors."""
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
-        # `SUPPLIED_BY_DECORATOR` is not a real value: it stands for an argument that a decorator may supply.
+        # Leave out the placeholders for arguments that a decorator supplies only later.
         values = {
             name: value
             for name, value in bound.arguments.items()
@@ -153,7 +161,7 @@ class TaskKeys:
             return template.format_map(values)
         except (AttributeError, LookupError, TypeError, ValueError) as error:
             raise InvalidArgument(
-                f"{option} of {self._task}: cannot fill in {template!r}: {error!r}"
+                f"{option} of {self._task_name}: cannot fill in {template!r}: {error!r}"
             ) from None
 
     def _check_template(self, template: str, option: str) -> None:
@@ -163,16 +171,16 @@ class TaskKeys:
             raise InvalidArgument(
                 f"{option} {template!r} is not a valid template: {error}"
             ) from None
-        if not fields and (name := self._named_parameter(template)):
+        if not fields and (name := self._guess_intended_parameter(template)):
             warn_at_user_code(
-                f"{option} {template!r} of {self._task} is one constant key for all calls; for a key"
-                f" per {name}, write '{{{name}}}'"
+                f"{option} {template!r} of {self._task_name} is one constant key for all calls;"
+                f" for a key per {name}, write '{{{name}}}'"
             )
         for field in fields:
             if re.split(r"[.\[]", field)[0] not in self._signature.parameters:
                 parameter_names = ", ".join(self._signature.parameters) or "none"
                 raise InvalidArgument(
-                    f"{option} names {field!r}, which is not a parameter of {self._task};"
+                    f"{option} names {field!r}, which is not a parameter of {self._task_name};"
                     f" it has: {parameter_names}"
                 )
 

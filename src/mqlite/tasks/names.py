@@ -1,5 +1,9 @@
-"""Derives a task's default name, which must be the same in every process, and decides when a name
-may be declared again."""
+"""Derives a task's default name, and decides when a name may be declared again.
+
+The default name must be the same in every process, whether the task's module is imported or runs as
+a script. Two different tasks must not share a name, but the same task can be declared twice: after
+a module is reloaded, for example, or when a notebook cell runs again.
+"""
 
 from __future__ import annotations
 
@@ -21,17 +25,18 @@ def default_name(function: Callable[..., Any]) -> str:
     name = getattr(function, "__qualname__", "<lambda>")
     if name.endswith("<lambda>"):
         raise InvalidArgument("this task has no name of its own; give it one with name=")
-    return ".".join([*_packages(function), module_name_of(function), name.replace("<locals>.", "")])
+    name = name.replace("<locals>.", "")
+    return ".".join([*_packages_of_script(function), module_name_of(function), name])
 
 
-def _packages(function: Callable[..., Any]) -> list[str]:
+def _packages_of_script(function: Callable[..., Any]) -> list[str]:
     """Returns the packages that contain the function's file, outermost first, if that file runs as
     a script. The current directory and those above it are left out."""
     module = sys.modules.get(function.__module__)
-    is_script = function.__module__ in ("__main__", "__mp_main__") and not getattr(
-        module, "__spec__", None
-    )
-    if not is_script or not (file := getattr(module, "__file__", None)):
+    is_main = function.__module__ in ("__main__", "__mp_main__")
+    is_script = is_main and not getattr(module, "__spec__", None)  # `python -m` sets a spec
+    file = getattr(module, "__file__", None) if is_script else None
+    if not file:
         return []
     names: list[str] = []
     for folder in Path(file).absolute().parents:
@@ -51,13 +56,13 @@ class _ModuleExecution(NamedTuple):
     def of(cls, namespace: dict[str, Any]) -> _ModuleExecution:
         return cls(namespace, namespace.get("__spec__"))
 
-    def repeats(self, earlier: _ModuleExecution) -> bool:
+    def is_rerun_of(self, earlier: _ModuleExecution) -> bool:
         """Returns whether this is another execution of the same module: after a reload, or as both
         a script and an import."""
         if self.namespace is earlier.namespace:
             return self.spec is not earlier.spec
-        # Both must come from the same origin, and that origin must be known.
-        return self._origin() == earlier._origin() != ""
+        origin = self._origin()
+        return origin != "" and origin == earlier._origin()
 
     def _origin(self) -> str:
         """Returns the module's file, or else its name, or "" if it has neither."""
@@ -72,14 +77,14 @@ class Declaration:
         self._function = function
         inner = inspect.unwrap(function)
         self._code = getattr(inner, "__code__", None)
-        self._defined_in = _ModuleExecution.of(getattr(inner, "__globals__", {}))
+        self._source_module = _ModuleExecution.of(getattr(inner, "__globals__", {}))
         """The execution of the module that contains the function's `def`."""
         frame: FrameType | None = sys._getframe()
         while frame is not None and frame.f_code.co_name != "<module>":
             frame = frame.f_back
-        self._declared_in = _ModuleExecution.of(frame.f_globals if frame else {})
+        self._declaring_module = _ModuleExecution.of(frame.f_globals if frame else {})
         """The execution of the module whose top-level code is now declaring the task."""
-        self._statement = frame and frame.f_code
+        self._top_level_code = frame.f_code if frame else None
         """The compiled top-level code of that module, or None if none is on the call stack."""
 
     def has_same_callable(self, earlier: Declaration) -> bool:
@@ -91,22 +96,26 @@ class Declaration:
     def is_newer_version_of(self, earlier: Declaration) -> bool:
         """Returns whether this is a newer version of the earlier task, not a different task."""
         # The declaring module is being executed again, so it declares all its tasks again.
-        if self._declared_in.repeats(earlier._declared_in):
+        if self._declaring_module.is_rerun_of(earlier._declaring_module):
             return True
         # A newer version has new code under the same name. Two functions with the very same code,
         # such as two closures from one factory, are different tasks.
-        if self._code is earlier._code or _name_of(self._code) != _name_of(earlier._code):
+        if self._code is earlier._code or _qualname(self._code) != _qualname(earlier._code):
             return False
-        # Detect a definition that was typed again in an interactive session. Such a session runs
-        # all inputs in one namespace, but compiles each to its own code object.
-        entered_again = (
-            self._defined_in.namespace
-            is earlier._defined_in.namespace
-            is self._declared_in.namespace
-            and self._statement is not earlier._statement
+        if self._is_interactive_redefinition_of(earlier):
+            return True
+        return self._source_module.is_rerun_of(earlier._source_module)
+
+    def _is_interactive_redefinition_of(self, earlier: Declaration) -> bool:
+        """Returns whether the user has entered the function again in an interactive session. Such a
+        session runs all inputs in one namespace, but compiles each to its own code object."""
+        namespace = self._declaring_module.namespace
+        return (
+            self._source_module.namespace is namespace
+            and earlier._source_module.namespace is namespace
+            and self._top_level_code is not earlier._top_level_code
         )
-        return entered_again or self._defined_in.repeats(earlier._defined_in)
 
 
-def _name_of(code: Any) -> str:
+def _qualname(code: Any) -> str:
     return getattr(code, "co_qualname", "")

@@ -15,14 +15,16 @@ DEFAULT_QUEUE: Final = "default"
 
 RetryOn = type[BaseException] | tuple[type[BaseException], ...] | Callable[[BaseException], bool]
 
-_PACKAGE: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
+_MQLITE_DIRECTORY: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
 
 
 def warn_at_user_code(text: str) -> None:
     """Issues a warning about an option, attributed to the first caller outside of mqlite."""
-    level, frame = 1, sys._getframe()
-    while frame.f_back is not None and frame.f_code.co_filename.startswith(_PACKAGE):
-        level, frame = level + 1, frame.f_back
+    level = 1
+    frame = sys._getframe()
+    while frame.f_back is not None and frame.f_code.co_filename.startswith(_MQLITE_DIRECTORY):
+        level += 1
+        frame = frame.f_back
     warnings.warn(text, stacklevel=level)
 
 

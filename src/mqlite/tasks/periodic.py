@@ -1,4 +1,8 @@
-"""Keeps the stored schedules of periodic tasks in step with their declarations."""
+"""Makes the schedules in the database match the periodic tasks that the code declares.
+
+A schedule is a stored cron rule that enqueues a job. Each periodic task has one, with the task's
+name, in the task's queue.
+"""
 
 from __future__ import annotations
 
@@ -18,48 +22,48 @@ _PERIODIC_PROPERTIES: Final = {PERIODIC_TASK_PROPERTY: "1"}
 
 
 def sync_schedules(
-    declared: Schedules, queues: Collection[str], is_task: Callable[[str], bool]
+    declared: Schedules, queues: Collection[str], is_known_task: Callable[[str], bool]
 ) -> RequestGenerator[None]:
     """Yields the requests that create or update the declared schedules.
 
     A stored schedule is deleted if its task has moved to another queue or is no longer periodic.
-    `declared` is keyed by (queue, task name), `queues` are the app's queues, and `is_task` returns
-    whether the app has a task of that name.
+    `declared` is keyed by (queue, task name), and `queues` are the app's queues. `is_known_task`
+    returns whether the app has a task of that name, periodic or not.
     """
-    return reconcile(_PeriodicTasks(declared, queues, is_task))
+    return reconcile(_PeriodicTaskSchedules(declared, queues, is_known_task))
 
 
-class _PeriodicTasks(DeclaredSchedules):
+class _PeriodicTaskSchedules(DeclaredSchedules):
     """Tells `reconcile` which schedules should exist, and which stored ones to delete."""
 
     def __init__(
-        self, declared: Schedules, queues: Collection[str], is_task: Callable[[str], bool]
+        self, declared: Schedules, queues: Collection[str], is_known_task: Callable[[str], bool]
     ) -> None:
         self.configs = {
             key: replace(config, message=replace(config.message, properties=_PERIODIC_PROPERTIES))
             for key, config in declared.items()
         }
-        self._names = {name for _, name in declared}
+        self._periodic_task_names = {name for _, name in declared}
         self._queues = queues
-        self._is_task = is_task
+        self._is_known_task = is_known_task
 
     def log_update(self, schedule: Schedule) -> None:
         log.info("the schedule of task %s was updated", schedule.name)
 
     def is_obsolete(self, undeclared: Schedule) -> bool:
-        """Returns whether to delete a stored schedule that the app does not declare.
-
-        The schedule of an unknown task is kept, because a newer worker may have declared it.
-        """
+        """Returns whether `reconcile` should delete a stored schedule that the app does not
+        declare. If the schedule is one of the app's, this method also logs the decision."""
         queue, name = undeclared.queue, undeclared.name
-        belongs_to_app = queue in self._queues or name in self._names
-        if undeclared.message.properties != _PERIODIC_PROPERTIES or not belongs_to_app:
+        belongs_to_app = queue in self._queues or name in self._periodic_task_names
+        was_created_for_task = undeclared.message.properties == _PERIODIC_PROPERTIES
+        if not (was_created_for_task and belongs_to_app):
             return False
-        if self._is_task(name):
+        if self._is_known_task(name):
             log.warning(
                 "task %s is no longer periodic on %s; its schedule was deleted", name, queue
             )
             return True
+        # Keep the schedule of an unknown task, because a newer worker may have declared it.
         log.warning(
             "schedule %s of queue %s still runs, but this worker has no such task; if it was"
             " removed, delete the schedule (mqlite schedules delete)",

@@ -1,10 +1,12 @@
 """Detects deadlocks when tasks call `job.result()`.
 
-A worker has one slot for each job that it can run concurrently. The *caller*, the job that calls
-`result()`, keeps its slot while it waits for the *awaited* job. Without a timeout, it keeps
-refreshing a marker: an expiring entry for its id in the database's key-value store. The workers'
-heartbeats list the running jobs. If every slot holds a marked job, no slot is left to run the
-awaited job, and the wait fails.
+A worker has one slot for each job that it can run concurrently. A job that calls `result()` keeps
+its slot while it waits for the other job. If every slot holds such a waiting job, no slot is left
+to run the awaited job.
+
+To detect that, each waiting job keeps refreshing a marker: an expiring entry for its id in the
+database's key-value store. It compares the markers with the running jobs that the workers report in
+their heartbeats, and raises if all slots are marked.
 """
 
 from __future__ import annotations
@@ -28,30 +30,37 @@ _MARKER_TTL_S: Final = 5
 def deadlock_detecting_wait(job_id: str, *, has_no_timeout: bool) -> RequestGenerator[Job] | None:
     """Returns the requests of a wait that detects deadlocks, or None if a plain wait will do.
 
-    Detection needs a wait without a timeout (`has_no_timeout`), in a job whose worker sends heartbeats.
-    Any call inside a task also logs a warning, once per attempt.
+    Detection applies only to a wait that has no timeout, in a job whose worker sends heartbeats.
+    Inside a task, this function also warns once that the wait occupies a slot.
     """
-    task = current_task()
-    message: Any = task.message
-    if message is None:
+    context = current_task()
+    message: Any = context.message
+    if message is None:  # the caller is not a job
         return None
-    if not task._has_warned:
-        task._has_warned = True
+    if not context._has_warned_of_blocking_result:
+        context._has_warned_of_blocking_result = True
         log.warning(
             "task %s waits for a job's result and holds a worker's slot meanwhile; use"
             " current_task().gather, which frees it",
             message.subject,
         )
+    worker_id = _heartbeat_worker_id(message)
+    if has_no_timeout and worker_id and message.job_id:
+        return _wait_unless_deadlocked(job_id, caller_id=message.job_id, worker_id=worker_id)
+    return None
+
+
+def _heartbeat_worker_id(message: Any) -> str:
+    """Returns the id of the worker that runs this message, or "" if it sends no heartbeats."""
     batch = message.claim.batch
-    # The worker's id is empty if it sends no heartbeats.
-    if not (has_no_timeout and batch and batch.lane.worker_stamp.id and message.job_id):
-        return None
-    return _wait_unless_deadlocked(job_id, message.job_id, batch.lane.worker_stamp.id)
+    return batch.lane.worker_stamp.id if batch else ""
 
 
 def _wait_unless_deadlocked(
     awaited_id: str, caller_id: str, worker_id: str
 ) -> RequestGenerator[Job]:
+    """Returns the awaited job when it has finished. Raises Unavailable in a deadlock. `caller_id`
+    is the job that waits, and `worker_id` is its worker."""
     job = yield from jobs.get_job(awaited_id, wait=_CHECK_INTERVAL_S)
     if job.finished:
         return job
@@ -66,15 +75,15 @@ def _wait_unless_deadlocked(
     if job.finished:
         return job
     raise Unavailable(
-        f"job {awaited_id} cannot run: every worker slot for queue {job.queue!r} waits in result(); use"
-        " current_task().gather, which frees the slot",
+        f"job {awaited_id} cannot run: every worker slot for queue {job.queue!r} waits in result();"
+        " use current_task().gather, which frees the slot",
         reason="overloaded",
     )
 
 
 def _is_deadlocked(awaited: Job, caller_id: str, worker_id: str) -> RequestGenerator[bool]:
     """Returns whether marked jobs fill every slot of the workers that serve the awaited job's
-    queue. `worker_id` is the caller's worker."""
+    queue."""
     workers: list[WorkerInfo] = yield activity.list_workers()
     draining = [each for each in workers if each.state == "draining"]
     # A worker that is shutting down takes no new jobs, but may still finish the awaited one.
@@ -84,13 +93,13 @@ def _is_deadlocked(awaited: Job, caller_id: str, worker_id: str) -> RequestGener
     for worker in serving:
         other_job_ids = {other.job_id for other in worker.running} - {caller_id}
         # In the caller's own worker, leave out the caller's slot, which is known to wait.
-        other_slots = worker.capacity - (worker.id == worker_id)
+        other_slots = worker.capacity - 1 if worker.id == worker_id else worker.capacity
         if len(other_job_ids) < other_slots:
-            return False
+            return False  # a slot is free
         if other_slots > 0:
             markers = yield from values.get_values(map(_marker_key, other_job_ids))
             if len(markers) < other_slots:
-                return False
+                return False  # a job is running that does not wait
     return bool(serving)
 
 

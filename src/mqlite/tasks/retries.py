@@ -6,7 +6,8 @@ The decision is an outcome: `Abandon` retries the job after a delay, and `Reject
 from __future__ import annotations
 
 import random
-from typing import Final
+from collections.abc import Callable
+from typing import Any, Final, cast
 
 from mqlite.api.messages import BaseMessage
 from mqlite.durations import to_ms
@@ -31,49 +32,38 @@ forked processes would share its state."""
 
 
 def attempt_number_of(message: BaseMessage) -> int:
-    """Returns the number of this attempt, from 1. Snoozes and releases do not count."""
+    """Returns the number of this attempt, from 1. Only failed attempts count toward it."""
     return message.failure_count + 1
 
 
 def error_type_and_text(error: BaseException) -> tuple[str, str]:
     """Returns an exception's class name, as a traceback shows it, and its text."""
-    kind = type(error)
-    module = "" if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}."
+    error_class = type(error)
+    module = error_class.__module__
+    prefix = "" if module in ("builtins", "__main__") else f"{module}."
     try:
         text = str(error)[:MAX_ERROR_BYTES]
     except Exception:
         text = "<str() failed>"
-    return module + kind.__qualname__, text.encode(errors="replace").decode()
+    return prefix + error_class.__qualname__, text.encode(errors="replace").decode()
 
 
 class RetryPolicy:
-    """The retry options of one task. `extra_attempts_after_crash` is the number of extra attempts that are
-    allowed only after a worker was lost."""
+    """The retry options of one task."""
 
     def __init__(self, options: TaskDefaults, extra_attempts_after_crash: int = 0) -> None:
-        """Raises InvalidArgument."""
+        """`extra_attempts_after_crash` are granted only to a job whose worker has crashed. Raises
+        InvalidArgument."""
         retries = options.get("retries", DEFAULT_RETRIES)
         self.max_attempts = 1 + checks.validate_integer(retries, "retries", 0, MAX_ATTEMPTS - 1)
-        """The limit on attempts, without the extra ones after crashes."""
         self.max_attempts_with_crashes = self.max_attempts + extra_attempts_after_crash
-        """The limit on attempts, including the extra ones after crashes."""
-        self._retry_on = retry_on = options.get("retry_on", BaseException)
-        # Anything but a predicate function is converted to a tuple of exception classes.
-        if not callable(retry_on) or isinstance(retry_on, type):
-            is_collection = isinstance(retry_on, tuple | list | set | frozenset)
-            self._retry_on = classes = tuple(retry_on) if is_collection else (retry_on,)  # type: ignore[arg-type, assignment]
-            if not all(
-                isinstance(each, type) and issubclass(each, BaseException) for each in classes
-            ):
-                raise InvalidArgument(
-                    "retry_on must be an exception class, a tuple of them, or a function of the"
-                    f" exception, got {retry_on!r}"
-                )
-        self._backoff = backoff = options.get("backoff", DEFAULT_BACKOFF)
+        self._retry_on = _parse_retry_on(options.get("retry_on", BaseException))
+        backoff = options.get("backoff", DEFAULT_BACKOFF)
+        self._backoff_function = backoff if callable(backoff) else None
+        # The default delays apply if the user's backoff function fails.
         self._first_delay_ms = to_ms(DEFAULT_BACKOFF if callable(backoff) else backoff, "backoff")
-        self._max_delay_ms = checks.to_positive_ms(
-            options.get("max_backoff"), "max_backoff"
-        ) or max(DEFAULT_MAX_BACKOFF_MS, self._first_delay_ms)
+        max_backoff_ms = checks.to_positive_ms(options.get("max_backoff"), "max_backoff")
+        self._max_delay_ms = max_backoff_ms or max(DEFAULT_MAX_BACKOFF_MS, self._first_delay_ms)
 
     def reject_if_no_attempts_left(self, message: BaseMessage) -> None:
         """Raises Reject if the job has no attempt left. Such a job is still delivered if the lease
@@ -88,19 +78,17 @@ class RetryPolicy:
     def outcome_of_failure(
         self, message: BaseMessage, error: BaseException, *, counts_as_crash: bool = False
     ) -> Abandon | Reject:
-        """Returns the outcome of an attempt that raised, timed out or crashed. With `counts_as_crash`, the
-        attempt counts as a crash whatever the error is."""
-        attempt, crashed = (
-            attempt_number_of(message),
-            counts_as_crash or isinstance(error, WorkerCrashed),
-        )
+        """Returns the outcome of an attempt that raised, timed out or crashed. A crash is retried
+        regardless of `retry_on`. With `counts_as_crash`, any error is treated as a crash."""
+        attempt = attempt_number_of(message)
         error_type, text = error_type_and_text(error)
-        if attempt < (self.max_attempts_with_crashes if crashed else self.max_attempts) and (
-            crashed or self._is_retryable(error)
-        ):
-            return Abandon(
-                self._delay_ms(attempt) / 1000, f"{error_type}: {text}" if text else error_type
-            )
+        if counts_as_crash or isinstance(error, WorkerCrashed):
+            should_retry = attempt < self.max_attempts_with_crashes
+        else:
+            should_retry = attempt < self.max_attempts and self._is_retryable(error)
+        if should_retry:
+            description = f"{error_type}: {text}" if text else error_type
+            return Abandon(self._delay_ms(attempt) / 1000, description)
         return Reject(error_type, text)
 
     def outcome_of_requested_retry(self, message: BaseMessage, retry: Abandon) -> Abandon | Reject:
@@ -120,16 +108,30 @@ class RetryPolicy:
             return True
 
     def _delay_ms(self, attempt: int) -> int:
-        if callable(self._backoff):
+        if self._backoff_function is not None:
             try:
-                return to_ms(self._backoff(attempt), "backoff")
+                return to_ms(self._backoff_function(attempt), "backoff")
             except Exception:
                 log.exception("backoff failed; the default is used")
         # Double the delay for each earlier attempt. The exponent is capped so that the intermediate
         # number stays small.
-        doubled = min(self._first_delay_ms << min(attempt - 1, 60), self._max_delay_ms)
-        shortest, longest = (
-            doubled * (1 - _JITTER),
-            min(doubled * (1 + _JITTER), self._max_delay_ms),
+        delay_ms = min(self._first_delay_ms << min(attempt - 1, 60), self._max_delay_ms)
+        shortest_ms = delay_ms * (1 - _JITTER)
+        longest_ms = min(delay_ms * (1 + _JITTER), self._max_delay_ms)
+        return round(_random.uniform(shortest_ms, longest_ms))
+
+
+def _parse_retry_on(
+    retry_on: Any,
+) -> tuple[type[BaseException], ...] | Callable[[BaseException], object]:
+    """Returns the `retry_on` option as a predicate function or a tuple of exception classes."""
+    if callable(retry_on) and not isinstance(retry_on, type):
+        return cast(Callable[[BaseException], object], retry_on)
+    is_collection = isinstance(retry_on, tuple | list | set | frozenset)
+    classes = tuple(retry_on) if is_collection else (retry_on,)
+    if not all(isinstance(each, type) and issubclass(each, BaseException) for each in classes):
+        raise InvalidArgument(
+            "retry_on must be an exception class, a tuple of them, or a function of the"
+            f" exception, got {retry_on!r}"
         )
-        return round(_random.uniform(shortest, longest))
+    return classes

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from time import time_ns
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from msgspec.structs import replace
 
@@ -15,27 +15,30 @@ from mqlite.receiver.signatures import effective_signature
 from mqlite.requests import checks, jobs
 from mqlite.runtime.uuids import new_uuid
 from mqlite.tasks.keys import TaskKeys
-from mqlite.tasks.options import TaskBehavior
+from mqlite.tasks.options import TaskBehavior, TaskDefaults
 from mqlite.tasks.retries import RetryPolicy
 from mqlite.types.jobs import OutJob
 from mqlite.types.schedules import RunJob, ScheduleConfig
 
-_JSON: Final = "application/json"
+_JSON_CONTENT_TYPE: Final = "application/json"
 _OPTIONS_STORED_IN_JOB: Final = ("ttl", "retain", "keep_arguments", "debounce", "max_debounce")
+_START_OPTIONS: Final = ("at", "delay", "after")
 
 
 class JobTemplate(NamedTuple):
-    """A validated job that still lacks its body, id, unique key and concurrency limit.
+    """A validated job that still lacks the parts that depend on a call's arguments.
 
-    A `has_` flag is true if the application has set that field with `Task.using`. `build_job` then
-    keeps the field instead of computing it.
+    A `has_` flag is true if the user has set that field with `Task.using`. `build_job` then keeps
+    the field instead of computing it.
     """
 
     job: OutJob
     keys: TaskKeys
     has_id: bool
     has_unique: bool
+    """Whether `job.unique` is set: the key by which duplicate jobs are recognized."""
     has_limit: bool
+    """Whether `job.limit` is set: the concurrency or rate limit that it shares with other jobs."""
 
     def build_job(self, body: bytes, args: Sequence[Any], kwargs: Mapping[str, Any]) -> OutJob:
         """Returns the job for one call. `body` is the encoded form of `args` and `kwargs`."""
@@ -54,7 +57,7 @@ class JobTemplate(NamedTuple):
 
 
 class TaskRules:
-    """The rules for enqueueing and retrying one task, shared by `App` and the Django backend."""
+    """The validated options of one task. Both `App` and the Django backend use this class."""
 
     def __init__(
         self,
@@ -63,37 +66,32 @@ class TaskRules:
         options: TaskBehavior,
         extra_attempts_after_crash: int = 0,
     ) -> None:
-        """Raises InvalidArgument. `extra_attempts_after_crash` is the number of extra attempts that are allowed
-        only after a worker has crashed."""
+        """Raises InvalidArgument if an option is invalid."""
         self.name = name
         self.retry_policy = RetryPolicy(options, extra_attempts_after_crash)
         self.timeout_ms = checks.to_positive_ms(options.get("timeout"), "timeout")
         self.keys = TaskKeys(name, function, options)
-        self._job_options: dict[str, Any] = {
+        self._job_defaults: dict[str, Any] = {
             key: value for key, value in options.items() if key in _OPTIONS_STORED_IN_JOB
         }
-        jobs.job("", **self._job_options)  # only to validate the options
+        """The task's default arguments for `mqlite.job`, the function that builds a job."""
+        jobs.job("", **self._job_defaults)  # raises if one of them is invalid
         self._timezone = options.get("timezone", "UTC")
         self.cron = _cron_expression(options)
         if self.cron:
-            # Validate the expression, and check that the task can be called without arguments.
-            # `reject_oversized_steps` refuses an interval that exceeds its field, such as `*/90` for minutes.
+            # An oversized step is an interval that exceeds its field, such as `*/90` for minutes.
             Cron.parse(self.cron, self._timezone, reject_oversized_steps=True)
-            try:
-                effective_signature(function, lenient=True).bind()
-            except TypeError as error:
-                raise InvalidArgument(
-                    f"periodic task {name} is called without arguments: {error}"
-                ) from None
+            _check_callable_without_arguments(name, function)
 
-    def build_job_template(self, fields: Mapping[str, Any]) -> JobTemplate:
-        """Builds a job template. `fields` holds the queue and other arguments of `mqlite.job`,
-        which override the task's options. Raises InvalidArgument."""
-        options: dict[str, Any] = {**self._job_options, **fields}
-        if "debounce" not in fields and any(options.get(key) for key in ("at", "delay", "after")):
-            # `using` has set when the job runs, which overrides the task's own debouncing.
+    def build_job_template(self, overrides: Mapping[str, Any]) -> JobTemplate:
+        """Builds a job template. `overrides` holds the queue and other arguments for `mqlite.job`,
+        which take precedence over the task's defaults. Raises InvalidArgument."""
+        options: dict[str, Any] = {**self._job_defaults, **overrides}
+        # To debounce is to delay a job, so that later calls can merge into it. An explicit start
+        # time or dependency turns off the task's default debouncing.
+        if "debounce" not in overrides and any(options.get(key) for key in _START_OPTIONS):
             options.pop("debounce", None)
-        if "max_debounce" not in fields and not options.get("debounce"):
+        if "max_debounce" not in overrides and not options.get("debounce"):
             options.pop("max_debounce", None)
         if options.get("unique"):
             options["unique"] = self.keys.prefix_with_task_name(
@@ -101,24 +99,28 @@ class TaskRules:
             )
         if after := options.get("after"):
             is_collection = isinstance(after, Iterable) and not isinstance(after, str)
-            options["after"] = [
-                getattr(each, "id", each) for each in (after if is_collection else [after])
-            ]
+            jobs_or_ids = after if is_collection else [after]
+            options["after"] = [getattr(each, "id", each) for each in jobs_or_ids]
         if options.get("ttl") is not None:
             # A task's `ttl` limits only when an attempt may start, so a running job must not
             # expire.
             options["expire_running"] = False
-        job = jobs.job(options.pop("queue"), subject=self.name, content_type=_JSON, **options)
+        job = jobs.job(
+            options.pop("queue"), subject=self.name, content_type=_JSON_CONTENT_TYPE, **options
+        )
         return JobTemplate(
-            job, self.keys, bool(options.get("id")), "unique" in options, "limit" in options
+            job,
+            self.keys,
+            has_id=bool(options.get("id")),
+            has_unique="unique" in options,
+            has_limit="limit" in options,
         )
 
     def build_schedule(self, priority: int, body: bytes = b"{}") -> ScheduleConfig:
         """Returns the schedule of a periodic task. If the task has a `ttl`, a run that was missed
         by more than the `ttl` is skipped."""
-        job = self.build_job_template(
-            {"queue": "", "priority": priority, "debounce": None}
-        ).build_job(body, (), {})
+        template = self.build_job_template({"queue": "", "priority": priority, "debounce": None})
+        job = template.build_job(body, args=(), kwargs={})
         return ScheduleConfig(
             name=self.name,
             cron=self.cron,
@@ -126,9 +128,24 @@ class TaskRules:
             message=job.message,
             misfire_policy="within" if job.ttl_ms else "fire_once",
             misfire_grace_ms=job.ttl_ms,
-            clock_change="once",
+            clock_change="once",  # run once, even if daylight saving time skips or repeats the time
             job=RunJob(**{field: getattr(job, field) for field in RunJob.__struct_fields__}),
         )
+
+
+def validate_task_defaults(defaults: TaskDefaults) -> None:
+    """Raises InvalidArgument if an app's default options would be invalid for a task."""
+    TaskRules("app", lambda: None, cast(TaskBehavior, defaults))
+
+
+def _check_callable_without_arguments(task_name: str, function: Callable[..., Any]) -> None:
+    try:
+        # `lenient` leaves out of the check any argument that a decorator might supply.
+        effective_signature(function, lenient=True).bind()
+    except TypeError as error:
+        raise InvalidArgument(
+            f"periodic task {task_name} is called without arguments: {error}"
+        ) from None
 
 
 def _cron_expression(options: TaskBehavior) -> str:

@@ -22,13 +22,14 @@ T = TypeVar("T")
 
 _cached_decoder: Final = lru_cache(256)(make_annotation_decoder)
 _result_types: Final[WeakKeyDictionary[Any, Any]] = WeakKeyDictionary()
+"""The cache of `_result_type`, by function."""
 
 
 def check_function(name: str, fn: Any) -> None:
     if not callable(fn):
         raise InvalidArgument(
-            f"step {name!r} needs a function, got {type(fn).__name__}; pass its arguments after it, as in"
-            " step(name, fn, argument)"
+            f"step {name!r} needs a function, got {type(fn).__name__}; pass its arguments after it,"
+            " as in step(name, fn, argument)"
         )
 
 
@@ -51,22 +52,22 @@ def decode_step_result(name: str, fn: Callable[..., T], value: Any) -> T:
     try:
         return cast(T, decode_stored_value(value, _result_type(fn), f"the result of step {name!r}"))
     except InvalidArgument:
-        # A decorator may return another type than the function that it wraps, whose annotation
-        # was used. In that case, return the plain JSON value. If `fn` is a `Task`, its `function`
-        # is the one to examine.
-        if is_wrapped(getattr(fn, "function", fn)):
+        # The return annotation belongs to the undecorated function, and a decorator can change
+        # the result's type. So for a decorated function, fall back to the plain JSON value.
+        function = getattr(fn, "function", fn)  # a `Task` keeps its function in this attribute
+        if is_wrapped(function):
             return cast(T, value)
         raise
 
 
 def _result_type(fn: Callable[..., Any]) -> Any:
-    """Returns the cached type of what `fn` returns; `Any` if JSON cannot be decoded to that
-    type."""
+    """Returns the function's return type, or `Any` if JSON cannot be decoded to that type."""
     key = getattr(fn, "__func__", fn)  # a bound method is a new object at each access
     with suppress(KeyError, TypeError):  # TypeError: `fn` cannot be a weak dictionary's key
         return _result_types[key]
     try:
-        annotation = require_decodable_type(fn if isinstance(fn, type) else return_type_of(fn))
+        annotation = fn if isinstance(fn, type) else return_type_of(fn)
+        check_type_is_decodable(annotation)
     except InvalidArgument:
         annotation = Any
     with suppress(TypeError):
@@ -74,27 +75,25 @@ def _result_type(fn: Callable[..., Any]) -> Any:
     return annotation
 
 
-def require_decodable_type(kind: Any) -> Any:
-    """Returns the type annotation `kind` unchanged. Raises InvalidArgument if JSON cannot be
-    decoded to that type."""
+def check_type_is_decodable(annotation: Any) -> None:
+    """Raises InvalidArgument if JSON cannot be decoded to this type."""
     try:
-        _decoder(kind)
+        _decoder(annotation)
     except (NameError, TypeError) as error:
         raise InvalidArgument(f"type cannot be decoded from JSON: {error}") from None
-    return kind
 
 
-def decode_stored_value(value: Any, kind: Any, what: str) -> Any:
-    """Converts a stored value to the type annotation `kind`. Raises InvalidArgument, whose message
-    calls the value `what`."""
-    if kind is Any or kind is None:
+def decode_stored_value(value: Any, annotation: Any, label_in_errors: str) -> Any:
+    """Converts a plain JSON value to the annotated type. Raises InvalidArgument if it does not
+    fit."""
+    if annotation is Any or annotation is None:
         return value
-    decode = _decoder(kind)
+    decode = _decoder(annotation)
     try:
         return decode(msgspec.json.encode(value))
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise InvalidArgument(
-            f"{what} is not of the expected type: {describe_mismatch(error)}"
+            f"{label_in_errors} is not of the expected type: {describe_mismatch(error)}"
         ) from None
 
 

@@ -72,20 +72,19 @@ class TaskJob(Generic[V_co]):
         Inside a task, use `gather` instead, which frees the worker while it waits.
         """
         connection = self._app._connection
-        # Inside a task, a wait without a timeout could deadlock the workers. In that case `deadlock_detecting_wait`
-        # returns a wait that detects the deadlock; otherwise it returns None.
-        if guarded_wait := result_waits.deadlock_detecting_wait(
-            self.id, has_no_timeout=_validated_timeout(timeout) is None
-        ):
+        _check_timeout(timeout)
+        # Inside a task, a wait without a timeout could deadlock the workers.
+        guarded_wait = result_waits.deadlock_detecting_wait(self.id, has_no_timeout=timeout is None)
+        if guarded_wait:
             return self._result(connection.run(guarded_wait))
         return self._result(connection.wait(self.id, timeout))
 
     async def aresult(self, timeout: Duration | None = None) -> V_co:  # noqa: ASYNC109
         """`result` for async callers."""
         connection = self._app._connection
-        if guarded_wait := result_waits.deadlock_detecting_wait(
-            self.id, has_no_timeout=_validated_timeout(timeout) is None
-        ):
+        _check_timeout(timeout)
+        guarded_wait = result_waits.deadlock_detecting_wait(self.id, has_no_timeout=timeout is None)
+        if guarded_wait:
             return self._result(await connection.run_async(guarded_wait))
         return self._result(await connection.wait_async(self.id, timeout))
 
@@ -99,7 +98,8 @@ class TaskJob(Generic[V_co]):
 
         Raises NotFound.
         """
-        request, connection = resumable.signal_job(self.id, name, value), self._app._connection
+        request = resumable.signal_job(self.id, name, value)
+        connection = self._app._connection
         if on is None:
             return connection.run(request)
         if transactions.is_async_connection(on):
@@ -111,7 +111,8 @@ class TaskJob(Generic[V_co]):
         if on is not None and not transactions.is_async_connection(on):
             # A sync connection belongs to this thread, so use it here although that blocks.
             return self.signal(name, value, on=on)
-        request, connection = resumable.signal_job(self.id, name, value), self._app._connection
+        request = resumable.signal_job(self.id, name, value)
+        connection = self._app._connection
         if on is None:
             return await connection.run_async(request)
         return await connection.signal_in_transaction_async(request, on)
@@ -157,10 +158,9 @@ class TaskJob(Generic[V_co]):
         return f"<TaskJob {self.id}>"
 
 
-def _validated_timeout(timeout: Duration | None) -> Duration | None:
+def _check_timeout(timeout: Duration | None) -> None:
     if timeout is not None:
-        to_ms(timeout, "timeout")
-    return timeout
+        to_ms(timeout, "timeout")  # raises if it is not a valid duration
 
 
 class TaskCaller(Generic[P, V_co]):
@@ -179,26 +179,28 @@ class TaskCaller(Generic[P, V_co]):
         self._arguments = arguments
         self._fields = fields
         """The queue, the priority and the options from `using`, as arguments of `mqlite.job`."""
-        self._on = on
+        self._transaction = on
         self._template = rules.build_job_template(fields)
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskJob[V_co]:
         """Have a worker call the task with these arguments. Raises TypeError as a direct call
         would, and InvalidArgument for a value that does not fit its annotation."""
-        app, prepared = self._app, self._prepare(args, kwargs)
-        [job] = app._connection.enqueue([prepared], app.queues, self._on)
+        app = self._app
+        prepared = self._prepare(args, kwargs)
+        [job] = app._connection.enqueue([prepared], app.queues, self._transaction)
         return TaskJob(app, job.id, duplicate=job.duplicate)
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskJob[V_co]:
         """`enqueue` for async callers."""
-        app, prepared = self._app, self._prepare(args, kwargs)
-        [job] = await app._connection.enqueue_async([prepared], app.queues, self._on)
+        app = self._app
+        prepared = self._prepare(args, kwargs)
+        [job] = await app._connection.enqueue_async([prepared], app.queues, self._transaction)
         return TaskJob(app, job.id, duplicate=job.duplicate)
 
     def job(self, /, *args: P.args, **kwargs: P.kwargs) -> PreparedJob[V_co]:
         """Return a validated call that is not enqueued yet, for `App.enqueue_batch` and
         `mqlite.chain`."""
-        if self._on is not None:
+        if self._transaction is not None:
             raise InvalidArgument("pass on= to enqueue_batch, whose jobs share one transaction")
         prepared = self._prepare(args, kwargs)
         return PreparedJob(
@@ -212,7 +214,7 @@ class TaskCaller(Generic[P, V_co]):
         The task itself is unchanged. Raises InvalidArgument.
         """
         checks.check_known_keys(options, EnqueueOptions, "option")
-        on = options.pop("on", self._on)
+        on = options.pop("on", self._transaction)
         if options.get("queue", self._fields["queue"]) not in self._app.queues:
             raise InvalidArgument(
                 f"no worker of this app would run queue {options['queue']!r}; list it in"

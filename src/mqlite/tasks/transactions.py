@@ -1,10 +1,9 @@
-"""Inspects the transaction that a task passes as `on=`, and stores the task's steps in it.
+"""Stores a task's steps in the task's own database transaction.
 
-A step is a function call whose result the job stores, so that later runs can skip the call.
-
-`on` is a driver's connection, an ORM's session, or one of mqlite's own handles or transactions.
-`mq` is the worker's handle to its database or broker. To join `on` means to get a handle whose
-requests run inside that transaction.
+A step is a function call whose result the job stores, so that later runs can skip the call. If the
+task passes a transaction as `on=`, the step commits together with the task's own writes. The task
+can pass a driver's connection, an ORM's session, or one of mqlite's own handles or transactions;
+this module calls all of them a `connection`.
 """
 
 from __future__ import annotations
@@ -22,15 +21,15 @@ from mqlite.stores.transactions import orm
 
 
 class RequestHolder(Protocol):
-    """A stand-in, in tests, for joining a transaction that the test's database cannot join. It
-    holds back the requests for such a transaction until the transaction commits."""
+    """Holds back requests until the task's transaction commits. `mqlite.testing` uses one if the
+    test's queue cannot take part in that transaction."""
 
-    def should_hold(self, on: Any) -> bool:
-        """Returns whether the requests for `on` must be held."""
+    def should_hold(self, connection: Any, /) -> bool:
+        """Returns whether the requests for this connection must be held."""
         ...
 
-    def hold_request(self, on: Any, request: Request[bool]) -> bool:
-        """Holds the request, and returns whether the step counts as stored."""
+    def hold_request(self, connection: Any, request: Request[bool], /) -> bool:
+        """Holds a request that saves a step, and returns the response that it would get."""
         ...
 
 
@@ -40,93 +39,100 @@ test_request_holder: Final[ContextVar[RequestHolder | None]] = ContextVar(
 """Set while `mqlite.testing` runs a task."""
 
 
-def is_async_connection(on: Any) -> bool:
-    """Returns whether `on` is async."""
-    return isinstance(on, AsyncOutboxOperations) if is_mqlite_handle(on) else orm.is_async(on)
+def is_async_connection(connection: Any) -> bool:
+    if is_mqlite_handle(connection):
+        return isinstance(connection, AsyncOutboxOperations)  # the base of all async handles
+    return orm.is_async(connection)
 
 
-def is_mqlite_handle(on: Any) -> bool:
-    """Returns whether `on` is one of mqlite's own transactions or handles."""
-    return hasattr(on, "enqueue_batch")
+def is_mqlite_handle(connection: Any) -> bool:
+    """Returns whether this is one of mqlite's own handles or transactions."""
+    return hasattr(connection, "enqueue_batch")
 
 
-def check_transaction(mq: Any, on: Any, *, allow_async: bool) -> None:
-    """Raises if the transaction cannot be joined, so that the step fails before it has any effects.
-    `allow_async` is true for `astep`, which can also use an async connection."""
-    if on is None:
+def check_transaction(worker_mq: Any, connection: Any, *, allow_async: bool) -> None:
+    """Raises if a step cannot be stored through this connection, so that the step fails before it
+    has any effects. `worker_mq` is the worker's handle to its database or broker."""
+    if connection is None:
         return
     if not allow_async:
-        _refuse_async(on)
-    packages = orm.class_packages_of(on)  # the libraries that define its class and base classes
-    # Skip the check for SQLAlchemy on SQLite: joining would begin the session's transaction, which
-    # may lock the file while the step runs.
-    is_sqlite_file = not mq.remote and getattr(mq.opened.location, "path", None)
-    if _holder_for(on) or ("sqlalchemy" in packages and is_sqlite_file):
+        _refuse_async(connection)
+    libraries = orm.class_packages_of(connection)
+    is_sqlite_file = not worker_mq.remote and getattr(worker_mq.opened.location, "path", None)
+    if _test_holder_for(connection):
         return
-    _join(mq, on)  # only for the errors that it raises
-    if library := _autocommit_library(orm.strip_tracing_proxies(on), packages):
+    if "sqlalchemy" in libraries and is_sqlite_file:
+        # The check would begin the session's transaction, which may lock the file while the step
+        # runs.
+        return
+    _handle_in_transaction(worker_mq, connection)  # only for the errors that it raises
+    if library := _library_if_autocommit(orm.strip_tracing_proxies(connection), libraries):
         raise orm.no_transaction_error(library)
 
 
-def save_step(mq: Any, on: Any, request: SaveCheckpoint) -> None:
-    """Stores a step or checkpoint in the transaction `on`."""
-    _refuse_async(on)
-    holder = _holder_for(on)
-    stored = holder.hold_request(on, request) if holder else run_requests(_join(mq, on), request)
-    _check_stored(request.name, stored)
-
-
-async def save_step_async(mq: Any, on: Any, request: SaveCheckpoint) -> None:
-    """`save_step` for an async connection or transaction."""
-    if holder := _holder_for(on):
-        stored = holder.hold_request(on, request)
+def save_step(worker_mq: Any, connection: Any, request: SaveCheckpoint) -> None:
+    """Stores a step or a checkpoint in the connection's open transaction."""
+    _refuse_async(connection)
+    if holder := _test_holder_for(connection):
+        was_stored = holder.hold_request(connection, request)
     else:
-        stored = await run_requests_async(_join(mq, on), request)
-    _check_stored(request.name, stored)
+        was_stored = run_requests(_handle_in_transaction(worker_mq, connection), request)
+    _check_stored(request.name, was_stored)
 
 
-def _holder_for(on: Any) -> RequestHolder | None:
+async def save_step_async(worker_mq: Any, connection: Any, request: SaveCheckpoint) -> None:
+    """`save_step` for an async connection."""
+    if holder := _test_holder_for(connection):
+        was_stored = holder.hold_request(connection, request)
+    else:
+        handle = _handle_in_transaction(worker_mq, connection)
+        was_stored = await run_requests_async(handle, request)
+    _check_stored(request.name, was_stored)
+
+
+def _test_holder_for(connection: Any) -> RequestHolder | None:
     holder = test_request_holder.get()
-    return holder if holder and holder.should_hold(on) else None
+    return holder if holder and holder.should_hold(connection) else None
 
 
-def _refuse_async(on: Any) -> None:
-    if is_async_connection(on):
+def _refuse_async(connection: Any) -> None:
+    if is_async_connection(connection):
         raise InvalidArgument(
             "on= is an async connection or transaction; await astep or acheckpoint"
         )
 
 
-def _join(mq: Any, on: Any) -> Any:
-    """Returns a handle whose requests run inside the transaction `on`. Raises the errors of
-    `mq.join`."""
-    if is_mqlite_handle(on):
-        return on
-    if not hasattr(mq, "join"):
+def _handle_in_transaction(worker_mq: Any, connection: Any) -> Any:
+    """Returns a handle whose requests run inside the connection's transaction."""
+    if is_mqlite_handle(connection):
+        return connection
+    if not hasattr(worker_mq, "join"):
         raise InvalidArgument(
             "on= cannot join a transaction, because this worker reaches its queue through a broker"
         )
-    return mq.join(on)
+    return worker_mq.join(connection)
 
 
-def _autocommit_library(on: Any, packages: set[str]) -> str:
-    """Returns the name of the connection's library if it is in autocommit mode, and otherwise
-    ""."""
-    if "django" in packages:
-        return "Django" if on.get_autocommit() else ""
-    if "psycopg" in packages:
-        return "psycopg" if on.autocommit and not on.info.transaction_status else ""
-    if "asyncpg" in packages:
-        return "" if on.is_in_transaction() else "asyncpg"
-    if isinstance(on, sqlite3.Connection) and not on.in_transaction:
-        return (
-            "sqlite3" if on.isolation_level is None or getattr(on, "autocommit", 0) is True else ""
+def _library_if_autocommit(connection: Any, libraries: set[str]) -> str:
+    """Returns the name of the connection's library if the connection commits each statement
+    immediately, and otherwise ""."""
+    if "django" in libraries:
+        return "Django" if connection.get_autocommit() else ""
+    if "psycopg" in libraries:
+        return "psycopg" if connection.autocommit and not connection.info.transaction_status else ""
+    if "asyncpg" in libraries:
+        return "" if connection.is_in_transaction() else "asyncpg"
+    if isinstance(connection, sqlite3.Connection) and not connection.in_transaction:
+        # From Python 3.12, `autocommit` is True, False, or -1 to let `isolation_level` decide.
+        is_autocommit = (
+            connection.isolation_level is None or getattr(connection, "autocommit", 0) is True
         )
+        return "sqlite3" if is_autocommit else ""
     return ""
 
 
 class StepTransaction:
-    """Remembers the transaction that is open on `on`, so that it can be rolled back later.
+    """Remembers the transaction that is open on a connection, so that it can be rolled back later.
 
     A wait or a worker's shutdown can interrupt a task before it reaches its own `commit()`. On
     SQLite, the transaction that it leaves open blocks every writer.
@@ -135,11 +141,13 @@ class StepTransaction:
     connection to other code.
     """
 
-    def __init__(self, on: Any) -> None:
-        self.on = on
-        self._connection = orm.strip_tracing_proxies(on)
-        if "sqlalchemy" in orm.class_packages_of(on) and hasattr(on, "session_factory"):
-            self._connection = on()  # a `scoped_session` returns its current session when called
+    def __init__(self, connection: Any) -> None:
+        self.given_connection = connection
+        """The object that the task passed, which may be a proxy for `_connection`."""
+        self._connection = orm.strip_tracing_proxies(connection)
+        is_sqlalchemy = "sqlalchemy" in orm.class_packages_of(connection)
+        if is_sqlalchemy and hasattr(connection, "session_factory"):
+            self._connection = connection()  # calling a `scoped_session` returns its session
         self._transaction_id = self._current_transaction_id()
 
     def is_open(self) -> bool:
@@ -156,13 +164,14 @@ class StepTransaction:
     def _current_transaction_id(self) -> Any:
         """Returns a value that identifies the open transaction; None if there is none, or if the
         library offers no such value."""
-        connection, packages = self._connection, orm.class_packages_of(self._connection)
-        if "sqlalchemy" in packages:
+        connection = self._connection
+        libraries = orm.class_packages_of(connection)
+        if "sqlalchemy" in libraries:
             sync_connection = getattr(connection, "sync_session", None) or getattr(
                 connection, "sync_connection", connection
             )
             return sync_connection.get_transaction()
-        if not packages.isdisjoint(("sqlite3", "aiosqlite")):
+        if "sqlite3" in libraries or "aiosqlite" in libraries:
             # SQLite has no transaction ids, so the count of changed rows stands in for one: any
             # later write changes it.
             with suppress(sqlite3.ProgrammingError, ValueError):  # the connection is closed
@@ -170,14 +179,13 @@ class StepTransaction:
         return None
 
 
-def _check_stored(name: str, stored: bool) -> None:
-    """Raises TransactionConflict if `stored` is false, which means that an earlier run stored the
-    step first.
+def _check_stored(name: str, was_stored: bool) -> None:
+    """Raises TransactionConflict if an earlier run has stored the step first.
 
     That happens when the earlier run's worker died during a commit, and the commit took effect only
     after this run had read the job's stored steps.
     """
-    if not stored:
+    if not was_stored:
         raise TransactionConflict(
             f"an earlier run has committed step {name!r} meanwhile: roll this transaction back"
         )

@@ -1,4 +1,8 @@
-"""Warns of queues that no worker runs, which usually means a module is missing from `include`."""
+"""Warns of queues that no running worker serves.
+
+The usual cause is that the task's module is missing from `App(include=...)`, so that workers never
+import it.
+"""
 
 from __future__ import annotations
 
@@ -23,12 +27,14 @@ def warn_of_unserved_queues(own_queues: Collection[str]) -> RequestGenerator[Non
     # The access key may lack the permission, or an older broker may not support the request.
     with suppress(MqliteError):
         all_queues = yield queues.list_queues()
-        others = {q.name for q in all_queues if q.config.max_delivery_count == MAX_ATTEMPTS} - {
-            *own_queues
+        task_queues = {
+            queue.name for queue in all_queues if queue.config.max_delivery_count == MAX_ATTEMPTS
         }
-        if not others:
+        other_queues = task_queues - set(own_queues)
+        if not other_queues:
             return
-        for name in sorted(others - (yield from _served_queues())):
+        served = yield from _served_queues()
+        for name in sorted(other_queues - served):
             for message in (yield from receiving.peek(name, state="active", max_messages=1)):
                 log.warning("task %r waits in queue %r, but %s", message.subject, name, _ADVICE)
 
@@ -36,10 +42,14 @@ def warn_of_unserved_queues(own_queues: Collection[str]) -> RequestGenerator[Non
 def warn_of_unserved_new_queues(names: Collection[str]) -> RequestGenerator[None]:
     """Warns if an enqueue had to create queues that no running worker serves. Workers create their
     own queues when they start."""
+    if not names:
+        return
     with suppress(MqliteError):
-        if names and (attended := (yield from _served_queues())):
-            for name in sorted({*names} - attended):
-                log.warning("queue %r was created for a job, but %s", name, _ADVICE)
+        served = yield from _served_queues()
+        if not served:  # no worker is running at all
+            return
+        for name in sorted(set(names) - served):
+            log.warning("queue %r was created for a job, but %s", name, _ADVICE)
 
 
 def _served_queues() -> RequestGenerator[set[str]]:

@@ -1,4 +1,4 @@
-"""The workers of an app or of a Django backend."""
+"""Adapts `Workers`, which runs message handlers, to the tasks of an app or a Django backend."""
 
 from __future__ import annotations
 
@@ -11,24 +11,26 @@ from mqlite.requests.base import RequestGenerator
 
 
 class TaskWorkers(Workers):
-    """`Workers` that create the tasks' queues and schedules at startup.
+    """`Workers` that create the tasks' queues and schedules at startup."""
 
-    `on_start` receives the open queue, and yields the requests that do so. `pool` has the options
-    of `Workers`.
-    """
-
-    def __init__(self, on_start: Callable[[Any], RequestGenerator[None]], **pool: Any) -> None:
-        super().__init__(**pool)
-        self._on_start = on_start
+    def __init__(
+        self, startup_requests: Callable[[Any], RequestGenerator[None]], **options: Any
+    ) -> None:
+        """`startup_requests` is called with the worker's handle to its database or broker. It
+        yields the requests that create the queues and schedules."""
+        super().__init__(**options)
+        self._startup_requests = startup_requests
 
     def route(self, queue: str, router: Router, *, uses_loop: bool, **options: Any) -> None:
+        """Declares a queue whose `router` picks the task for each message. `uses_loop` says whether
+        any of the tasks needs an asyncio event loop."""
         super().route(queue, router, uses_loop=uses_loop, **options)
-        # The log names each queue's handler. Show "tasks" instead of the router's own name.
-        vars(self._workers[queue])["__qualname__"] = "tasks"
+        # The log shows the name of each queue's handler. Show "tasks" instead of the router's name.
+        queue_handler = self._workers[queue]
+        vars(queue_handler)["__qualname__"] = "tasks"
 
     def establish(self, mq: Any) -> RequestGenerator[None]:
-        """Yields the startup requests: those for schedules declared on `Workers`, then those of
-        `on_start`."""
-        if self._schedules:
+        """Yields the database requests that a worker makes before it takes its first job."""
+        if self._schedules:  # declared with `Workers.cron`, not by periodic tasks
             yield from super().establish(mq)
-        yield from self._on_start(mq)
+        yield from self._startup_requests(mq)

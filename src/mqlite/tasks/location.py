@@ -1,0 +1,270 @@
+"""Decides which database or broker an `App` uses, and opens handles to it.
+
+A handle is an `MQ`, the object that `mqlite.open` or `mqlite.connect` returns. The user gives the
+app a location: a path, a URL, a handle, or a function that opens a handle. Without a location,
+environment variables decide.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+from urllib.parse import parse_qs
+
+import mqlite
+from mqlite.errors import InvalidArgument
+from mqlite.queue import MQ
+from mqlite.receiver.reports import log
+from mqlite.requests import checks
+from mqlite.runtime.text_input import strip_quotes_and_whitespace
+from mqlite.stores.factory import explain_missing_postgres_extra
+from mqlite.stores.relative_paths import current_directory, using_base_directory
+from mqlite.stores.urls import (
+    UrlObject,
+    is_libsql_url,
+    is_server_url,
+    normalize_server_url,
+    url_object_to_text,
+)
+from mqlite.tasks.options import warn_at_user_code
+from mqlite.transport.endpoint import is_same_endpoint
+from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, MAX_CONFIGURABLE_RESULT_BYTES
+from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
+
+AppLocation = str | os.PathLike[str] | UrlObject | MQ | Callable[[], MQ] | None
+
+DEFAULT_SCHEMA: Final = "public"
+_BROKER_URL: Final = re.compile(r"(https?|mqlites?)://", re.IGNORECASE)
+
+
+class HandleFactory:
+    """Opens handles with an app's location and options. Raises InvalidArgument if one is
+    invalid."""
+
+    def __init__(
+        self, location: AppLocation, token: str, schema: str, max_result_bytes: int | None
+    ) -> None:
+        location = url_object_to_text(location)
+        if not (
+            location is None or callable(location) or isinstance(location, str | os.PathLike | MQ)
+        ):
+            raise InvalidArgument(
+                "the location must be a path, a URL, a sync handle or a function that opens one,"
+                f" got {type(location).__name__}"
+            )
+        self._location: str | os.PathLike[str] | MQ | Callable[[], MQ] | None = location
+        self.user_handle = location if isinstance(location, MQ) else None
+        """The location, if it is a handle that the user has opened."""
+        self.schema = schema
+        self._token = token
+        self._max_result_bytes = max_result_bytes
+        self._base_directory = current_directory()
+        """The directory to which relative paths refer, even after a later `chdir`."""
+        self._resolved_databases: dict[object, str | os.PathLike[str]] = {}
+        """The cache of `resolved_database`, by the configured path or URL."""
+        checks.validate_text(schema, "schema")
+        if max_result_bytes is not None:
+            checks.validate_integer(
+                max_result_bytes,
+                "max_result_bytes",
+                DEFAULT_MAX_RESULT_BYTES,
+                MAX_CONFIGURABLE_RESULT_BYTES,
+            )
+        # Without a location, these warnings wait until the environment is read.
+        if location is not None:
+            for warning in self._option_warnings():
+                warn_at_user_code(warning)
+
+    # Where the location points
+
+    @property
+    def location_is_function(self) -> bool:
+        return callable(self._location)
+
+    def is_database_location(self) -> bool:
+        """Returns whether the app opens a database itself, by its path or URL."""
+        return not (self.user_handle or self.location_is_function or self.broker_url())
+
+    def broker_url(self) -> str:
+        """Returns the broker's URL, or "" if the location is not a broker."""
+        if self._location is None:
+            return _read_env("MQLITE_ENDPOINT")
+        is_broker = isinstance(self._location, str) and _BROKER_URL.match(
+            strip_quotes_and_whitespace(self._location)
+        )
+        return str(self._location) if is_broker else ""
+
+    def configured_database(self) -> str | os.PathLike[str]:
+        """Returns the database's path or URL as the user wrote it, or the default."""
+        if isinstance(self._location, str | os.PathLike):
+            return self._location
+        return os.environ.get("MQLITE_DB") or "file:./mq.db"
+
+    def resolved_database(self) -> str | os.PathLike[str]:
+        """Returns the database as an absolute path, or as a URL with the app's schema. The result
+        is cached, so that reopening a handle reaches the same database."""
+        configured = self.configured_database()
+        key = os.fspath(configured)
+        if key not in self._resolved_databases:
+            self._resolved_databases[key] = self._apply_directory_or_schema(configured)
+        return self._resolved_databases[key]
+
+    def address_and_token(self) -> tuple[str, str | None] | None:
+        """Returns a broker's URL and its token, or a database's path or URL and None. Returns None
+        if the location is a handle or a function."""
+        if self.location_is_function or self.user_handle is not None:
+            return None
+        if broker_url := self.broker_url():
+            return broker_url, self._token_for(broker_url)
+        return os.fspath(self.resolved_database()), None
+
+    def _apply_directory_or_schema(
+        self, database: str | os.PathLike[str]
+    ) -> str | os.PathLike[str]:
+        """Makes a path absolute, or adds the app's schema to a PostgreSQL URL that has none."""
+        if not is_server_url(database):
+            from mqlite.stores.sqlite.location import resolve_in_directory
+
+            return resolve_in_directory(database, self._base_directory)
+        if self.schema == DEFAULT_SCHEMA or is_libsql_url(database) or _schema_in_url(database):
+            return database
+        with explain_missing_postgres_extra():
+            from mqlite.stores.postgres.earlier_schema import with_schema
+
+        return with_schema(normalize_server_url(database), self.schema)
+
+    def _token_for(self, broker_url: str) -> str:
+        """Returns the app's token, or else MQLITE_TOKEN. That variable is used only for the broker
+        in MQLITE_ENDPOINT, so that it is never sent to another one."""
+        is_env_broker = is_same_endpoint(broker_url, _read_env("MQLITE_ENDPOINT"))
+        return self._token or (_read_env("MQLITE_TOKEN") if is_env_broker else "")
+
+    # Opening handles
+
+    def open(self) -> MQ:
+        """Returns a new handle, which the caller must close."""
+        location = self._location
+        if isinstance(location, MQ):
+            return location.blocking()  # a second sync handle, which can be closed separately
+        if callable(location):
+            with using_base_directory(self._base_directory):
+                handle = location()
+            if not isinstance(handle, MQ):
+                raise InvalidArgument(
+                    f"the location must return a sync handle, got {type(handle).__name__}"
+                )
+            if warning := self._ignored_schema_warning(handle):
+                log.warning("%s", warning)
+            return handle
+        if broker_url := self.broker_url():
+            return mqlite.connect(broker_url, token=self._token_for(broker_url))
+        return self._open_own_database()
+
+    def open_other_database(self, database: str) -> MQ:
+        """Opens this database instead of the app's location, but with the app's options."""
+        return self._open_resolved(self._apply_directory_or_schema(database))
+
+    def opener_for_worker(self, cli_endpoint: str, cli_token: str) -> Callable[[], MQ] | None:
+        """Returns the function with which `mqlite worker` opens its handle. The arguments are the
+        broker's URL and token from that command's flags and environment.
+
+        Returns None if the app has no settings to add. The command then opens the handle itself.
+        """
+        if self._location is not None:
+            if cli_endpoint and not is_same_endpoint(cli_endpoint, self.broker_url()):
+                log.warning(
+                    "the app has its own location; --endpoint and MQLITE_ENDPOINT are ignored"
+                )
+            return self.open
+        if cli_endpoint:
+            if self._token and not cli_token:
+                return partial(mqlite.connect, cli_endpoint, token=self._token)
+            return None
+        has_own_options = self.schema != DEFAULT_SCHEMA or self._token or self._max_result_bytes
+        if has_own_options or self._base_directory != current_directory():
+            return self._open_own_database
+        return None
+
+    def max_result_bytes(self) -> int:
+        """Returns the limit on results with which the app would open a database."""
+        return int(size_limits(self._max_result_bytes)["max_result_bytes"])
+
+    def _open_own_database(self) -> MQ:
+        if self._location is None:
+            for warning in self._option_warnings():
+                log.warning("%s", warning)
+        return self._open_resolved(self.resolved_database())
+
+    def _open_resolved(self, database: str | os.PathLike[str]) -> MQ:
+        synchronous = _read_env("MQLITE_SYNC").upper() or "NORMAL"
+        return mqlite.open(database, synchronous=synchronous, **size_limits(self._max_result_bytes))
+
+    # Warnings
+
+    def _option_warnings(self) -> Iterator[str]:
+        """Yields a warning for each option that has no effect on this location."""
+        if self._max_result_bytes and not self.is_database_location():
+            yield (
+                "max_result_bytes has no effect, because the app does not open the database itself;"
+                " pass it to mqlite.open, or set MQLITE_MAX_RESULT_BYTES for the broker"
+            )
+        if self._token and not self.broker_url():
+            yield (
+                "token has no effect, because the app's location is not a broker's URL; a libSQL"
+                " token belongs in the URL, as authToken"
+            )
+        if self.user_handle is not None:
+            if warning := self._ignored_schema_warning(self.user_handle):
+                yield warning
+        elif self.schema != DEFAULT_SCHEMA and self.is_database_location():
+            database = self.configured_database()
+            if not is_server_url(database) or is_libsql_url(database):
+                yield "schema has no effect, because the app's database is not PostgreSQL"
+            elif _schema_in_url(database) not in ("", self.schema):
+                yield "schema has no effect, because the URL names another schema"
+
+    def _ignored_schema_warning(self, handle: MQ) -> str:
+        """Returns a warning if a handle that the user opened ignores the app's schema, or ""."""
+        if self.schema == DEFAULT_SCHEMA or not isinstance(handle, mqlite.Embedded):
+            return ""
+        handle_schema = getattr(handle.opened.location, "schema", "")  # only PostgreSQL has one
+        if handle_schema == self.schema:
+            return ""
+        return "schema has no effect on a handle that you open; put ?schema= in its URL"
+
+
+def _schema_in_url(url: str) -> str:
+    _, _, query = strip_quotes_and_whitespace(url).rpartition("?")
+    return parse_qs(query).get("schema", [""])[-1]
+
+
+def size_limits(max_result_bytes: int | None = None) -> dict[str, Any]:
+    """Returns the size limits to pass to `mqlite.open`. The environment supplies those that are not
+    given."""
+    return {
+        "max_message_bytes": max_message_bytes_from_env(),
+        "max_result_bytes": max_result_bytes
+        or _size_from_env("MQLITE_MAX_RESULT_BYTES", DEFAULT_MAX_RESULT_BYTES),
+    }
+
+
+def max_message_bytes_from_env() -> int:
+    return _size_from_env("MQLITE_MAX_MESSAGE_BYTES", DEFAULT_MAX_MESSAGE_BYTES)
+
+
+def _size_from_env(variable: str, default: int) -> int:
+    text = _read_env(variable)
+    with suppress(ValueError):
+        size = int(text or default)
+        if size > 0:
+            return size
+    log.warning("%s is ignored: %r is not a positive whole number", variable, text)
+    return default
+
+
+def _read_env(variable: str) -> str:
+    return strip_quotes_and_whitespace(os.environ.get(variable, ""))

@@ -1,0 +1,157 @@
+"""Holds the tasks that an `App` has declared, and finds the task for each job.
+
+A job's message carries the name of its task as its `subject`. For each task, the registry builds a
+`Route`: the handler that workers call for such a message, with its timeout and retry rules.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from mqlite.api.messages import BaseMessage
+from mqlite.engine.names import check_name
+from mqlite.errors import InvalidArgument
+from mqlite.receiver.routes import Route
+from mqlite.receiver.signatures import effective_signature, is_async, is_generator
+from mqlite.requests import checks
+from mqlite.tasks.arguments import UnknownParameter
+from mqlite.tasks.execution import build_task_route
+from mqlite.tasks.names import Declaration, default_name
+from mqlite.tasks.options import DEFAULT_QUEUE, TaskOptions, warn_at_user_code
+from mqlite.tasks.rules import TaskRules
+from mqlite.tasks.task import Task, TaskOwner
+from mqlite.tasks.unknown_tasks import UnknownTasks
+from mqlite.types.jobs import Job
+from mqlite.types.limits import MAX_PRIORITY
+
+_WORKER_SIDE_OPTIONS: Final = (
+    *("retries", "retry_on", "backoff", "max_backoff", "timeout"),
+    *("cron", "every", "timezone"),
+)
+"""The options that are not stored in a job. Workers look them up by the task's name, so a second
+declaration with that name changes them for all the task's jobs."""
+
+
+class TaskRegistry:
+    """The tasks of one app, by name."""
+
+    def __init__(self, unknown_tasks: UnknownTasks) -> None:
+        self.tasks: dict[str, Task[..., Any, Any]] = {}
+        self.routes: dict[str, Route] = {}
+        self._name_by_alias: dict[str, str] = {}
+        self._declarations: dict[str, tuple[Declaration, Mapping[str, Any]]] = {}
+        """For each task name, the function that was declared and its options. They are compared
+        with a later declaration of the same name."""
+        self._unknown_tasks = unknown_tasks
+        """Postpones a job whose task or parameters this worker does not know."""
+
+    def declare(self, app: TaskOwner, function: Any, options: TaskOptions) -> Task[..., Any, Any]:
+        """Validates a task, and registers it. Raises InvalidArgument."""
+        if isinstance(function, Task):
+            function = function.function
+        _check_task_function(function)
+        name = options["name"] if "name" in options else default_name(function)
+        validate_name(name, "name")
+        declaration = Declaration(function)
+        self._check_name_available(name, declaration, options)
+        aliases = self._validate_aliases(name, options.get("aliases", ()))
+        queue = validate_name(options.get("queue", DEFAULT_QUEUE), "queue")
+        priority = checks.validate_integer(
+            options.get("priority", 0), "priority", -MAX_PRIORITY, MAX_PRIORITY
+        )
+        rules = TaskRules(name, function, options)
+        task: Task[..., Any, Any] = Task(app, function, rules, queue, priority)
+
+        self.routes[name] = self._build_route(task)
+        self.tasks[name] = task
+        self._name_by_alias |= dict.fromkeys(aliases, name)
+        self._declarations[name] = declaration, options
+        return task
+
+    def find_route(self, message: BaseMessage) -> Route:
+        """Returns the route of the message's task. For an unknown task, the route postpones the
+        job."""
+        name = self._name_by_alias.get(message.subject, message.subject)
+        if route := self.routes.get(name):
+            return route
+        return self._unknown_tasks.route(f"task {name[:255]!r} is not declared")
+
+    def decode_result(self, job: Job) -> Any:
+        """Returns the job's result, converted to its task's return type if the task is known."""
+        task = self.tasks.get(self._name_by_alias.get(job.subject, job.subject))
+        return job.result if task is None else task._arguments.decode_result(job.result)
+
+    def names_and_aliases(self) -> set[str]:
+        return {*self.tasks, *self._name_by_alias}
+
+    def _build_route(self, task: Task[..., Any, Any]) -> Route:
+        function = task.function
+
+        def call_task(message: Any) -> Any:
+            try:
+                args, kwargs = task._arguments.decode(message.body, message.properties)
+            except UnknownParameter as error:
+                # A newer version of the task may have this parameter.
+                raise self._unknown_tasks.postpone_or_reject(message, str(error)) from None
+            return function(*args, **kwargs)
+
+        return build_task_route(
+            task._rules, call_task, is_async=is_async(function), decode_result=self.decode_result
+        )
+
+    def _check_name_available(
+        self, name: str, declaration: Declaration, options: Mapping[str, Any]
+    ) -> None:
+        """Raises InvalidArgument if a different function is already declared with this name. Warns
+        if the same function is declared again with other worker-side options."""
+        if name not in self._declarations:
+            return
+        earlier, earlier_options = self._declarations[name]
+        if declaration.is_newer_version_of(earlier):
+            return
+        if not declaration.has_same_callable(earlier):
+            raise InvalidArgument(
+                f"there is already a task {name!r}; give one of them another name="
+            )
+        changed = [
+            key for key in _WORKER_SIDE_OPTIONS if options.get(key) != earlier_options.get(key)
+        ]
+        if changed:
+            warn_at_user_code(
+                f"task {name!r} is declared again with another {changed[0]}, which now applies to"
+                " all its jobs; to keep both, give one of them another name="
+            )
+
+    def _validate_aliases(self, task_name: str, given: str | Iterable[str]) -> list[str]:
+        """Returns the aliases as a list. Raises InvalidArgument if the task's name or one of its
+        aliases already refers to another task."""
+        given = [given] if isinstance(given, str) else checks.validate_collection(given, "aliases")
+        aliases = [validate_name(alias, "aliases") for alias in given]
+        for name in (task_name, *aliases):
+            owner = name if name in self.tasks else self._name_by_alias.get(name)
+            if owner is not None and owner != task_name:
+                raise InvalidArgument(f"the name {name!r} already belongs to task {owner!r}")
+        return aliases
+
+
+def _check_task_function(function: Any) -> None:
+    if not callable(function) or isinstance(function, type):
+        raise InvalidArgument(
+            f"a task must be a function, got {type(function).__name__}; options are keywords, as"
+            " in task(name=...)"
+        )
+    if is_generator(function):
+        raise InvalidArgument("a task must not be a generator: calling it would do nothing")
+    try:
+        effective_signature(function)
+    except (TypeError, ValueError) as error:
+        raise InvalidArgument(
+            f"cannot read the parameters of this task ({error}); call it from a plain function"
+        ) from None
+
+
+def validate_name(name: str, option_name: str) -> str:
+    """Returns the name of a task or queue. Raises InvalidArgument if it is not valid."""
+    check_name(checks.validate_text(name, option_name), option_name)
+    return name

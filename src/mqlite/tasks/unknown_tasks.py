@@ -1,0 +1,92 @@
+"""Postpones jobs whose task this worker does not know.
+
+That happens during a deployment, when new code enqueues jobs while old workers still run. The old
+worker releases such a job with a delay, which does not count as an attempt. If no newer worker
+takes the job in time, the job is rejected.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from mqlite.durations import to_ms
+from mqlite.errors import MqliteError, Unavailable
+from mqlite.receiver.outcomes import Reject, Release, release_with_reason
+from mqlite.receiver.reports import log
+from mqlite.receiver.routes import Route
+from mqlite.requests.activity import ListAttempts
+from mqlite.tasks.context import TaskScope
+from mqlite.types.activity import UNKNOWN_TASK_REASON_PREFIX
+from mqlite.types.times import Duration
+
+DEFAULT_UNKNOWN_WAIT: Final = "1h"
+"""How long a job whose task is unknown waits for a worker that knows the task."""
+
+_MIN_DELAY_MS: Final = 1000
+_MAX_DELAY_MS: Final = 30_000
+_MAX_LOGGED_REASONS: Final = 1000
+
+
+class UnknownTasks:
+    """Decides what happens to the jobs that this worker's code cannot run."""
+
+    def __init__(self, max_wait: Duration, option_name: str) -> None:
+        """`max_wait` is how long a job may wait for a newer worker. If it is invalid, the error
+        calls it `option_name`."""
+        self._max_wait_ms = to_ms(max_wait, option_name)
+        self._logged_reasons: set[str] = set()
+
+    def route(self, reason: str) -> Route:
+        """Returns a `Route` whose handler only postpones or rejects the message."""
+        return Route(
+            handler=lambda message: self.postpone_or_reject(message, reason),
+            around_job_context=TaskScope,
+            omit_attempt_logs=True,
+        )
+
+    def postpone_or_reject(self, message: Any, reason: str) -> Release | Reject:
+        """Returns a `Release` with a growing delay, or a `Reject` once the job has waited too long.
+        `reason` says why this worker cannot run the job."""
+        now_ms = message.mq.clock.now()
+        waited_ms = max(now_ms - _wait_start_ms(message, now_ms), 0)
+        remaining_ms = self._max_wait_ms - waited_ms
+        if remaining_ms <= 0:
+            return Reject(UNKNOWN_TASK_REASON_PREFIX, reason)
+        self._warn_once(reason)
+        growing_delay_ms = max(waited_ms // 10, _MIN_DELAY_MS)
+        delay_ms = min(growing_delay_ms, _MAX_DELAY_MS, remaining_ms)
+        return release_with_reason(
+            f"{UNKNOWN_TASK_REASON_PREFIX}: {reason}; waiting for a newer worker", delay_ms / 1000
+        )
+
+    def _warn_once(self, reason: str) -> None:
+        if reason not in self._logged_reasons and len(self._logged_reasons) < _MAX_LOGGED_REASONS:
+            self._logged_reasons.add(reason)
+            log.warning(
+                "%s; its jobs wait up to %g s for a newer worker", reason, self._max_wait_ms / 1000
+            )
+
+
+def _wait_start_ms(message: Any, now_ms: int) -> int:
+    """Returns when the job began to wait for a worker that knows its task, in epoch milliseconds.
+
+    If a job is postponed several times in a row, its history of attempts records only the first
+    time. So if the latest entry is a postponement, the wait began then. Otherwise it begins now.
+    """
+    if not message.job_id:  # a plain message has no history
+        return int(message.enqueued_at_ms)
+    # `uncounted` asks for releases too, although they do not count as attempts.
+    request = ListAttempts(queue=message.queue, seq_number=message.seq_number, uncounted=True)
+    try:
+        with message.mq.blocking() as sync_mq:
+            ended_attempts = [each for each in sync_mq.do(request) if each.outcome != "running"]
+    except Unavailable:
+        return now_ms
+    except MqliteError:  # for example, an older broker does not support the request
+        return int(message.enqueued_at_ms)
+    if not ended_attempts:
+        return now_ms
+    latest = ended_attempts[-1]
+    if latest.outcome == "released" and latest.error.startswith(UNKNOWN_TASK_REASON_PREFIX):
+        return int(latest.finished_at_ms)
+    return now_ms
