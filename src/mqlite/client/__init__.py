@@ -4,7 +4,7 @@ from importlib import import_module as _import_module
 
 
 def __getattr__(name: str) -> object:
-    """The first release exported these names here as well as from `mqlite`."""
+    """Forwards the clients' names to `mqlite`, because the first release exported them here too."""
     if name not in ("AsyncClient", "Client", "connect", "connect_async"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(_import_module("mqlite"), name)

@@ -1,14 +1,9 @@
-"""Retry rules for failed calls, without I/O.
+"""The retry rules that the sync and the async client share.
 
-A call is one request of the application, and an attempt is one HTTP request for that call. An
-attempt's outcome is a `Response`, `RequestNotSent` (it provably did not reach the broker) or `ResponseNotReceived` (it
-may have, but no response arrived).
-
-- A call is retried only if it did not reach the broker or is safe to repeat (see `RetrySafety`). The
-  number and the duration of retries are limited.
-- An error response is normally raised without a retry. `_as_lost` picks out the error responses
-  that are instead treated like a lost response.
-- If the response to a write was lost and the call cannot be retried, the error is OutcomeUnknown.
+`plan_attempts` is a generator that does no I/O: it tells the client when to send an HTTP request
+(an attempt) and when to sleep. Any call is retried if its request was not sent. If the request was
+sent but the response was lost, the call is retried only if that cannot make it take effect twice. A
+write that gives up after a lost response raises OutcomeUnknown.
 """
 
 from __future__ import annotations
@@ -19,8 +14,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
-from mqlite.client.call import (
-    ClientCall,
+from mqlite.client.call import ClientCall
+from mqlite.client.error_responses import (
     UnknownField,
     error_from_response,
     is_gateway_error,
@@ -43,35 +38,33 @@ FIRST_PAUSE_S: Final = 0.1
 """The seconds before the first retry. The pause doubles with each failure, up to
 `LONGEST_PAUSE_S`."""
 LONGEST_PAUSE_S: Final = 2.0
-CLEANUP_TIMEOUT_SECONDS: Final = 2.0
+_UNDO_TIMEOUT_S: Final = 2.0
 
 
 class ClientTimeouts(NamedTuple):
-    """A client's timeouts.
-
-    - `response_ms`: for a response, in addition to a long poll's own wait.
-    - `retry_ms`: how long to keep retrying after a response was lost.
-    - `connect_ms`: how long to keep trying to connect.
-    """
+    """A client's timeouts."""
 
     response_ms: int
+    """How long to wait for a response, in addition to a long poll's own wait."""
     retry_ms: int
+    """How long to keep retrying after a response was lost."""
     connect_ms: int
+    """How long to keep trying to connect."""
 
 
 class Attempt(msgspec.Struct, frozen=True):
-    """A step that tells the client to send this request and pass back an `AttemptResult`. `timeout_s`
-    is in seconds. Closing the client aborts the attempt if it is `aborted_on_close`."""
+    """Tells the client to send this HTTP request, and to pass back an `AttemptResult`."""
 
     path: str
     body: bytes
     timeout_s: float
     aborted_on_close: bool
+    """Whether closing the client aborts this request, instead of waiting for it."""
 
 
 class Sleep(NamedTuple):
-    """A step that tells the client to sleep and pass back None, or a Closed error as soon as the
-    client is closed."""
+    """Tells the client to sleep, and to pass back None. If the client is closed meanwhile, it
+    immediately passes back a Closed error instead."""
 
     seconds: float
 
@@ -81,62 +74,79 @@ CallSteps = Generator[Attempt | Sleep, Any, T]
 
 
 def plan_attempts(
-    call: ClientCall[T], timeouts: ClientTimeouts, clock: Clock, peer: str, unknown_fields: set[str]
+    call: ClientCall[T],
+    timeouts: ClientTimeouts,
+    clock: Clock,
+    broker_description: str,
+    unknown_fields: set[str],
 ) -> CallSteps[T]:
     """Yields the attempts and pauses of one call, and returns the call's result.
 
-    `peer` names the broker in errors. This function adds the request fields that the broker does
-    not know to `unknown_fields`, so that later calls omit them.
+    `unknown_fields` are the optional request fields that this broker is too old to know. This
+    function leaves them out, and adds those that it discovers.
 
     Raises the broker's error, OutcomeUnknown or Closed. Raises Unavailable if the broker was not
     reached or a read got no response.
     """
-    began = clock.elapsed()
-    # Retrying has two phases. While `last_lost` is None, no attempt can have taken effect, and
-    # `deadline` and `failures` limit the tries to connect. The first lost response resets both, and
-    # from then on they limit the retries of a call that may already have taken effect.
-    deadline = began + timeouts.connect_ms
-    last_lost: ResponseNotReceived | None = None
-    failures = 0
+    started_at_ms = clock.elapsed()
+    give_up_at_ms = started_at_ms + timeouts.connect_ms
+    failure_count = 0
+    lost_response: ResponseNotReceived | None = None  # the latest one
     for field in unknown_fields.copy():
         call.drop_optional_field(field)
     while True:
-        sent_at = clock.elapsed()
-        body = call.encode_request(sent_at - began)
-        # `work_ms` is how long the broker may work on this kind of operation before it responds.
-        timeout = (call.wait_ms + call.rpc.work_ms + timeouts.response_ms) / 1000
+        sent_at_ms = clock.elapsed()
+        body = call.encode_request(waited_ms=sent_at_ms - started_at_ms)
+        timeout_s = (call.wait_ms + call.rpc.work_ms + timeouts.response_ms) / 1000
         outcome: AttemptResult = yield Attempt(
-            call.rpc.path, body, timeout, call.is_aborted_by_close
+            call.rpc.path, body, timeout_s, call.is_aborted_by_close
         )
+
         if isinstance(outcome, Response):
-            bad_request_error = (
-                error_from_response(call.operation_name, outcome) if outcome.status == 400 else None
-            )
-            # An older broker has rejected an optional field, so send the request again without it.
-            if isinstance(bad_request_error, UnknownField) and call.drop_optional_field(
-                bad_request_error.field
-            ):
-                unknown_fields.add(bad_request_error.field)
+            if outcome.status == 200:
+                return _result_or_raise(call, outcome, sent_at_ms, lost_response)
+            if dropped_field := _drop_rejected_field(call, outcome):
+                unknown_fields.add(dropped_field)
                 continue
-            if outcome.status == 200 or (as_lost := _as_lost(call, outcome, last_lost)) is None:
-                return _result(call, outcome, sent_at, repeated=last_lost is not None)
-            outcome = as_lost
+            equivalent_loss = _treat_error_as_lost(call, outcome, lost_response)
+            if equivalent_loss is None:
+                return _result_or_raise(call, outcome, sent_at_ms, lost_response)
+            outcome = equivalent_loss
+
         if isinstance(outcome, ResponseNotReceived):
-            if last_lost is None:  # The second phase begins.
-                deadline, failures = clock.elapsed() + timeouts.retry_ms, 0
-            last_lost = outcome
-        failures += 1
-        if not _should_retry(call, last_lost, failures, deadline - clock.elapsed()):
-            raise _final_error(call, last_lost, outcome, peer)
-        if (closed_error := (yield Sleep(_pause(failures)))) is not None:
-            raise _final_error(call, last_lost, outcome, peer) if last_lost else closed_error
+            if lost_response is None:
+                # So far the client only tried to connect. Retries have separate limits.
+                give_up_at_ms = clock.elapsed() + timeouts.retry_ms
+                failure_count = 0
+            lost_response = outcome
+        failure_count += 1
+        if not _should_retry(call, lost_response, failure_count, give_up_at_ms - clock.elapsed()):
+            raise _give_up_error(call, lost_response, outcome, broker_description)
+
+        closed_error = yield Sleep(_backoff_seconds(failure_count))
+        if closed_error is not None:
+            if lost_response is None:
+                raise closed_error
+            # Closed would hide that the call may have taken effect.
+            raise _give_up_error(call, lost_response, outcome, broker_description)
 
 
-def _as_lost(
-    call: ClientCall[Any], response: Response, earlier_lost: ResponseNotReceived | None
+def _drop_rejected_field(call: ClientCall[Any], response: Response) -> str | None:
+    """If an older broker has rejected an optional field, drops that field from the request and
+    returns its name."""
+    if response.status != 400:
+        return None
+    error = error_from_response(call.operation_name, response)
+    if isinstance(error, UnknownField) and call.drop_optional_field(error.field):
+        return error.field
+    return None
+
+
+def _treat_error_as_lost(
+    call: ClientCall[Any], response: Response, earlier_loss: ResponseNotReceived | None
 ) -> ResponseNotReceived | None:
-    """Returns a `ResponseNotReceived` if an error response should be treated like a lost one, or None if the error
-    is final."""
+    """Returns a `ResponseNotReceived` for an error response that should be retried like a lost
+    one, and None for an error that is final."""
     if is_gateway_error(response):
         return ResponseNotReceived(f"a gateway returned HTTP status {response.status}")
     error = error_from_response(call.operation_name, response)
@@ -146,66 +156,73 @@ def _as_lost(
         # A broker that shuts down may be restarting. Retry the wait for the job, just as if the
         # broker had crashed without responding.
         return ResponseNotReceived("the broker has stopped")
-    # Unavailable means that this attempt did nothing, so the error is normally final. But if an
-    # earlier attempt of a write was lost, that attempt may have succeeded, and the call still
-    # counts as lost.
-    return None if call.rpc.safety is RetrySafety.READ else earlier_lost
+    if earlier_loss is not None and call.rpc.safety is not RetrySafety.READ:
+        # Unavailable would tell the application that nothing was written, but the earlier attempt
+        # may have succeeded.
+        return earlier_loss
+    return None
 
 
 def _should_retry(
-    call: ClientCall[Any], lost: ResponseNotReceived | None, failures: int, remaining_ms: int
+    call: ClientCall[Any],
+    lost_response: ResponseNotReceived | None,
+    failure_count: int,
+    remaining_ms: int,
 ) -> bool:
-    """Whether to make another attempt. `lost` is the call's latest lost response, if it has had
-    one. After that, an operation that could take effect twice (`RetrySafety.ONCE`) is not retried."""
     if remaining_ms <= 0:
         return False
-    if lost is None:
-        return failures < MAX_CONNECT_ATTEMPTS
-    return call.rpc.safety is not RetrySafety.ONCE and failures < MAX_ATTEMPTS_AFTER_LOSS
+    if lost_response is None:  # No attempt has taken effect, so any call is safe to retry.
+        return failure_count < MAX_CONNECT_ATTEMPTS
+    return call.rpc.safety is not RetrySafety.UNSAFE and failure_count < MAX_ATTEMPTS_AFTER_LOSS
 
 
-def _pause(failures: int) -> float:
+def _backoff_seconds(failure_count: int) -> float:
     """Returns an exponential backoff with jitter, so that the clients of a restarting broker do not
     all retry together."""
-    pause = min(FIRST_PAUSE_S * 2.0 ** (failures - 1), LONGEST_PAUSE_S)
-    return pause * (0.5 + random.random() / 2)
+    pause_s = min(FIRST_PAUSE_S * 2.0 ** (failure_count - 1), LONGEST_PAUSE_S)
+    return pause_s * (0.5 + random.random() / 2)
 
 
-def _result(call: ClientCall[T], response: Response, sent_at: int, *, repeated: bool) -> T:
-    """Decodes a final response, or raises its error. `repeated` means that an earlier attempt was
-    lost."""
+def _result_or_raise(
+    call: ClientCall[T],
+    response: Response,
+    sent_at_ms: int,
+    earlier_loss: ResponseNotReceived | None,
+) -> T:
+    """Decodes a final response, or raises its error."""
     body = response.body
     if response.status != 200:
         error = error_from_response(call.operation_name, response)
-        if not (repeated and isinstance(error, call.rpc.done_if)):
+        if earlier_loss is None or not isinstance(error, call.rpc.already_done_errors):
             raise error
-        # An error in `done_if` shows that the lost attempt succeeded: for example, a repeated
-        # deletion raises NotFound. Treat the error as a successful response without fields.
+        # The error shows that the lost attempt succeeded: for example, a repeated deletion raises
+        # NotFound. Treat it as a successful response without fields.
         body = b"{}"
     try:
-        return call.decode_result(body, Arrival(sent_at, response.headers.get("date", "")))
+        return call.decode_result(body, Arrival(sent_at_ms, response.headers.get("date", "")))
     except (msgspec.DecodeError, RecursionError):
         raise not_a_broker_error(response.status) from None
 
 
-def _final_error(
+def _give_up_error(
     call: ClientCall[Any],
-    lost: ResponseNotReceived | None,
+    lost_response: ResponseNotReceived | None,
     last_outcome: ResponseNotReceived | RequestNotSent,
-    peer: str,
+    broker_description: str,
 ) -> MqliteError:
     """Returns the error for a call that will not be retried again."""
-    if lost is None:
-        return unreachable_error(peer, last_outcome.reason)
+    if lost_response is None:
+        return _unreachable_error(broker_description, last_outcome.reason)
     if call.rpc.safety is RetrySafety.READ:
-        return unreachable_error(peer, lost.reason)
+        return _unreachable_error(broker_description, lost_response.reason)
     return OutcomeUnknown(
-        f"no response to {call.operation_name} from {peer}: {lost.reason}; it may or may not have been done"
+        f"no response to {call.operation_name} from {broker_description}: {lost_response.reason};"
+        " it may or may not have been done"
     )
 
 
-def unreachable_error(peer: str, reason: str) -> MqliteError:
-    return Unavailable(f"cannot reach {peer}: {reason}", reason="unreachable")
+def _unreachable_error(broker_description: str, reason: str) -> MqliteError:
+    return Unavailable(f"cannot reach {broker_description}: {reason}", reason="unreachable")
 
 
 def client_closed_error() -> Closed:
@@ -216,14 +233,18 @@ class AbortedByClose(Closed):
     """Closing the client aborted a long poll or renewal, which the broker may already have run."""
 
 
-def is_result_lost(error: BaseException) -> bool:
-    """Whether the error means that the caller was interrupted or the client was closed, so that the
-    call's result is lost."""
+def was_call_aborted(error: BaseException) -> bool:
+    """Whether a call ended because its caller was interrupted or canceled, or its client was
+    closed. The broker may then have run the call, but the caller will not see the result."""
     return isinstance(error, AbortedByClose) or not isinstance(error, MqliteError | GeneratorExit)
 
 
-def cleanup_attempt(call: ClientCall[None]) -> Attempt:
-    """Returns a single attempt with a short timeout, to clean up for an interrupted caller."""
+def build_undo_attempt(undo_call: ClientCall[None]) -> Attempt:
+    """Returns a single attempt to undo a receive. Its timeout is short, because the interrupted
+    caller is waiting for it."""
     return Attempt(
-        call.rpc.path, call.encode_request(0), CLEANUP_TIMEOUT_SECONDS, aborted_on_close=False
+        undo_call.rpc.path,
+        undo_call.encode_request(waited_ms=0),
+        _UNDO_TIMEOUT_S,
+        aborted_on_close=False,
     )

@@ -1,11 +1,8 @@
-"""Batches the concurrent single sends of an event loop into one HTTP request.
+"""Batches the async client's concurrent single sends into one HTTP request.
 
-The overhead of a request is then paid once. Each send still succeeds or fails alone: the broker
-reports a result for each message, and if it refuses the whole request, each message is sent again
-separately.
-
-Sends can share a request if they have the same destination (`SendDestination`): the same queue and options.
-A lane holds the sends that are waiting for one destination.
+Sends can share a request if they have the same destination: the same queue and options. Each send
+still succeeds or fails individually. The broker reports a result for each message, and if it
+refuses the whole request, the batcher sends each message again separately.
 """
 
 from __future__ import annotations
@@ -18,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from mqlite.client.call import UnknownField
+from mqlite.client.error_responses import UnknownField
 from mqlite.errors import (
     DedupConflict,
     GroupRequired,
@@ -51,7 +48,7 @@ them."""
 class SendDestination(msgspec.Struct, frozen=True):
     """The destination of a send. Sends with equal destinations can share a request."""
 
-    kind: type[Send]
+    request_type: type[Send]
     queue: str
     scheduled_at_ms: int
     ttl_ms: int
@@ -66,27 +63,23 @@ class QueuedSend(msgspec.Struct):
 
 
 class DestinationBacklog:
-    """The sends to one destination that wait to be batched, and the number of its requests in
-    progress."""
+    """The sends to one destination that wait to be batched."""
 
     def __init__(self) -> None:
         self.waiting: deque[QueuedSend] = deque()
         self.active_request_count = 0
-        """The number of this lane's requests that are in progress."""
         self.is_request_pending = False
-        """Whether this lane is about to start a request. `RequestBatcher._schedule` schedules no
-        other request meanwhile."""
+        """Whether a request is about to start. No other request is scheduled meanwhile."""
 
     async def wait_one_iteration(self) -> None:
-        """Lets the event loop run for one iteration, during which this lane starts no request."""
+        """Lets the event loop run for one iteration, during which new sends only join `waiting`."""
         self.is_request_pending = True
         try:
             await asyncio.sleep(0)
         finally:
             self.is_request_pending = False
 
-    async def track(self, request: Awaitable[list[int]]) -> list[int]:
-        """Awaits a request, and counts it as in progress meanwhile."""
+    async def count_while_running(self, request: Awaitable[list[int]]) -> list[int]:
         self.active_request_count += 1
         try:
             return await request
@@ -97,12 +90,12 @@ class DestinationBacklog:
 class RequestBatcher:
     """Batches single sends into requests. Use it from one event loop only."""
 
-    def __init__(self, do: Callable[[Request[Any]], Awaitable[Any]]) -> None:
-        """`do` sends a request to the broker and returns its result."""
-        self._send_request = do
+    def __init__(self, send_request: Callable[[Request[Any]], Awaitable[Any]]) -> None:
+        self._send_request = send_request
+        """Sends a request to the broker and returns its result."""
         self._lanes: dict[SendDestination, DestinationBacklog] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._broker_lacks_results = False
+        self._broker_lacks_per_message_results = False
         """Whether the broker has turned out to be too old to report a result for each message."""
 
     async def send(self, request: Send) -> list[int]:
@@ -116,24 +109,24 @@ class RequestBatcher:
         destination = SendDestination(
             type(request), request.queue, request.scheduled_enqueue_time_ms, request.ttl_ms
         )
-        lane = self._lanes.get(destination)
-        if lane is not None:
+        backlog = self._lanes.get(destination)
+        if backlog is not None:
             queued = _new_queued_send(message, loop)
-            lane.waiting.append(queued)
-            self._schedule(loop, destination, lane)
+            backlog.waiting.append(queued)
+            self._schedule_next_batch(loop, destination, backlog)
             return [await queued.future]
-        # This is the lane's first send. It waits one loop iteration for other sends. If none come,
-        # the calling task sends the request itself, which saves creating a task.
-        lane = self._lanes[destination] = DestinationBacklog()
+        # No other send to this destination is in progress. Wait one loop iteration for more. If
+        # none come, the calling task sends the request itself, which saves creating a task.
+        backlog = self._lanes[destination] = DestinationBacklog()
         try:
-            await lane.wait_one_iteration()
-            if not lane.waiting:
-                return await lane.track(self._send_request(request))
+            await backlog.wait_one_iteration()
+            if not backlog.waiting:
+                return await backlog.count_while_running(self._send_request(request))
             queued = _new_queued_send(message, loop)
-            lane.waiting.appendleft(queued)  # This send came before those that are waiting.
+            backlog.waiting.appendleft(queued)  # This send came before those that are waiting.
         finally:
-            # Start the waiting sends or remove the idle lane, even if this send was canceled.
-            self._schedule(loop, destination, lane)
+            # Start the waiting sends or remove the idle backlog, even if this send was canceled.
+            self._schedule_next_batch(loop, destination, backlog)
         return [await queued.future]
 
     async def wait_idle(self) -> None:
@@ -141,56 +134,57 @@ class RequestBatcher:
         while self._tasks:
             await asyncio.wait(self._tasks)
 
-    def _schedule(
+    def _schedule_next_batch(
         self,
         loop: asyncio.AbstractEventLoop,
         destination: SendDestination,
-        lane: DestinationBacklog,
+        backlog: DestinationBacklog,
     ) -> None:
         """Schedules a request for the end of the current loop iteration, so that it includes all
-        sends of that iteration. Removes the lane if it is idle."""
-        if lane.is_request_pending or lane.active_request_count >= MAX_REQUESTS_PER_DESTINATION:
+        sends of that iteration. Removes the backlog if it is idle."""
+        is_at_limit = backlog.active_request_count >= MAX_REQUESTS_PER_DESTINATION
+        if backlog.is_request_pending or is_at_limit:
             return
-        if lane.waiting:
-            lane.is_request_pending = True
+        if backlog.waiting:
+            backlog.is_request_pending = True
             # Use an empty context, because the first sender's context must not apply to the others.
-            loop.call_soon(self._begin, loop, destination, lane, context=Context())
-        elif not lane.active_request_count:
+            loop.call_soon(self._start_batch, loop, destination, backlog, context=Context())
+        elif not backlog.active_request_count:
             del self._lanes[destination]
 
-    def _begin(
+    def _start_batch(
         self,
         loop: asyncio.AbstractEventLoop,
         destination: SendDestination,
-        lane: DestinationBacklog,
+        backlog: DestinationBacklog,
     ) -> None:
-        """Starts a task that sends the lane's next batch."""
-        lane.is_request_pending = False
-        batch = self._take_batch(lane)
+        """Starts a task that sends the backlog's next batch."""
+        backlog.is_request_pending = False
+        batch = self._take_batch(backlog)
         if not batch:
-            self._schedule(loop, destination, lane)
+            self._schedule_next_batch(loop, destination, backlog)
             return
-        lane.active_request_count += 1
-        task = loop.create_task(self._send(destination, batch))
+        backlog.active_request_count += 1
+        task = loop.create_task(self._send_and_resolve(destination, batch))
         self._tasks.add(task)
 
-        def done(task: asyncio.Task[None]) -> None:
+        def on_done(task: asyncio.Task[None]) -> None:
             self._tasks.discard(task)
-            lane.active_request_count -= 1
-            self._schedule(loop, destination, lane)
+            backlog.active_request_count -= 1
+            self._schedule_next_batch(loop, destination, backlog)
 
-        task.add_done_callback(done)
-        self._schedule(loop, destination, lane)
+        task.add_done_callback(on_done)
+        self._schedule_next_batch(loop, destination, backlog)
 
-    def _take_batch(self, lane: DestinationBacklog) -> list[QueuedSend]:
+    def _take_batch(self, backlog: DestinationBacklog) -> list[QueuedSend]:
         """Removes and returns the sends for the next request, in order. Canceled sends are
         skipped."""
         batch: list[QueuedSend] = []
         free_bytes = MAX_BATCH_BYTES
-        while lane.waiting and len(batch) < MAX_BATCH_MESSAGES:
-            queued = lane.waiting[0]
+        while backlog.waiting and len(batch) < MAX_BATCH_MESSAGES:
+            queued = backlog.waiting[0]
             if queued.future.done():
-                lane.waiting.popleft()
+                backlog.waiting.popleft()
                 continue
             if batch and (
                 queued.size_bytes > free_bytes
@@ -199,7 +193,7 @@ class RequestBatcher:
             ):
                 break
             free_bytes -= queued.size_bytes
-            batch.append(lane.waiting.popleft())
+            batch.append(backlog.waiting.popleft())
         return batch
 
     def _needs_own_request(self, queued: QueuedSend) -> bool:
@@ -209,9 +203,11 @@ class RequestBatcher:
         Such a broker returns 0 both for an id conflict and for a message that no subscription
         accepted, so within a batch the client could not tell the two apart.
         """
-        return self._broker_lacks_results and queued.message.message_id != ""
+        return self._broker_lacks_per_message_results and queued.message.message_id != ""
 
-    async def _send(self, destination: SendDestination, batch: list[QueuedSend]) -> None:
+    async def _send_and_resolve(
+        self, destination: SendDestination, batch: list[QueuedSend]
+    ) -> None:
         """Sends a batch, and resolves the future of each send. If the broker refuses the request
         for an unknown field, or with an error that a single message may have caused, the messages
         are sent again one by one."""
@@ -219,11 +215,12 @@ class RequestBatcher:
             if len(batch) == 1:
                 await self._send_alone(destination, batch[0])
                 return
-            outcomes = await self._request(
-                destination, batch, results=not self._broker_lacks_results
+            outcomes = await self._request_batch(
+                destination, batch, per_message_results=not self._broker_lacks_per_message_results
             )
         except UnknownField as error:
-            self._broker_lacks_results = self._broker_lacks_results or error.field == "results"
+            if error.field == "results":
+                self._broker_lacks_per_message_results = True
             await self._send_one_by_one(destination, batch)
         except _PER_MESSAGE_ERRORS:
             await self._send_one_by_one(destination, batch)
@@ -243,30 +240,35 @@ class RequestBatcher:
 
     async def _send_alone(self, destination: SendDestination, queued: QueuedSend) -> None:
         try:
-            [outcome] = await self._request(destination, [queued], results=False)
+            [outcome] = await self._request_batch(destination, [queued], per_message_results=False)
         except BaseException as error:
             _resolve(queued, error)
         else:
             _resolve(queued, outcome)
 
-    async def _request(
-        self, destination: SendDestination, batch: Sequence[QueuedSend], *, results: bool
+    async def _request_batch(
+        self,
+        destination: SendDestination,
+        batch: Sequence[QueuedSend],
+        *,
+        per_message_results: bool,
     ) -> list[Any]:
         """Sends the batch as one request, and returns each message's sequence number. With
-        `results`, the broker reports a message's own error in place of its number."""
-        kind, queue, scheduled_at_ms, ttl_ms = msgspec.structs.astuple(destination)
-        request = kind(
+        `per_message_results`, a refused message has its own error in place of its number."""
+        request_type, queue, scheduled_at_ms, ttl_ms = msgspec.structs.astuple(destination)
+        request = request_type(
             queue=queue,
             messages=[queued.message for queued in batch],
             scheduled_enqueue_time_ms=scheduled_at_ms,
             ttl_ms=ttl_ms,
-            results=results,
+            results=per_message_results,
         )
         outcomes: list[Any] = await self._send_request(request)
         return outcomes
 
 
 def _resolve(queued: QueuedSend, outcome: Any) -> None:
+    """Completes a send with its sequence number or exception, unless it was canceled."""
     if queued.future.done():
         return
     if isinstance(outcome, BaseException):
@@ -276,15 +278,15 @@ def _resolve(queued: QueuedSend, outcome: Any) -> None:
 
 
 def _new_queued_send(message: OutMessage, loop: asyncio.AbstractEventLoop) -> QueuedSend:
-    return QueuedSend(message, _size(message), loop.create_future())
+    return QueuedSend(message, _estimate_request_bytes(message), loop.create_future())
 
 
-def _size(message: OutMessage) -> int:
+def _estimate_request_bytes(message: OutMessage) -> int:
     """Estimates the size of a message in a request, where its body is base64."""
-    properties = sum(len(key) + len(value) for key, value in message.properties.items())
+    property_bytes = sum(len(key) + len(value) for key, value in message.properties.items())
     return (
         len(message.body) * 4 // 3
         + sum(map(len, get_text_fields(message)))
-        + properties
+        + property_bytes
         + _MESSAGE_OVERHEAD_BYTES
     )

@@ -1,4 +1,8 @@
-"""A client's configuration: the broker's address, the token and the timeouts."""
+"""A client's configuration: the broker's address, the token and the timeouts.
+
+`ClientConfig` validates the arguments of `connect` and `connect_async`. The sync and the async
+client both keep one, through their base class `BaseBrokerClient`.
+"""
 
 from __future__ import annotations
 
@@ -39,25 +43,24 @@ class ClientConfig:
 
     def __init__(self, endpoint: str, token: str, options: ClientOptions) -> None:
         checks.check_known_keys(options, ClientOptions, "option")
-        parsed = parse_endpoint(checks.validate_text(endpoint, "endpoint"))
-        self.base_url = without_credentials(parsed.base_url)
-        if self.base_url != parsed.base_url:
+        parsed_endpoint = parse_endpoint(checks.validate_text(endpoint, "endpoint"))
+        self.base_url = without_credentials(parsed_endpoint.base_url)
+        if self.base_url != parsed_endpoint.base_url:
             raise InvalidArgument(
                 "an HTTP endpoint must not contain credentials; pass the token separately"
             )
-        self.token = (
-            strip_quotes_and_whitespace(checks.validate_text(token or "", "token")) or parsed.token
-        )
-        self.headers = _headers(self.token)
+        explicit_token = strip_quotes_and_whitespace(checks.validate_text(token or "", "token"))
+        self.token = explicit_token or parsed_endpoint.token
+        self.headers = _build_headers(self.token)
         self.options = options
         self.unknown_fields: set[str] = set()
         """The request fields that this broker has rejected as unknown. Later requests omit them."""
         self.clock = options.get("clock") or SystemClock()
         with_defaults = _DEFAULTS | options
         self.timeouts = ClientTimeouts(
-            response_ms=_positive_ms(with_defaults["timeout"], "timeout"),
+            response_ms=_to_positive_ms(with_defaults["timeout"], "timeout"),
             retry_ms=to_ms(with_defaults["retry_for"], "retry_for"),
-            connect_ms=_positive_ms(with_defaults["connect_timeout"], "connect_timeout"),
+            connect_ms=_to_positive_ms(with_defaults["connect_timeout"], "connect_timeout"),
         )
 
     @property
@@ -70,8 +73,8 @@ class ClientConfig:
         return self.timeouts.connect_ms / 1000
 
     def build_origin(self) -> Origin:
-        """Returns the host, headers and TLS context for new connections. Without an `ssl_context`
-        option, TLS verifies against the system's certificate authorities."""
+        """Returns what a new connection needs: the host, the headers and the TLS context. Without
+        an `ssl_context` option, TLS verifies against the system's certificate authorities."""
         tls = self.options.get("ssl_context")
         if urlsplit(self.base_url).scheme != "https":
             tls = None
@@ -86,9 +89,10 @@ class ClientConfig:
 
 
 class BaseBrokerClient:
-    """The base class of the sync and the async client, which shows the broker's address."""
+    """The base class of `Client` and `AsyncClient`. It gives them `base_url` and a repr."""
 
     _target: ClientConfig
+    """The broker that this client talks to, and the client's options."""
 
     @property
     def base_url(self) -> str:
@@ -99,7 +103,7 @@ class BaseBrokerClient:
         return f"<{type(self).__name__} {self.base_url!r}>"
 
 
-def _headers(token: str) -> dict[str, str]:
+def _build_headers(token: str) -> dict[str, str]:
     headers = {
         "Content-Type": "application/json",
         "Accept-Encoding": "identity",
@@ -112,7 +116,7 @@ def _headers(token: str) -> dict[str, str]:
     return headers
 
 
-def _positive_ms(value: Duration, field: str) -> int:
+def _to_positive_ms(value: Duration, field: str) -> int:
     ms = to_ms(value, field)
     if not ms:
         raise InvalidArgument(f"{field} must be positive")

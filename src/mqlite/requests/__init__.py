@@ -1,6 +1,7 @@
-"""Defines every operation of a queue, once for all kinds of handle.
+"""Defines every operation of a queue once, for sync and async callers, with or without a broker.
 
-An operation has a request struct, which is also its JSON form for a broker, and a function with the
-public signature, docstring and argument checks. `mqlite.requests.base` turns these functions into
-methods. `mqlite.embedded` and `mqlite.client` run the requests.
+An operation has a request struct, which is also its JSON form for a broker. It also has a function
+with the public signature, docstring and argument checks. `mqlite.requests.base` turns these
+functions into methods of `MQ` and `AsyncMQ`. `mqlite.embedded` and `mqlite.client` run the
+requests.
 """

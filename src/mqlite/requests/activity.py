@@ -1,8 +1,7 @@
 """Requests for operators: workers, attempts, failure groups and statistics by task.
 
-Each `Request` subclass defines a request and its JSON form. A request function validates its
-arguments and returns a request, or yields requests and receives their results. `base` turns these
-functions into methods of the handle that `mqlite.open` or `mqlite.connect` returns.
+The functions validate their arguments and build the requests. `requests/base.py` makes them methods
+of `MQ` and `AsyncMQ`. A generator function yields each request, and is sent that request's result.
 """
 
 from __future__ import annotations
@@ -31,19 +30,18 @@ from mqlite.types.times import Duration
 
 
 class Heartbeat(Request[HeartbeatReply]):
-    """A worker's periodic report.
-
-    `samples` are the worker's task statistics since its last report, and `batch` is the serial
-    number of that set of samples. The samples with a given number are added only once, so a retry
-    is safe. Times are on the worker's clock, which read `sent_at_ms` when the report was sent.
-    """
+    """A worker's periodic report. Its times are on the worker's own clock."""
 
     worker: WorkerReport | None = None
     sent_at_ms: JsonSafeCount = 0
+    """The time on the worker's clock when it sent this report."""
     draining: bool = False
     stopped: bool = False
     batch: JsonSafeCount = 0
+    """The serial number of `samples`. Samples with the same number are added only once, so a retry
+    is safe."""
     samples: list[TaskSample] = []
+    """The worker's task statistics since its last report."""
 
 
 class ListWorkers(Request[list[WorkerInfo]]):
@@ -91,8 +89,8 @@ def list_workers() -> Request[list[WorkerInfo]]:
 
 
 def drain_worker(worker: WorkerInfo | str) -> Request[None]:
-    """Tell a worker to finish its running jobs and exit. It is notified at its next heartbeat, within
-    5 seconds. Raises NotFound."""
+    """Tell a worker to finish its running jobs and exit. It is notified at its next heartbeat,
+    within 5 seconds. Raises NotFound."""
     id_ = worker.id if isinstance(worker, WorkerInfo) else checks.validate_text(worker, "worker")
     return DrainWorker(id=id_)
 
@@ -102,7 +100,7 @@ def attempts(
 ) -> RequestGenerator[list[JobAttempt]]:
     """List the attempts of a job, or of the message `seq_number` in `queue`, oldest first. Each has
     its worker, waiting and running time, error and traceback. For a job, the list includes the
-    starts that did not count as attempts. The latest 100 such starts and the latest 100 failures
+    runs that did not count as attempts. The latest 100 such runs and the latest 100 failures
     are kept. Raises NotFound."""
     request = ListAttempts(
         id=resolve_job_id(job, "job"),

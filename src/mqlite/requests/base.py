@@ -1,11 +1,9 @@
-"""The base class of requests, and the helpers that turn a request function into a method of a
-handle.
+"""The base class of requests, and the helpers that build the methods of `MQ` and `AsyncMQ`.
 
-A *handle* is the object that `mqlite.open` or `mqlite.connect` returns. Each kind of handle has its
-own `do` method, which runs one request; the methods that are built here are the same for all.
-
-A *request function* validates its arguments and returns a `Request`. If it needs several requests,
-it is instead a generator that yields them.
+The other modules of this package have request functions, such as `send`, which validate their
+arguments and return a `Request`. One that needs several requests is a generator that yields them.
+`make_sync_method` and `make_async_method` wrap such a function in a method. That method passes each
+request to `mq.do`, which runs it on a database or sends it to a broker.
 """
 
 from __future__ import annotations
@@ -25,12 +23,12 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Fields(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The base class of requests and of the structs nested in them. An omitted field has its
-    default, which selects the basic behaviour."""
+class StrictStruct(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The base class of requests and of the structs nested in them. Decoding refuses unknown
+    fields. Encoding omits the fields that have their default values."""
 
 
-class Request(Fields, Generic[T]):
+class Request(StrictStruct, Generic[T]):
     """A request to a database or broker, whose result is a `T`. The struct also defines the
     request's JSON form."""
 
@@ -42,7 +40,7 @@ class WatchRequest(Request[T]):
 
 
 class ReadClock:
-    """Yielded instead of a request to get the time on the handle's clock, in epoch milliseconds."""
+    """A `RequestGenerator` yields this to get the time on `mq.clock`, in epoch milliseconds."""
 
 
 READ_CLOCK: Final = ReadClock()
@@ -55,7 +53,7 @@ RequestOrGenerator = Request[T] | RequestGenerator[T]
 
 
 class RequestRunner(Protocol):
-    """The part of a sync handle that runs requests."""
+    """The part of `MQ` that runs requests."""
 
     @property
     def clock(self) -> Clock: ...
@@ -64,7 +62,7 @@ class RequestRunner(Protocol):
 
 
 class AsyncRequestRunner(Protocol):
-    """The part of an async handle that runs requests."""
+    """The part of `AsyncMQ` that runs requests."""
 
     @property
     def clock(self) -> Clock: ...
@@ -72,8 +70,8 @@ class AsyncRequestRunner(Protocol):
     def do(self, request: Request[T], /) -> Awaitable[T]: ...
 
 
-class _Hooked:
-    """Wraps a handle, so that its requests pass through the installed tracing hooks."""
+class _TracedRunner:
+    """Wraps a runner, so that its requests pass through the installed tracing hooks."""
 
     def __init__(self, mq: RequestRunner) -> None:
         self.clock = mq.clock
@@ -86,8 +84,8 @@ class _Hooked:
         return result
 
 
-class _AsyncHooked:
-    """`_Hooked` for an async handle."""
+class _AsyncTracedRunner:
+    """The async version of `_TracedRunner`."""
 
     def __init__(self, mq: AsyncRequestRunner) -> None:
         self.clock = mq.clock
@@ -103,7 +101,7 @@ class _AsyncHooked:
 def make_sync_method(
     function: Callable[P, RequestOrGenerator[T]],
 ) -> Callable[Concatenate[RequestRunner, P], T]:
-    """Turns a request function into a method of sync handles."""
+    """Turns a request function into a method of `MQ`."""
     if inspect.isgeneratorfunction(function):
 
         def method(mq: RequestRunner, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -113,6 +111,7 @@ def make_sync_method(
 
         def method(mq: RequestRunner, /, *args: P.args, **kwargs: P.kwargs) -> T:
             request: Any = function(*args, **kwargs)
+            # A fast path: a single request needs `run_requests` only for tracing.
             result: T = run_requests(mq, request) if hooks.installed_hooks else mq.do(request)
             return result
 
@@ -122,7 +121,7 @@ def make_sync_method(
 def make_async_method(
     function: Callable[P, RequestOrGenerator[T]],
 ) -> Callable[Concatenate[AsyncRequestRunner, P], Awaitable[T]]:
-    """Turns a request function into a method of async handles."""
+    """Turns a request function into a method of `AsyncMQ`."""
 
     async def method(mq: AsyncRequestRunner, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return await run_requests_async(mq, function(*args, **kwargs))
@@ -130,42 +129,44 @@ def make_async_method(
     return copy_function_metadata(method, function)
 
 
-def run_requests(mq: RequestRunner, requests: RequestOrGenerator[T]) -> T:
+def run_requests(mq: RequestRunner, request_or_generator: RequestOrGenerator[T]) -> T:
     """Runs a request, or all requests of a generator, and returns the final result. A request's
     exception is raised inside the generator, which may handle it."""
     if hooks.installed_hooks:
-        mq = _Hooked(mq)
-    if isinstance(requests, Request):
-        return mq.do(requests)
+        mq = _TracedRunner(mq)
+    if isinstance(request_or_generator, Request):
+        return mq.do(request_or_generator)
     try:
-        step = next(requests)
+        step = next(request_or_generator)
         while True:
             try:
                 value = mq.clock.now() if isinstance(step, ReadClock) else mq.do(step)
             except Exception as error:
-                step = requests.throw(error)
+                step = request_or_generator.throw(error)
             else:
-                step = requests.send(value)
+                step = request_or_generator.send(value)
     except StopIteration as stop:
         result: T = stop.value
         return result
 
 
-async def run_requests_async(mq: AsyncRequestRunner, requests: RequestOrGenerator[T]) -> T:
+async def run_requests_async(
+    mq: AsyncRequestRunner, request_or_generator: RequestOrGenerator[T]
+) -> T:
     """The async version of `run_requests`."""
     if hooks.installed_hooks:
-        mq = _AsyncHooked(mq)
-    if isinstance(requests, Request):
-        return await mq.do(requests)
+        mq = _AsyncTracedRunner(mq)
+    if isinstance(request_or_generator, Request):
+        return await mq.do(request_or_generator)
     try:
-        step = next(requests)
+        step = next(request_or_generator)
         while True:
             try:
                 value = mq.clock.now() if isinstance(step, ReadClock) else await mq.do(step)
             except Exception as error:
-                step = requests.throw(error)
+                step = request_or_generator.throw(error)
             else:
-                step = requests.send(value)
+                step = request_or_generator.send(value)
     except StopIteration as stop:
         result: T = stop.value
         return result
@@ -178,9 +179,10 @@ def copy_function_metadata(
     method: M, function: Callable[..., Any], skipped_parameters: int = 0
 ) -> M:
     """Copies the name, docstring and signature of a request function to its method, for `help` and
-    `inspect`. The first `skipped_parameters` parameters are left out, because the method supplies them
-    itself."""
-    method.__signature__ = _signature(function, skipped_parameters)  # type: ignore[attr-defined]
+    `inspect`. The first `skipped_parameters` parameters are left out, because the method supplies
+    them itself."""
+    signature = _method_signature(function, skipped_parameters)
+    method.__signature__ = signature  # type: ignore[attr-defined]
     method.__module__ = function.__module__
     method.__name__ = function.__name__
     method.__qualname__ = function.__qualname__
@@ -189,18 +191,19 @@ def copy_function_metadata(
 
 
 @cache
-def _signature(function: Callable[..., Any], given: int) -> inspect.Signature:
+def _method_signature(function: Callable[..., Any], skipped_parameters: int) -> inspect.Signature:
     signature = inspect.signature(function, eval_str=False)
-    self = inspect.Parameter("self", inspect.Parameter.POSITIONAL_OR_KEYWORD)
-    parameters = [self, *list(signature.parameters.values())[given:]]
+    self_parameter = inspect.Parameter("self", inspect.Parameter.POSITIONAL_OR_KEYWORD)
+    parameters = [self_parameter, *list(signature.parameters.values())[skipped_parameters:]]
     return signature.replace(
         parameters=parameters, return_annotation=_result_type(signature.return_annotation)
     )
 
 
 def _result_type(annotation: Any) -> Any:
-    """Returns the `T` of an annotation `Request[T]` or `RequestGenerator[T]`, and any other annotation
-    unchanged. The annotations are unevaluated strings, so `T` is cut out of the string."""
+    """Returns the `T` of an annotation `Request[T]` or `RequestGenerator[T]`, and any other
+    annotation unchanged. The annotations are unevaluated strings, so `T` is cut out of the
+    string."""
     text = str(annotation)
-    kind, bracket, rest = text.partition("[")
-    return rest[:-1] if bracket and kind in ("Request", "RequestGenerator") else annotation
+    generic_name, bracket, rest = text.partition("[")
+    return rest[:-1] if bracket and generic_name in ("Request", "RequestGenerator") else annotation

@@ -1,8 +1,8 @@
 """Validates the arguments of the Python API, and converts them to the values that requests take.
 
-Most functions are named after the kind of argument that they check. They return the valid value, or
-raise InvalidArgument with a message that names the argument (`field`). The HTTP API clamps some
-out-of-range values, for compatibility with existing clients; these checks refuse them instead.
+Most functions return the valid value, or raise InvalidArgument with a message that names the
+argument (`field`). The HTTP API clamps some out-of-range values, for compatibility with existing
+clients; these checks refuse them instead.
 """
 
 from __future__ import annotations
@@ -50,16 +50,18 @@ T = TypeVar("T")
 M = TypeVar("M", bound=OutMessage)
 
 _VALID_TOKEN: Final = re.compile(r"[!-~]+")
-_PAIR: Final = tuple | list
+_PAIR_TYPES: Final = tuple | list
 _JSON_HINT_FOR_BATCH: Final = "mqlite.message(json=...)"
 """What an error suggests for sending JSON in a batch, where there is no `json=` argument."""
 
 
-def check_known_keys(given: Mapping[str, object], known: type, what: str) -> None:
-    """Raises InvalidArgument if `given` has a key that the TypedDict `known` does not declare."""
-    if unknown := given.keys() - known.__annotations__.keys():
+def check_known_keys(mapping: Mapping[str, object], typed_dict: type, key_noun: str) -> None:
+    """Raises InvalidArgument if `mapping` has a key that `typed_dict` does not declare. `key_noun`
+    is what the error calls a key, such as "option"."""
+    if unknown_keys := mapping.keys() - typed_dict.__annotations__.keys():
         raise InvalidArgument(
-            f"unknown {what} {min(unknown)!r}; expected one of {', '.join(known.__annotations__)}"
+            f"unknown {key_noun} {min(unknown_keys)!r};"
+            f" expected one of {', '.join(typed_dict.__annotations__)}"
         )
 
 
@@ -73,13 +75,14 @@ def build_out_message(body: Body, fields: SendFields) -> OutMessage:
         body = to_json(fields.pop("json"))
         fields.setdefault("content_type", "application/json")
     try:
-        message = OutMessage(body=_body_bytes(body), **fields)  # type: ignore[arg-type, misc]  # properties=None, json
+        # The type checker cannot see that `json` was removed, or that a None is replaced below.
+        message = OutMessage(body=_body_bytes(body), **fields)  # type: ignore[arg-type, misc]
     except TypeError:
         check_known_keys(fields, SendFields, "field")
         raise
     if message.properties is None:
         message.properties = {}
-    return _validate_fields(message)
+    return _validate_message_in_place(message)
 
 
 def build_out_messages(messages: Iterable[OutMessage | Body]) -> list[OutMessage]:
@@ -96,7 +99,7 @@ def build_out_messages(messages: Iterable[OutMessage | Body]) -> list[OutMessage
 def validated_copy(message: M) -> M:
     """Returns a validated copy of the message, so that the request is not affected if the
     application changes the message later."""
-    return _validate_fields(
+    return _validate_message_in_place(
         msgspec.structs.replace(message, body=_body_bytes(message.body, _JSON_HINT_FOR_BATCH))
     )
 
@@ -107,7 +110,7 @@ def validate_leases(items: Iterable[Lease | Leased]) -> list[Lease]:
     checked_leases: list[Lease] = []
     for item in validate_collection(items, "leases"):
         pair = getattr(item, "lease", item)
-        if not isinstance(pair, _PAIR) or len(pair) != 2:
+        if not isinstance(pair, _PAIR_TYPES) or len(pair) != 2:
             raise InvalidArgument(
                 f"leases[{len(checked_leases)}] must be a message or (seq_number, lock_token), got"
                 f" {type(pair).__name__}"
@@ -119,8 +122,8 @@ def validate_leases(items: Iterable[Lease | Leased]) -> list[Lease]:
 def validate_collection(
     values: Iterable[T], field: str, max_items: int = MAX_LIST_ITEMS
 ) -> list[T]:
-    """Returns the values as a list. Raises MessageTooLarge for more than `max_items`, without reading
-    the rest."""
+    """Returns the values as a list. Raises MessageTooLarge for more than `max_items`, without
+    reading the rest."""
     if isinstance(values, str | bytes) or not isinstance(values, Iterable):
         raise InvalidArgument(f"{field} must be a collection, got {type(values).__name__}")
     items = [*islice(values, max_items + 1)]
@@ -129,11 +132,11 @@ def validate_collection(
     return items
 
 
-def validate_lease(number: int, lock_token: str) -> Lease:
-    has_usual_types = type(number) is int and type(lock_token) is str and lock_token.isascii()
-    if has_usual_types and 0 <= number <= MAX_INT64:  # a fast path for large batches
-        return number, lock_token
-    return validate_seq_number(number), validate_text(lock_token, "lock_token")
+def validate_lease(seq_number: int, lock_token: str) -> Lease:
+    has_usual_types = type(seq_number) is int and type(lock_token) is str and lock_token.isascii()
+    if has_usual_types and 0 <= seq_number <= MAX_INT64:  # a fast path for large batches
+        return seq_number, lock_token
+    return validate_seq_number(seq_number), validate_text(lock_token, "lock_token")
 
 
 def validate_seq_number(value: int, field: str = "seq_number") -> int:
@@ -236,7 +239,7 @@ def validate_text(value: str, field: str) -> str:
             raise InvalidArgument(f"{field} must be text, got {type(value).__name__}")
         value = str.__str__(value)
     if not value.isascii():
-        _encoded(value, field)  # raises for a lone surrogate
+        _encode_utf8(value, field)  # raises for a lone surrogate
     return value
 
 
@@ -251,7 +254,7 @@ def validate_bearer_token(value: str, field: str) -> str:
     return token
 
 
-def _encoded(value: str, field: str) -> bytes:
+def _encode_utf8(value: str, field: str) -> bytes:
     try:
         return value.encode()
     except UnicodeEncodeError:
@@ -259,39 +262,46 @@ def _encoded(value: str, field: str) -> bytes:
 
 
 def encode_result(
-    value: Any, what: str = "result", max_bytes: int = DEFAULT_MAX_RESULT_BYTES
+    value: Any, field: str = "result", max_bytes: int = DEFAULT_MAX_RESULT_BYTES
 ) -> msgspec.Raw | None:
     """Encodes a job's result as JSON, and checks that it can be decoded again and is not nested too
     deeply. Raises InvalidArgument, MessageTooLarge."""
     if value is None:
         return None
-    encoded = to_json(value, what)
-    check_result_size(len(encoded), max_bytes, what)
+    encoded = to_json(value, field)
+    check_result_size(len(encoded), max_bytes, field)
     try:
-        values_at_depth = [msgspec.json.decode(encoded)]
+        decoded = msgspec.json.decode(encoded)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
-        raise InvalidArgument(f"{what} cannot be read back: {error}") from None
-    # Each level of nesting takes two brackets, so JSON this short cannot be nested too deeply.
-    if len(encoded) < 2 * MAX_RESULT_DEPTH:
-        return msgspec.Raw(encoded)
+        raise InvalidArgument(f"{field} cannot be read back: {error}") from None
+    # Each level of nesting takes two brackets, so shorter JSON cannot be nested too deeply.
+    if len(encoded) >= 2 * MAX_RESULT_DEPTH:
+        _check_nesting_depth(decoded, field)
+    return msgspec.Raw(encoded)
+
+
+def _check_nesting_depth(decoded_json: Any, field: str) -> None:
     # Descend one level of nesting at a time, until no values are left.
+    values_at_depth = [decoded_json]
     for _ in range(MAX_RESULT_DEPTH):
         containers = [each for each in values_at_depth if isinstance(each, dict | list)]
         values_at_depth = [
-            v for each in containers for v in (each.values() if isinstance(each, dict) else each)
+            child
+            for container in containers
+            for child in (container.values() if isinstance(container, dict) else container)
         ]
         if not values_at_depth:
-            return msgspec.Raw(encoded)
-    raise InvalidArgument(f"{what} must be nested less than {MAX_RESULT_DEPTH} deep")
+            return
+    raise InvalidArgument(f"{field} must be nested less than {MAX_RESULT_DEPTH} deep")
 
 
-def check_result_size(size: int, max_bytes: int, what: str = "result") -> None:
+def check_result_size(size: int, max_bytes: int, field: str = "result") -> None:
     """Raises MessageTooLarge if `size` is over `max_bytes`."""
     if size > max_bytes:
-        adjustable = what == "result" and size <= MAX_CONFIGURABLE_RESULT_BYTES
+        can_raise_limit = field == "result" and size <= MAX_CONFIGURABLE_RESULT_BYTES
         raise MessageTooLarge(
-            f"{what} is {size} bytes of JSON, the limit is {max_bytes} bytes; store it elsewhere and return"
-            f" its location{', or raise max_result_bytes' if adjustable else ''}"
+            f"{field} is {size} bytes of JSON, the limit is {max_bytes} bytes; store it elsewhere"
+            f" and return its location{', or raise max_result_bytes' if can_raise_limit else ''}"
         )
 
 
@@ -325,7 +335,7 @@ def _body_bytes(body: Body, json_hint: str = "json=") -> bytes:
     if type(body) is bytes:
         return body
     if isinstance(body, str):
-        return _encoded(body, "body")
+        return _encode_utf8(body, "body")
     if isinstance(body, bytes | bytearray | memoryview):
         return bytes(body)
     raise InvalidArgument(
@@ -333,7 +343,7 @@ def _body_bytes(body: Body, json_hint: str = "json=") -> bytes:
     )
 
 
-def _validate_fields(message: M) -> M:
+def _validate_message_in_place(message: M) -> M:
     for field in MESSAGE_TEXT_FIELDS:
         value = getattr(message, field)
         if type(value) is not str or not value.isascii():
@@ -343,10 +353,10 @@ def _validate_fields(message: M) -> M:
     return message
 
 
-def validate_properties(given: dict[str, str]) -> dict[str, str]:
-    if not isinstance(given, dict):
-        raise InvalidArgument(f"properties must be a dict, got {type(given).__name__}")
+def validate_properties(properties: dict[str, str]) -> dict[str, str]:
+    if not isinstance(properties, dict):
+        raise InvalidArgument(f"properties must be a dict, got {type(properties).__name__}")
     return {
         validate_text(key, "a key of properties"): validate_text(value, "a value of properties")
-        for key, value in given.items()
+        for key, value in properties.items()
     }

@@ -1,7 +1,7 @@
 """Requests that redrive or purge dead letters.
 
-Each struct is a request and its JSON form. Each function validates its arguments and returns a
-request. `base` turns the functions into methods of the queue's handle.
+The functions validate their arguments and build the requests. `requests/base.py` makes them methods
+of `MQ` and `AsyncMQ`.
 """
 
 from __future__ import annotations

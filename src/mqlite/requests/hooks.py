@@ -1,8 +1,7 @@
-"""Tracing hooks around requests and handler calls.
+"""Lets a tracing integration, such as OpenTelemetry, wrap every request and handler call.
 
-An installed hook applies to the whole process. If none is installed, the only cost for a request is
-a check of `installed_hooks`, and a handler call costs nothing extra. This module treats requests as
-opaque values; `base` defines them.
+A hook applies to the whole process. If none is installed, the only cost for a request is a check of
+`installed_hooks`, and a handler call costs nothing extra.
 """
 
 from __future__ import annotations
@@ -16,8 +15,8 @@ if TYPE_CHECKING:
 
 
 class RequestCall:
-    """A request in progress. A hook may replace `request` before it runs. Afterwards, `result` or
-    `error` is set."""
+    """The record of one request, which the hooks see. A hook may replace `request` before it runs.
+    Afterwards, `result` or `error` is set."""
 
     result: Any = None
     error: BaseException | None = None
@@ -27,9 +26,10 @@ class RequestCall:
 
 
 class HandlerCall:
-    """A call of a handler. Afterwards, `outcomes` has the outcome or exception for each message."""
+    """The record of one call of a message handler, which the hooks see."""
 
     outcomes: Sequence[BaseException] = ()
+    """Set when the handler has ended: the outcome or exception for each message."""
 
     def __init__(self, queue: str, messages: Sequence[MessageData]) -> None:
         self.queue = queue
@@ -60,9 +60,9 @@ def install(hook: Hook) -> None:
     installed_hooks += (hook,)
 
 
-def uninstall(kind: type[Hook]) -> None:
+def uninstall(hook_class: type[Hook]) -> None:
     global installed_hooks
-    installed_hooks = tuple(hook for hook in installed_hooks if type(hook) is not kind)
+    installed_hooks = tuple(hook for hook in installed_hooks if type(hook) is not hook_class)
 
 
 @contextmanager
@@ -70,9 +70,8 @@ def _log_exceptions() -> Generator[None]:
     try:
         yield
     except Exception:
-        from mqlite.runtime.safe_logging import (
-            get_logger,  # imported late, because it would slow down a script that only sends
-        )
+        # Imported late, because it would slow down a script that only sends.
+        from mqlite.runtime.safe_logging import get_logger
 
         get_logger("mqlite").exception("tracing failed; the operation continues")
 
@@ -82,9 +81,9 @@ def _enter_all(hook_contexts: Iterable[AbstractContextManager[None]]) -> ExitSta
     entering or exiting one is only logged."""
     with ExitStack() as stack:
         for hook_context in hook_contexts:
-            # This is entered before the hook's context, so it logs an exception from exiting that.
+            # Entered first, so that it catches errors from the hook's `__exit__`.
             stack.enter_context(_log_exceptions())
-            with _log_exceptions():  # logs an exception from entering it
+            with _log_exceptions():  # catches errors from the hook's `__enter__`
                 stack.enter_context(hook_context)
         return stack.pop_all()
 
@@ -97,8 +96,8 @@ def enter_handler_hooks(
     call = HandlerCall(queue, messages)
     hook_contexts = _enter_all(hook.around_handler(call) for hook in installed_hooks)
 
-    def on_handler_end(decided: Sequence[BaseException]) -> None:
-        call.outcomes = decided
+    def on_handler_end(outcomes: Sequence[BaseException]) -> None:
+        call.outcomes = outcomes
         hook_contexts.close()
 
     return on_handler_end

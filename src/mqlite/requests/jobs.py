@@ -1,9 +1,8 @@
-"""Requests that enqueue, query, cancel and retry jobs, and helpers that build jobs, chains and
-limits.
+"""Requests that enqueue, query, cancel and retry jobs, and helpers that build jobs and chains.
 
-A *job* is a message that also has a state and a result; an `OutJob` is one that has not been
-enqueued yet. A function that returns a `Request`, or yields requests and receives their results,
-becomes a method of the handle that `mqlite.open` or `mqlite.connect` returns (see `base`).
+A job is a message that also has a state and a result. A job can be enqueued `after` other jobs:
+they are its predecessors, and it is their dependent. `requests/base.py` makes the functions that
+return or yield requests into methods of `MQ` and `AsyncMQ`.
 """
 
 from __future__ import annotations
@@ -62,10 +61,12 @@ class JobFields(JobOptions, SendFields, total=False):
     """`JobOptions`, and `json` in place of a body."""
 
 
-_OPTIONS: Final = frozenset(JobFields.__annotations__.keys() - SendFields.__annotations__.keys())
+_JOB_OPTION_NAMES: Final = frozenset(
+    JobFields.__annotations__.keys() - SendFields.__annotations__.keys()
+)
 """The keyword arguments that are options of the job, as opposed to fields of its message."""
-_NO_MESSAGE: Final = OutMessage()
-"""A placeholder until `job` has separated the message's fields from the job's options."""
+_PLACEHOLDER_MESSAGE: Final = OutMessage()
+"""A new job's message until `job` has separated the message's fields from the job's options."""
 
 
 class Enqueue(Request[list[Job]]):
@@ -137,15 +138,16 @@ def enqueue(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> Reques
     - `unique`: if an unfinished job in the queue has this key, it is returned as a `duplicate` and
       nothing is enqueued. A job with `after` is a duplicate only of one with the same predecessors.
     - `debounce`, with `unique`: the job is due after this delay. If a job with the key has not
-      started, that job takes the new time, body and properties instead. One that has started gets
-      no further attempt.
+      started, that job takes the new time, body and properties instead. If it has started, the new
+      job is enqueued; the earlier one may finish its current attempt, but is not retried.
     - `max_debounce`: later calls delay the job until at most this long after the first.
     - `limit`: created by `mqlite.limit`.
     - `after`: jobs that must complete first. If one fails or is canceled, this job is canceled.
     - `if_failed`, with `after`: the job waits until those jobs have ended, and runs only if one
       failed.
     - `expire_running`: False lets an attempt finish if it started before the `ttl` ended.
-    - `keep_arguments`: False keeps the body out of `Job.arguments`, so it is deleted with the message.
+    - `keep_arguments`: False keeps the body out of `Job.arguments`, so it is deleted with the
+      message.
 
     Raises NotFound, GroupRequired, MessageTooLarge.
     """
@@ -162,7 +164,7 @@ def enqueue_batch(jobs: Iterable[OutJob | list[OutJob]]) -> Request[list[Job]]:
         flat_jobs = [
             member for each in flat_jobs for member in (each if isinstance(each, list) else [each])
         ]
-    return Enqueue(jobs=_out_jobs(flat_jobs, "jobs"))
+    return Enqueue(jobs=_validated_job_copies(flat_jobs, "jobs"))
 
 
 def job(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> OutJob:
@@ -170,22 +172,23 @@ def job(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> OutJob:
     assigned now, so enqueueing it twice creates one job."""
     if fields:
         checks.check_known_keys(fields, JobFields, "field")
-    new_job = OutJob(queue=checks.validate_text(queue, "queue"), message=_NO_MESSAGE)
-    if not _OPTIONS.isdisjoint(fields):
-        _take_options(new_job, fields)
+    new_job = OutJob(queue=checks.validate_text(queue, "queue"), message=_PLACEHOLDER_MESSAGE)
+    if not _JOB_OPTION_NAMES.isdisjoint(fields):
+        _move_options_to_job(new_job, fields)
     new_job.id = new_job.id or new_uuid(time_ns() // 1_000_000)
     new_job.message = checks.build_out_message(body, fields)
     return new_job
 
 
-def _take_options(new_job: OutJob, fields: JobFields) -> None:
+def _move_options_to_job(new_job: OutJob, fields: JobFields) -> None:
     """Validates the job options in `fields`, and moves them to the job. The message's fields
     remain."""
-    when = checks.validate_at_or_delay(fields.pop("at", None), fields.pop("delay", None))
-    if isinstance(when, datetime):
-        new_job.scheduled_at_ms = to_epoch_ms(when, "at", 0)  # a datetime needs no `now`
-    elif when is not None:
-        new_job.delay_ms = to_ms(when, "at")
+    time_or_delay = checks.validate_at_or_delay(fields.pop("at", None), fields.pop("delay", None))
+    if isinstance(time_or_delay, datetime):
+        # `now` is only for delays.
+        new_job.scheduled_at_ms = to_epoch_ms(time_or_delay, "at", now=0)
+    elif time_or_delay is not None:
+        new_job.delay_ms = to_ms(time_or_delay, "at")
     after, limit = fields.pop("after", ()), fields.pop("limit", None)
     if limit is not None and not isinstance(limit, Limit):
         raise InvalidArgument(f"limit must be made by mqlite.limit, got {type(limit).__name__}")
@@ -235,17 +238,19 @@ def chain(*steps: OutJob | Iterable[OutJob], on_failure: OutJob | None = None) -
     """
     chained: list[OutJob] = _Chain()
     previous_step_ids: list[str] = []
-    dependencies = 0
+    dependency_count = 0
     for step in steps:
-        if group := _out_jobs(
-            [step] if isinstance(step, OutJob) or callable(step) else step, "steps"
-        ):
+        # A callable is probably a task, given by mistake instead of `task.job()`. Treat it as one
+        # job, so that the error says how to make a job.
+        step_jobs = [step] if isinstance(step, OutJob) or callable(step) else step
+        group = _validated_job_copies(step_jobs, "steps")
+        if group:
             # Every job of this step depends on every job in `previous_step_ids`.
-            dependencies += len(previous_step_ids) * len(group)
-            if dependencies > MAX_LIST_ITEMS:
+            dependency_count += len(previous_step_ids) * len(group)
+            if dependency_count > MAX_LIST_ITEMS:
                 raise MessageTooLarge(
-                    f"the chain has more than {MAX_LIST_ITEMS} dependencies; put a single job between"
-                    " two large groups"
+                    f"the chain has more than {MAX_LIST_ITEMS} dependencies; put a single job"
+                    " between two large groups"
                 )
             chained += [
                 msgspec.structs.replace(each, after=previous_step_ids + each.after)
@@ -255,9 +260,9 @@ def chain(*steps: OutJob | Iterable[OutJob], on_failure: OutJob | None = None) -
             # so the next step must not depend on it.
             previous_step_ids = [each.id for each in group if not each.if_failed]
     if on_failure is not None and chained:
-        [handler] = _out_jobs([on_failure], "on_failure")
+        [failure_job] = _validated_job_copies([on_failure], "on_failure")
         all_ids = [each.id for each in chained]
-        chained.append(msgspec.structs.replace(handler, after=all_ids, if_failed=True))
+        chained.append(msgspec.structs.replace(failure_job, after=all_ids, if_failed=True))
     return chained
 
 
@@ -265,10 +270,11 @@ def limit(key: str, *, concurrency: int = 0, rate: int = 0, per: Duration = "1m"
     """Build a limit for `enqueue`. It applies to all jobs with this key, in all queues and
     processes: at most `concurrency` run at a time, and at most `rate` during any period `per`.
     Every attempt counts. Raises InvalidArgument."""
+    min_concurrency = 0 if rate else 1  # At least one of the two limits must be set.
     return Limit(
         checks.validate_text(key, "key"),
         checks.validate_integer(
-            concurrency, "concurrency", 0 if rate else 1, MAX_CONCURRENCY_OR_RATE
+            concurrency, "concurrency", min_concurrency, MAX_CONCURRENCY_OR_RATE
         ),
         checks.validate_integer(rate, "rate", 0, MAX_CONCURRENCY_OR_RATE),
         checks.to_positive_ms(per, "per") if rate else 0,
@@ -310,7 +316,8 @@ def wait_job(
         return decode(msgspec.json.encode(current_job.result))
     except (msgspec.DecodeError, ValueError) as error:
         raise InvalidArgument(
-            f"the result of job {current_job.id} does not match the expected type: {describe_mismatch(error)}"
+            f"the result of job {current_job.id} does not match the expected type:"
+            f" {describe_mismatch(error)}"
         ) from None
 
 
@@ -370,7 +377,10 @@ def cancel_job(job: JobRef, reason: str = "") -> Request[Job]:
 def retry_job(job: JobRef) -> Request[Job]:
     """Retry a failed job with a fresh set of attempts, and restore the dependents that its failure
     canceled. Returns the job, whose `restored` and `still_canceled` list the ids of those
-    dependents. It also accepts a dependent that an earlier `redrive` left canceled.
+    dependents.
+
+    `redrive` also retries a failed job, but leaves its dependents canceled. To restore such a
+    dependent, pass it to `retry_job`.
 
     Raises InvalidArgument for any other job. Raises NotFound if the job does not exist, or if its
     message or queue was deleted.
@@ -405,7 +415,7 @@ def resolve_job_id(job: JobRef, field: str) -> str:
     return checks.validate_text(job if isinstance(job, str) else job.id, field)
 
 
-def _out_jobs(jobs: Iterable[Any], field: str) -> list[OutJob]:
+def _validated_job_copies(jobs: Iterable[Any], field: str) -> list[OutJob]:
     """Returns validated copies of the jobs. Each must have an id, which makes the request safe to
     retry."""
     job_list = checks.validate_collection(jobs, field)

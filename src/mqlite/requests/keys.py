@@ -1,9 +1,8 @@
 """Requests that create, list and revoke the access keys with which clients authenticate.
 
-Each `Request` subclass defines a request and its JSON form. A request function validates its
-arguments and returns a request, or yields requests and receives their results. `base` turns these
-functions into methods of the handle that `mqlite.open` or `mqlite.connect` returns.
-A function that yields `READ_CLOCK` receives the time on the handle's clock.
+The functions validate their arguments and build the requests. `requests/base.py` makes them methods
+of `MQ` and `AsyncMQ`. A generator function yields each request, and is sent that request's result.
+If it yields `READ_CLOCK` instead, it is sent the current time in epoch milliseconds.
 """
 
 from __future__ import annotations

@@ -40,6 +40,6 @@ def repair() -> Request[None]:
 
 
 def maintain() -> Request[None]:
-    """Run every maintenance pass once, in the documented order. With an injected clock, maintenance
-    runs only when this is called."""
+    """Run each kind of background maintenance once. With an injected clock, maintenance runs only
+    when this is called."""
     return Maintain()

@@ -1,9 +1,8 @@
 """Requests that publish messages to topics, and that query or cancel a published message by its id.
 A *delivery* is the copy of a published message in one subscription.
 
-Each `Request` subclass defines a request and its JSON form. A request function validates its
-arguments and returns a request, or yields requests and receives their results. `base` turns these
-functions into methods of the handle that `mqlite.open` or `mqlite.connect` returns.
+The functions validate their arguments and build the requests. `requests/base.py` makes them methods
+of `MQ` and `AsyncMQ`. A generator function yields each request, and is sent that request's result.
 """
 
 from __future__ import annotations
@@ -89,13 +88,13 @@ def publish_batch(
 ) -> Request[list[Published]]:
     """Publish bodies or `publication` objects in one transaction. Raises what `publish` raises."""
     publications = [
-        _copied(each) if isinstance(each, Publication) else publication(each)
+        _validated_publication_copy(each) if isinstance(each, Publication) else publication(each)
         for each in checks.validate_collection(messages, "messages", MAX_SEND_MESSAGES)
     ]
     return Publish(topic=topic, messages=publications, wait=checks.validate_bool(wait, "wait"))
 
 
-def _copied(message: Publication) -> Publication:
+def _validated_publication_copy(message: Publication) -> Publication:
     copy = checks.validated_copy(message)
     copy.idempotency_key = checks.validate_text(message.idempotency_key, "idempotency_key")
     return copy
@@ -121,11 +120,12 @@ def publication(
     new_publication = Publication(
         **message_fields, idempotency_key=checks.validate_text(idempotency_key, "idempotency_key")
     )
-    at = checks.validate_at_or_delay(at, delay)
-    if isinstance(at, datetime):
-        new_publication.scheduled_at_ms = to_epoch_ms(at, "at", 0)  # a datetime needs no `now`
-    elif at is not None:
-        new_publication.delay_ms = to_ms(at, "at")
+    time_or_delay = checks.validate_at_or_delay(at, delay)
+    if isinstance(time_or_delay, datetime):
+        # `now` is only for delays.
+        new_publication.scheduled_at_ms = to_epoch_ms(time_or_delay, "at", now=0)
+    elif time_or_delay is not None:
+        new_publication.delay_ms = to_ms(time_or_delay, "at")
     return new_publication
 
 

@@ -3,9 +3,8 @@
 To *claim* a message is to receive it. In peek-lock mode, that locks it for a limited time, the
 *lease*.
 
-Each `Request` subclass defines a request and its JSON form. A request function validates its
-arguments and returns a request, or yields requests and receives their results. `base` turns these
-functions into methods of the handle that `mqlite.open` or `mqlite.connect` returns.
+The functions validate their arguments and build the requests. `requests/base.py` makes them methods
+of `MQ` and `AsyncMQ`. A generator function yields each request, and is sent that request's result.
 """
 
 from __future__ import annotations
@@ -22,72 +21,65 @@ from mqlite.types.messages import Failure, PeekedMessages, Received, ReceiveMode
 from mqlite.types.queues import QueueStats
 from mqlite.types.times import Duration
 
+# The values of `Receive.receive_mode`.
+PEEK_LOCK = 0
 RECEIVE_AND_DELETE = 1
-"""The value of `Receive.receive_mode` that deletes messages as they are received."""
 
 
 class Receive(Request[Received]):
-    """Claims messages.
-
-    - `receive_mode`: 1 is receive-and-delete, and any other number is peek-lock.
-    - `report_due`: each message includes `visible_at_ms`, from which workers measure how long it
-      waited.
-    - `worker`: true if the client will renew the leases for as long as it works on the messages.
-    - `max_last_deliveries`: the batch may contain at most this many messages that are on their
-      last allowed delivery.
-    - `served_queues`: all queues that the worker receives from.
-    - `strict_order`: the worker tries the `served_queues` in their order. Both fields help to
-      decide which queue's job runs next when jobs in several queues share a concurrency limit.
-    """
+    """Claims messages. The field names are part of the HTTP API."""
 
     queue: str = ""
     max_messages: Int64 = 0
     wait_time_ms: Int64 = 0
     receive_mode: Int64 = 0
+    """`RECEIVE_AND_DELETE`; any other number means `PEEK_LOCK`."""
     receive_attempt_id: str = ""
+    """Identifies this receive, so that the client can retry or undo it."""
     report_due: bool = False
+    """Whether each message includes `visible_at_ms`, the time at which it became due. Workers use
+    that to measure how long it waited."""
     worker: bool = False
+    """Whether the client will renew the leases for as long as it works on the messages."""
     max_last_deliveries: Int64 | None = None
+    """The batch may contain at most this many messages that are on their last allowed delivery."""
     served_queues: list[str] = []
+    """All queues that the worker receives from. When jobs in several queues share a concurrency
+    limit, the engine uses this and `strict_order` to decide which job runs next."""
     strict_order: bool = False
+    """Whether the worker always tries the `served_queues` in their order."""
 
 
 class Readiness(msgspec.Struct, omit_defaults=True):
-    """The result of `WaitForMessages`.
-
-    `ready` maps each queue that has a claimable message to an opaque value that identifies its next
-    delivery. `missing` lists the queues that do not exist, and `single_attempt` those that never
-    deliver a message twice.
-    """
+    """The result of `WaitForMessages`."""
 
     ready: dict[str, str] = {}
+    """Maps each queue that has a claimable message to an opaque marker of its next delivery."""
     missing: list[str] = []
+    """The queues that do not exist."""
     single_attempt: list[str] = []
+    """The queues that never deliver a message twice."""
 
 
 class WaitForMessages(WatchRequest[Readiness]):
-    """Waits until the `Readiness` differs from the one that the client received last.
-
-    The client passes that result's `ready` as `known`, and its `missing` as `missing`. The request
-    returns when a queue's next delivery is not the one in `known`, or when a queue that is not in
-    `missing` turns out not to exist.
-    """
+    """Waits until the `Readiness` differs from the one that the client received last."""
 
     queues: list[str] = []
     known: dict[str, str] = {}
+    """The last `Readiness.ready`. The wait ends when a queue has a different next delivery."""
     missing: list[str] = []
+    """The last `Readiness.missing`. The wait ends when another queue turns out not to exist."""
 
 
 class CancelReceive(Request[None]):
-    """Undoes a receive whose response the client will not read.
-
-    If a retry with the same attempt id has fetched the batch again, the batch may be in use, so it
-    is undone only if `repeated` is true. A client may set that only if no other client uses the id.
-    """
+    """Undoes a receive whose response the client will not read."""
 
     queue: str = ""
     receive_attempt_id: str = ""
     repeated: bool = False
+    """Whether to undo the receive even if it was retried. By default a retried receive is left
+    alone, because the sender of the retry may be working on the messages. Set this only if no other
+    client uses the attempt id."""
 
 
 class ReceiveDeferred(Request[Received]):
@@ -148,7 +140,7 @@ def receive(
         wait_time_ms=checks.to_wait_ms(wait),
         receive_mode=RECEIVE_AND_DELETE
         if checks.validate_receive_mode(mode) == "receive_and_delete"
-        else 0,
+        else PEEK_LOCK,
         receive_attempt_id=checks.validate_text(attempt_id, "attempt_id"),
     )
 

@@ -1,8 +1,7 @@
 """Requests for a queue's status, metrics and statistics.
 
-Each struct is a request and its JSON form. Each function validates its arguments and returns a
-request, or yields requests and receives their results. `base` turns the functions into methods of
-the queue's handle.
+The functions validate their arguments and build the requests. `requests/base.py` makes them methods
+of `MQ` and `AsyncMQ`. A generator function yields each request, and is sent that request's result.
 """
 
 from __future__ import annotations

@@ -1,13 +1,10 @@
 """Requests for resumable jobs, which save their progress and can wait for a time, a signal or child
 jobs.
 
-A job's saved results and waits are its *steps* (unrelated to `RequestGenerator`, a generator of
-requests). To wait, a job *parks*: it releases its lease, and is run again when the wait is over.
-To *gather* is to enqueue child jobs and wait for them.
-
-Each `Request` subclass defines a request and its JSON form. A request function validates its
-arguments and returns a request, or yields requests and receives their results. `base` turns these
-functions into methods of the handle that `mqlite.open` or `mqlite.connect` returns.
+A job does not occupy a worker while it waits: it releases its lease, and is run again when the wait
+is over. Its saved results and waits are kept as named records, which `list_steps` returns. Workers
+send `SaveCheckpoint`, `Park` and `Gather`. The functions at the end are for applications, and
+become methods of `MQ` and `AsyncMQ`.
 """
 
 from __future__ import annotations
@@ -24,36 +21,37 @@ from mqlite.types.jobs import Job, OutJob, new_call_id
 
 
 class SaveCheckpoint(Request[bool]):
-    """Stores a value under a `name` for the job of a leased message, and returns whether it was
-    stored. `kind` is one of:
-
-    - "step": the first value that is saved under the name is kept.
-    - "checkpoint": the latest value is kept.
-    - "wait": records that a wait has timed out.
-    - "gather": records that a child job did not complete.
-    - "signal": updates a signal's `fatal` mark, and keeps its value.
-
-    `fatal` marks a timeout, failed child or signal that made the job's attempt fail.
-    """
+    """Saves a named record for the job of a leased message, and returns whether it was stored."""
 
     queue: str = ""
     seq_number: Int64 = 0
     lock_token: str = ""
     kind: str = "checkpoint"
+    """One of:
+
+    - "step": a result that is computed once. The first value that is saved under the name is kept.
+    - "checkpoint": a value that the job may overwrite. The latest value is kept.
+    - "wait": records that a wait for a signal has timed out.
+    - "gather": records that a child job did not complete.
+    - "signal": updates `fatal` for a signal that the job has received, and keeps its value.
+    """
     name: str = ""
     value: Any = None
     fatal: bool = False
+    """Whether this record is the reason why the job's attempt failed. Retrying the job then resets
+    a "wait" or "gather", and a new signal may replace a "signal"."""
 
 
 class Park(Release):
-    """Releases a job until the wait with this `name` is over. `kind` is "sleep" to wait for a time,
-    "wait" to wait for a signal, or empty to let the job continue immediately.
+    """Releases a job until the wait with this `name` is over.
 
-    `after_ms` is the time from the start of the wait to its deadline. For a signal, 0 means no
-    deadline.
+    `after_ms`, which is inherited from `Release`, is the time from the start of the wait to its
+    deadline. For a signal, 0 means no deadline.
     """
 
     kind: str = ""
+    """What the job waits for: "sleep" for a time, "wait" for a signal, or empty to continue
+    immediately."""
     name: str = ""
 
 
@@ -76,8 +74,8 @@ class SignalJob(Request[Job]):
 
 
 class ListSteps(Request[StepPage]):
-    """Lists up to `limit` steps whose numbers are above `after`. If `name` is given, it lists only
-    steps with that name."""
+    """Lists a job's saved records: up to `limit` of those whose numbers are above `after`. If
+    `name` is given, it lists only records with that name."""
 
     id: str = ""
     name: str = ""
@@ -94,12 +92,14 @@ class ListChildren(Request[ChildPage]):
 
 def signal_job(job: JobRef, name: str, value: Any = None) -> Request[Job]:
     """Send a signal to a job, before or during its `wait_signal(name)`, which then returns the
-    `value`. The value is up to 64 KiB of JSON.
+    `value`. The value is up to 64 KiB of JSON. Returns the job.
 
-    Returns the job. If the job already has a signal with this name, that signal is kept and
-    `duplicate` is true. The exception is a signal that failed the task by not fitting the expected
-    `type`: it is replaced. If the job had already ended, `finished` is true; a failed job keeps the
-    signal for `retry_job`. Raises NotFound, MessageTooLarge.
+    If the job already has a signal with this name, that signal is kept and `duplicate` is true.
+    There is one exception: if the job failed because the earlier value did not fit the `type` of
+    its `wait_signal`, the new signal replaces it.
+
+    If the job had already ended, `finished` is true; a failed job keeps the signal for `retry_job`.
+    Raises NotFound, MessageTooLarge.
     """
     return SignalJob(
         id=resolve_job_id(job, "job"),
@@ -113,11 +113,13 @@ def list_steps(job: JobRef) -> RequestGenerator[list[JobStep]]:
     """List a job's steps, checkpoints, waits and signals, oldest first. If the job is waiting, the
     state of that wait is `waiting`. Raises NotFound."""
     steps: list[JobStep] = []
-    id_, after = resolve_job_id(job, "job"), 0
+    id_ = resolve_job_id(job, "job")
+    after = 0
     while True:
         page: StepPage = yield ListSteps(id=id_, after=after)
         steps += page.steps
-        if not (after := page.next_after):
+        after = page.next_after
+        if not after:
             return steps
 
 
@@ -125,11 +127,13 @@ def list_children(job: JobRef, name: str) -> RequestGenerator[list[Job]]:
     """List the child jobs of the job's `gather` with this name, in order and with their results.
     The list is empty until the job has created them. Raises NotFound."""
     children: list[Job] = []
-    id_, offset = resolve_job_id(job, "job"), 0
+    id_ = resolve_job_id(job, "job")
+    offset = 0
     while True:
         page: ChildPage = yield ListChildren(
             id=id_, name=checks.validate_text(name, "name"), offset=offset
         )
         children += page.jobs
-        if not (offset := page.next_offset):
+        offset = page.next_offset
+        if not offset:
             return children

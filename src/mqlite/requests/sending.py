@@ -1,9 +1,8 @@
 """Requests that send messages, now or later, and that cancel or advance scheduled ones.
 
-Each `Request` subclass defines a request and its JSON form. A request function validates its
-arguments and returns a request, or yields requests and receives their results. `base` turns these
-functions into methods of the handle that `mqlite.open` or `mqlite.connect` returns.
-A function that yields `READ_CLOCK` receives the time on the handle's clock.
+The functions validate their arguments and build the requests. `requests/base.py` makes them methods
+of `MQ` and `AsyncMQ`. A generator function yields each request, and is sent that request's result.
+If it yields `READ_CLOCK` instead, it is sent the current time in epoch milliseconds.
 """
 
 from __future__ import annotations
@@ -20,20 +19,20 @@ from mqlite.types.messages import Body, OutMessage, SendFields
 from mqlite.types.times import Duration, When
 
 _MAX_CLOCK_SKEW_MS: Final = 5000
-"""How far a broker's clock may be ahead of the client's. A broker refuses a scheduled time that has
-passed on its own clock, so `_send_with_timing` allows for this much difference."""
+"""How far a broker's clock may be ahead of the client's."""
 
 
 class Send(Request[list[int]]):
     """Sends messages to a queue or topic in one transaction, and returns a sequence number for
-    each. A positive `ttl_ms` is their time to live. With `results`, a broker also returns a
-    separate result or error for each message."""
+    each."""
 
     queue: str = ""
     messages: list[OutMessage] = []
     scheduled_enqueue_time_ms: Int64 = 0
     ttl_ms: Int64 = 0
+    """The messages' time to live, if it is positive."""
     results: bool = False
+    """Whether a broker also returns a separate result or error for each message."""
 
 
 class ScheduleMessage(Send):
@@ -74,11 +73,13 @@ def send(
     it becomes visible. Raises NotFound, GroupRequired, MessageTooLarge, DedupConflict.
     """
     request = Send(queue=queue, messages=[checks.build_out_message(body, fields)])
-    plain = at is None and delay is None and ttl is None
-    numbers: list[int] = (
-        (yield request) if plain else (yield from _send_with_timing(request, at, delay, ttl))
+    has_no_timing = at is None and delay is None and ttl is None
+    seq_numbers: list[int] = (
+        (yield request)
+        if has_no_timing
+        else (yield from _send_with_timing(request, at, delay, ttl))
     )
-    return numbers[0]
+    return seq_numbers[0]
 
 
 def message(body: Body = b"", **fields: Unpack[SendFields]) -> OutMessage:
@@ -100,11 +101,13 @@ def send_batch(
     other failure sends nothing. Raises what `send` raises.
     """
     request = Send(queue=queue, messages=checks.build_out_messages(messages))
-    plain = at is None and delay is None and ttl is None
-    numbers: list[int] = (
-        (yield request) if plain else (yield from _send_with_timing(request, at, delay, ttl))
+    has_no_timing = at is None and delay is None and ttl is None
+    seq_numbers: list[int] = (
+        (yield request)
+        if has_no_timing
+        else (yield from _send_with_timing(request, at, delay, ttl))
     )
-    return numbers
+    return seq_numbers
 
 
 def _send_with_timing(
@@ -113,34 +116,35 @@ def _send_with_timing(
     """Sets the request's time to live, and sends it. The messages are scheduled if `at` or a
     non-zero `delay` is given."""
     request.ttl_ms = checks.to_positive_ms(ttl, "ttl")
-    when = checks.validate_at_or_delay(at, delay)
-    if when is None or (delay is not None and not to_ms(delay, "delay")):
+    time_or_delay = checks.validate_at_or_delay(at, delay)
+    is_zero_delay = delay is not None and to_ms(delay, "delay") == 0
+    if time_or_delay is None or is_zero_delay:
         return (yield request)
-    scheduled = _as_scheduled(request, when, (yield READ_CLOCK))
+    scheduled = _as_scheduled(request, time_or_delay, (yield READ_CLOCK))
     try:
         return (yield scheduled)
     except InvalidArgument:
-        # Raise the error, unless the time comes from a `delay` that may already have passed on the
-        # broker's clock.
-        if (
-            delay is None
-            or (yield READ_CLOCK) + _MAX_CLOCK_SKEW_MS < scheduled.scheduled_enqueue_time_ms
-        ):
+        if delay is None:
             raise
-    # The HTTP API takes only an absolute time, and refuses one in the past. This delay was so short
-    # that it may have passed before the request arrived, so send the message unscheduled.
+        # The HTTP API takes only an absolute time, and refuses one in the past. A short delay may
+        # have elapsed on the broker's clock before the request arrived.
+        latest_broker_time_ms = (yield READ_CLOCK) + _MAX_CLOCK_SKEW_MS
+        delay_may_have_elapsed = scheduled.scheduled_enqueue_time_ms <= latest_broker_time_ms
+        if not delay_may_have_elapsed:
+            raise
+    # The messages are due already, so send them unscheduled.
     return (yield request)
 
 
-def _as_scheduled(request: Send, at: When, now: int) -> ScheduleMessage:
-    due = to_epoch_ms(at, "at", now)
-    if due < 0:
+def _as_scheduled(request: Send, at: When, now_ms: int) -> ScheduleMessage:
+    due_ms = to_epoch_ms(at, "at", now_ms)
+    if due_ms < 0:
         raise InvalidArgument(f"at must be in the future, got {at!r}")
     return ScheduleMessage(
         queue=request.queue,
         messages=request.messages,
         ttl_ms=request.ttl_ms,
-        scheduled_enqueue_time_ms=due,
+        scheduled_enqueue_time_ms=due_ms,
     )
 
 

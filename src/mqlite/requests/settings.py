@@ -1,8 +1,8 @@
-"""Converts queue settings from the form in which the application gives them to the form of a
-request.
+"""Converts queue settings from the form in which the application gives them to their stored form.
 
-`QueueConfig` defines each setting once, with its stored name and unit, and `SETTING_TYPES` maps
-those names to their types. `ConfigFields`, the struct in a request, is built from `SETTING_TYPES`.
+For example, `lock_duration="30s"` becomes `lock_duration_ms=30000`. `SETTING_TYPES` maps each
+stored name to its type. A request carries the settings in their stored form, in a `ConfigFields`
+struct.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import msgspec
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument
 from mqlite.requests import checks
-from mqlite.requests.base import Fields
+from mqlite.requests.base import StrictStruct
 from mqlite.types.integers import MAX_INT64, Int64
 from mqlite.types.queues import SETTING_TYPES, QueueSettings
 
@@ -24,19 +24,19 @@ _UNBOUNDED: Final = -1
 """The stored value of a limit that is switched off."""
 
 
-def _request_type(kind: Any) -> Any:
+def _optional_field_type(setting_type: Any) -> Any:
     """Returns the optional type of a setting in a request. A `Literal` becomes `str`, because the
     engine validates the choices."""
-    if kind is int:
+    if setting_type is int:
         return Int64 | None
-    return (str if get_origin(kind) else kind) | None
+    return (str if get_origin(setting_type) else setting_type) | None
 
 
 # The struct is built at run time from `SETTING_TYPES`, so type checkers get a stand-in.
 if TYPE_CHECKING:
 
-    class ConfigFields(Fields):
-        """The settings in a request. An omitted setting is None."""
+    class ConfigFields(StrictStruct):
+        """The queue's `kind` and its settings, in a request. An omitted setting is None."""
 
         kind: str | None
 
@@ -47,9 +47,9 @@ else:
         "ConfigFields",
         [
             ("kind", str | None, None),
-            *((name, _request_type(kind), None) for name, kind in SETTING_TYPES.items()),
+            *((name, _optional_field_type(type_), None) for name, type_ in SETTING_TYPES.items()),
         ],
-        bases=(Fields,),
+        bases=(StrictStruct,),
         module=__name__,
         kw_only=True,
     )
@@ -62,15 +62,15 @@ def explicit_settings(config: ConfigFields | None) -> dict[str, Any]:
 
 
 def to_stored_settings(settings: QueueSettings) -> dict[str, Any]:
-    """Converts the application's settings to the names and units of `QueueConfig`, without adding
-    defaults. Raises InvalidArgument."""
+    """Converts the application's settings to their stored names and units, without adding defaults.
+    Raises InvalidArgument."""
     checks.check_known_keys(settings, QueueSettings, "setting")
-    fields: dict[str, Any] = {}
+    stored_settings: dict[str, Any] = {}
     for name, value in settings.items():
-        in_ms = f"{name}_ms"
-        stored_name = in_ms if in_ms in SETTING_TYPES else name
-        fields[stored_name] = _convert_setting(name, value, stored_name)
-    return fields
+        duration_name = f"{name}_ms"
+        stored_name = duration_name if duration_name in SETTING_TYPES else name
+        stored_settings[stored_name] = _convert_setting(name, value, stored_name)
+    return stored_settings
 
 
 def _convert_setting(name: str, value: Any, stored_name: str) -> Any:
@@ -79,17 +79,17 @@ def _convert_setting(name: str, value: Any, stored_name: str) -> Any:
     if value is None and name.startswith("dlq_"):
         # For the limits of the dead-letter queue, None means no limit.
         return _UNBOUNDED
-    kind = SETTING_TYPES[stored_name]
+    setting_type = SETTING_TYPES[stored_name]
     converted: Any
     # The names differ only for a duration, whose stored name has the suffix `_ms`.
     if stored_name != name:
         converted = to_ms(value, name)
-    elif kind is int:
+    elif setting_type is int:
         converted = checks.validate_integer(value, name, _UNBOUNDED, MAX_INT64)
-    elif kind is bool:
+    elif setting_type is bool:
         converted = checks.validate_bool(value, name)
-    elif kind is float:
-        converted = _finite(value, name)
+    elif setting_type is float:
+        converted = _validate_finite(value, name)
     else:
         converted = checks.validate_text(value, name)
     if name in _MUST_BE_POSITIVE and converted <= 0:
@@ -97,7 +97,7 @@ def _convert_setting(name: str, value: Any, stored_name: str) -> Any:
     return converted
 
 
-def _finite(value: float, field: str) -> float:
+def _validate_finite(value: float, field: str) -> float:
     if isinstance(value, bool) or not isinstance(value, int | float) or not math.isfinite(value):
         raise InvalidArgument(f"{field} must be a finite number, got {value!r}")
     return float(value)

@@ -2,7 +2,7 @@
 
 A receiver holds a message under a *lease*, which its `seq_number` and `lock_token` identify. To
 *settle* the message is to end the lease: complete, abandon, release, reject or defer it. A function
-that yields requests receives their results (see `base`).
+that yields requests receives their results (see `requests/base.py`).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import msgspec
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument, LockLost, Unsupported
 from mqlite.requests import checks
-from mqlite.requests.base import Fields, Request, RequestGenerator
+from mqlite.requests.base import Request, RequestGenerator, StrictStruct
 from mqlite.types.activity import AttemptReport
 from mqlite.types.integers import Int64
 from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, MAX_CONFIGURABLE_RESULT_BYTES
@@ -77,7 +77,7 @@ class Renew(Settlement[None]):
     durable: bool = False
 
 
-class LeaseItem(Fields):
+class LeaseItem(StrictStruct):
     """One lease in a batch request."""
 
     seq_number: Int64 = 0

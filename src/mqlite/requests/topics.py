@@ -1,8 +1,7 @@
 """Requests that manage topics and subscriptions, and that test filters.
 
-Each `Request` subclass defines a request and its JSON form. A request function validates its
-arguments and returns a request, or yields requests and receives their results. `base` turns these
-functions into methods of the handle that `mqlite.open` or `mqlite.connect` returns.
+The functions validate their arguments and build the requests. `requests/base.py` makes them methods
+of `MQ` and `AsyncMQ`. A generator function yields each request, and is sent that request's result.
 
 A subscription's messages are in its *backing queue*, which has the subscription's name.
 """
@@ -11,7 +10,7 @@ from __future__ import annotations
 
 from mqlite.durations import normalize_time, to_epoch_ms
 from mqlite.requests import checks
-from mqlite.requests.base import READ_CLOCK, Fields, Request, RequestGenerator
+from mqlite.requests.base import READ_CLOCK, Request, RequestGenerator, StrictStruct
 from mqlite.requests.queues import ListQueues, current_generation
 from mqlite.types.integers import Int64
 from mqlite.types.messages import Body, OutMessage
@@ -19,7 +18,7 @@ from mqlite.types.queues import FilterTest, SubscriptionInfo, TopicInfo
 from mqlite.types.times import When
 
 
-class SubscriptionFilter(Fields):
+class SubscriptionFilter(StrictStruct):
     """The expression that selects a subscription's messages."""
 
     expr: str = ""

@@ -1,8 +1,7 @@
 """Requests for the key-value store, in which a key can hold both a value and a list of items.
 
-Each struct defines a request and its JSON form. Each public function validates its arguments, and
-then either returns one request, or yields several and receives their results. `base.py` turns these
-functions into methods of the handle that `mqlite.open` or `mqlite.connect` returns.
+The functions validate their arguments and build the requests. `requests/base.py` makes them methods
+of `MQ` and `AsyncMQ`. A generator function yields each request, and is sent that request's result.
 """
 
 from __future__ import annotations

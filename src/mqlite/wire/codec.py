@@ -35,7 +35,7 @@ _UNKNOWN_FIELD_ERROR: Final = re.compile(
     r"Object contains unknown field `.*?`(?: - at `\$(.*)`)?", re.DOTALL
 )
 # Longer errors are not parsed; they quote a field's name, which may be as long as the request.
-_MAX_PARSED_ERROR: Final = 1000
+_MAX_PARSED_ERROR_LENGTH: Final = 1000
 _PATH_SEGMENT: Final = re.compile(r"\.(\w+)")
 _encoder: Final = msgspec.json.Encoder(order="deterministic")
 
@@ -62,31 +62,33 @@ def decode(decoder: msgspec.json.Decoder[R], body: bytes | bytearray) -> R:
         )
     try:
         return decoder.decode(body)
-    except msgspec.ValidationError as problem:
+    except msgspec.ValidationError as error:
         target_type: Any = decoder.type
-        request: R = _decode_leniently(target_type, body, problem)
+        request: R = _decode_leniently(target_type, body, error)
         return request
-    except (msgspec.DecodeError, UnicodeDecodeError) as problem:
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
         # The body may start with a byte order mark, so try once more without it.
-        return decode(decoder, _as_utf8(bytes(body), problem))
+        return decode(decoder, _as_utf8(bytes(body), error))
     except RecursionError:
-        raise _too_deep() from None
+        raise _too_deep_error() from None
 
 
-def _as_utf8(body: bytes, problem: Exception) -> bytes:
+def _as_utf8(body: bytes, decode_error: Exception) -> bytes:
     """Converts a body with a byte order mark to plain UTF-8. For any other body, it raises
-    InvalidArgument with the original `problem`."""
+    InvalidArgument with the original `decode_error`."""
     try:
         utf8_body = decode_text(body).encode()
     except ValueError as error:
         raise InvalidArgument(f"the request cannot be read: {error}") from None
-    if not utf8_body or utf8_body == body or to_utf8_without_bom(utf8_body) != utf8_body:
-        raise InvalidArgument(str(problem)) from None
+    was_converted = bool(utf8_body) and utf8_body != body
+    # Refuse a second byte order mark too, or `decode` would recurse once for each mark.
+    if not was_converted or to_utf8_without_bom(utf8_body) != utf8_body:
+        raise InvalidArgument(str(decode_error)) from None
     return utf8_body
 
 
-def _decode_leniently(target_type: Any, body: bytes | bytearray, problem: Exception) -> Any:
-    """Decodes a body that the strict pass has refused with the error `problem`. Raises
+def _decode_leniently(target_type: Any, body: bytes | bytearray, strict_error: Exception) -> Any:
+    """Decodes a body that the strict pass has refused with the error `strict_error`. Raises
     InvalidArgument."""
     try:
         return msgspec.convert(_to_strict_form(msgspec.json.decode(body), target_type), target_type)
@@ -94,7 +96,7 @@ def _decode_leniently(target_type: Any, body: bytes | bytearray, problem: Except
         raise InvalidArgument(_with_known_fields(str(lenient_error), target_type)) from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         # The JSON is also malformed further on, so report the first error.
-        raise InvalidArgument(_with_known_fields(str(problem), target_type)) from None
+        raise InvalidArgument(_with_known_fields(str(strict_error), target_type)) from None
 
 
 def _to_strict_form(data: Any, target_type: Any) -> Any:
@@ -142,17 +144,19 @@ _BROKER_FIELDS: Final = frozenset(PeekedMessage.__struct_fields__) - set(
 not."""
 
 
-def _with_known_fields(problem: str, target_type: Any) -> str:
+def _with_known_fields(error_text: str, target_type: Any) -> str:
     """Extends msgspec's error for an unknown field with the list of fields that the object may
     have. Other errors are returned unchanged."""
-    match = _UNKNOWN_FIELD_ERROR.fullmatch(problem) if len(problem) <= _MAX_PARSED_ERROR else None
+    if len(error_text) > _MAX_PARSED_ERROR_LENGTH:
+        return error_text
+    match = _UNKNOWN_FIELD_ERROR.fullmatch(error_text)
     if match is None:
-        return problem
+        return error_text
     struct = _struct_in(target_type)
     # Follow the error's path, such as `.messages[0]`, to the struct that it refers to.
     for name in _PATH_SEGMENT.findall(match[1] or ""):
         struct = struct and _struct_in(_field_types(struct).get(name))
-    return f"{problem}: it may have {', '.join(_field_types(struct))}" if struct else problem
+    return f"{error_text}: it may have {', '.join(_field_types(struct))}" if struct else error_text
 
 
 def _field_types(struct: type[msgspec.Struct]) -> dict[str, Any]:
@@ -167,5 +171,5 @@ def _struct_in(target_type: Any) -> type[msgspec.Struct] | None:
     return next(filter(None, map(_struct_in, get_args(target_type))), None)
 
 
-def _too_deep() -> InvalidArgument:
+def _too_deep_error() -> InvalidArgument:
     return InvalidArgument("the request is nested too deeply")

@@ -1,5 +1,9 @@
-"""The table of operations in mqlite's HTTP API, `mqlite.v1`, which brokers serve and clients
-call."""
+"""The table of RPCs in mqlite's HTTP API, `mqlite.v1`.
+
+Each entry gives an RPC's request and response types, the permission that it needs, and whether it
+is safe to retry. The broker builds its routes from this table, and the clients look up each request
+in it.
+"""
 
 from __future__ import annotations
 
@@ -51,8 +55,7 @@ PREFIX: Final = "/mqlite.v1."
 RequiredPermission = Literal[
     "send", "listen", "send or listen", "manage", "observe", "listen or observe", "keys"
 ]
-"""The permission that a client needs for an operation. "keys" is the permission to manage access
-keys."""
+"""The permission that a client needs for an RPC. "keys" is the permission to manage access keys."""
 
 
 class RetrySafety(Enum):
@@ -62,33 +65,33 @@ class RetrySafety(Enum):
     """Safe to retry: the request changes nothing."""
     REPEATABLE = auto()
     """Safe to retry: the request is idempotent. Either it sets a state, or the broker recognizes
-    the repetition by a stored record of the first try, by an id, or by the queue's generation (a
-    value that changes when the queue is recreated)."""
-    ONCE = auto()
+    the repetition, for example by an id in the request."""
+    UNSAFE = auto()
     """Not safe to retry: the request might take effect twice."""
 
 
-READ, REPEATABLE, ONCE = RetrySafety
+READ, REPEATABLE, UNSAFE = RetrySafety
 
 
 class Rpc(msgspec.Struct, frozen=True, dict=True):
-    """One operation of the API.
-
-    - `settles`: it is a settlement, an operation on a leased message. A broker limits the requests
-      in progress, and reserves part of that capacity for settlements.
-    - `work_ms`: how long the broker may work on it before responding.
-    - `done_if`: errors that a client takes as success when it gets them on a retry, because they
-      show that the first try has already done the work.
-    """
+    """One RPC of the API."""
 
     name: str
+    """The service and the method, such as "QueueService/Send"."""
     request: type[Request[Any]]
+    """The request's class."""
     response_type: type[msgspec.Struct]
     permission: RequiredPermission
     safety: RetrySafety
     settles: bool = False
+    """Whether the RPC acts on a message that is already leased, for example to complete it. A
+    broker limits the requests in progress, and reserves part of that capacity for these RPCs."""
     work_ms: int = 0
-    done_if: tuple[type[MqliteError], ...] = ()
+    """How long the broker may work on a bulk request before it responds. Clients add this to their
+    timeout."""
+    already_done_errors: tuple[type[MqliteError], ...] = ()
+    """Errors that a client takes as success when it gets them on a retry, because they show that
+    the first try has already done the work."""
 
     @cached_property
     def path(self) -> str:
@@ -110,7 +113,6 @@ class Rpc(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def request_decoder(self) -> msgspec.json.Decoder[Request[Any]]:
-        """The decoder for request bodies."""
         return msgspec.json.Decoder(self.request)
 
     @cached_property
@@ -127,26 +129,26 @@ def _rpc(
     method: str = "",
     **options: Any,
 ) -> Rpc:
-    """Builds an operation. Its `method` defaults to the name of the request's class."""
+    """Builds an RPC. Its `method` defaults to the name of the request's class."""
     name = f"{service}/{method or request.__name__}"
     return Rpc(name, request, response_type, permission, safety, **options)
 
 
 # Shorthands for the table, each with a service and its default permission.
-_queue = partial(_rpc, "QueueService", permission="listen")
-_values = partial(_rpc, "QueueService", permission="send or listen")
-_admin = partial(_rpc, "AdminService", permission="manage")
-_keys = partial(_rpc, "AuthService", permission="keys")
+_queue_rpc = partial(_rpc, "QueueService", permission="listen")
+_value_rpc = partial(_rpc, "QueueService", permission="send or listen")
+_admin_rpc = partial(_rpc, "AdminService", permission="manage")
+_key_rpc = partial(_rpc, "AuthService", permission="keys")
 
 
-def _settle(
+def _settlement_rpc(
     request: type[Request[Any]], response_type: type[msgspec.Struct] = responses.Settled
 ) -> Rpc:
-    """Builds a settlement, which is always safe to retry."""
-    return _queue(request, response_type, REPEATABLE, settles=True)
+    """Builds an RPC on a leased message. These are always safe to retry."""
+    return _queue_rpc(request, response_type, REPEATABLE, settles=True)
 
 
-_ALREADY_DELETED: Final = (NotFound, QueueChanged)
+_ALREADY_DELETED_ERRORS: Final = (NotFound, QueueChanged)
 
 # The reasons for the retry rules in the table:
 #
@@ -154,144 +156,169 @@ _ALREADY_DELETED: Final = (NotFound, QueueChanged)
 #   must set a `message_id` on the message, and a dedup window on the queue.
 # - A publish is not retried either, even with an idempotency key. The broker remembers the key only
 #   while a delivery of the message is stored, and the first try's deliveries may already be gone.
-# - Creating, pausing and subscribing set a state, and deleting a queue checks its generation, so
-#   these can be retried.
+# - Creating, pausing and subscribing set a state, so they can be retried. So can deleting a queue:
+#   the request has the queue's generation, which differs for a new queue of the same name.
 # - A broker remembers a settlement for 30 minutes, and gives a retry the same response. A renewal
 #   never shortens a lease.
 RPCS: Final = (
-    _queue(sending.Send, responses.Sent, ONCE, permission="send"),
-    _queue(receiving.Receive, responses.Claimed, REPEATABLE),
-    _settle(settling.Complete),
-    _settle(settling.CompleteBatch, single_field_response_type("results", list[SettleResult])),
-    _settle(settling.RenewBatch, responses.Renewed),
-    _settle(settling.Abandon, responses.Abandoned),
-    _settle(settling.Reject),
-    _settle(settling.Defer),
-    _queue(receiving.ReceiveDeferred, responses.Undeferred, ONCE),
-    _settle(settling.Renew),
-    _queue(sending.ScheduleMessage, responses.Sent, ONCE, permission="send", method="Schedule"),
-    _queue(sending.Cancel, responses.Settled, ONCE, permission="send"),
-    _queue(receiving.Peek, responses.Peeked, READ),
-    _queue(receiving.Stats, QueueStats, READ),
-    _admin(queues.CreateQueue, responses.Done, REPEATABLE),
-    _admin(topics.Subscribe, responses.Done, REPEATABLE),
-    _admin(queues.ListQueues, responses.Queues, READ),
-    _admin(
+    _queue_rpc(sending.Send, responses.Sent, UNSAFE, permission="send"),
+    _queue_rpc(receiving.Receive, responses.Claimed, REPEATABLE),
+    _settlement_rpc(settling.Complete),
+    _settlement_rpc(
+        settling.CompleteBatch, single_field_response_type("results", list[SettleResult])
+    ),
+    _settlement_rpc(settling.RenewBatch, responses.Renewed),
+    _settlement_rpc(settling.Abandon, responses.Abandoned),
+    _settlement_rpc(settling.Reject),
+    _settlement_rpc(settling.Defer),
+    _queue_rpc(receiving.ReceiveDeferred, responses.Undeferred, UNSAFE),
+    _settlement_rpc(settling.Renew),
+    _queue_rpc(
+        sending.ScheduleMessage, responses.Sent, UNSAFE, permission="send", method="Schedule"
+    ),
+    _queue_rpc(sending.Cancel, responses.Settled, UNSAFE, permission="send"),
+    _queue_rpc(receiving.Peek, responses.Peeked, READ),
+    _queue_rpc(receiving.Stats, QueueStats, READ),
+    _admin_rpc(queues.CreateQueue, responses.Done, REPEATABLE),
+    _admin_rpc(topics.Subscribe, responses.Done, REPEATABLE),
+    _admin_rpc(queues.ListQueues, responses.Queues, READ),
+    _admin_rpc(
         topics.ListSubscriptions,
         single_field_response_type("subscriptions", list[SubscriptionInfo]),
         READ,
     ),
-    _admin(topics.TestFilter, FilterTest, READ),
-    _admin(
-        deadletters.Redrive, responses.Redriven, ONCE, work_ms=responses.REDRIVE_PURGE_TIME_LIMIT_MS
+    _admin_rpc(topics.TestFilter, FilterTest, READ),
+    _admin_rpc(
+        deadletters.Redrive,
+        responses.Redriven,
+        UNSAFE,
+        work_ms=responses.REDRIVE_PURGE_TIME_LIMIT_MS,
     ),
-    _admin(
-        deadletters.Purge, responses.Purged, ONCE, work_ms=responses.REDRIVE_PURGE_TIME_LIMIT_MS
+    _admin_rpc(
+        deadletters.Purge, responses.Purged, UNSAFE, work_ms=responses.REDRIVE_PURGE_TIME_LIMIT_MS
     ),
-    _admin(reports.Status, responses.BrokerStatus, READ),
-    _admin(queues.DeleteQueue, responses.Deleted, REPEATABLE, done_if=_ALREADY_DELETED),
-    _admin(topics.Unsubscribe, responses.Deleted, REPEATABLE, done_if=_ALREADY_DELETED),
-    _admin(queues.PauseQueue, responses.Done, REPEATABLE),
-    _admin(queues.ResumeQueue, responses.Done, REPEATABLE),
-    _settle(settling.Release),
-    _settle(settling.ReleaseBatch, single_field_response_type("results", list[SettleResult])),
-    _settle(receiving.CancelReceive),
-    _admin(reports.Observe, Observation, READ, permission="observe"),
-    _admin(reports.History, Samples, READ, permission="observe"),
-    _admin(
+    _admin_rpc(reports.Status, responses.BrokerStatus, READ),
+    _admin_rpc(
+        queues.DeleteQueue,
+        responses.Deleted,
+        REPEATABLE,
+        already_done_errors=_ALREADY_DELETED_ERRORS,
+    ),
+    _admin_rpc(
+        topics.Unsubscribe,
+        responses.Deleted,
+        REPEATABLE,
+        already_done_errors=_ALREADY_DELETED_ERRORS,
+    ),
+    _admin_rpc(queues.PauseQueue, responses.Done, REPEATABLE),
+    _admin_rpc(queues.ResumeQueue, responses.Done, REPEATABLE),
+    _settlement_rpc(settling.Release),
+    _settlement_rpc(
+        settling.ReleaseBatch, single_field_response_type("results", list[SettleResult])
+    ),
+    _settlement_rpc(receiving.CancelReceive),
+    _admin_rpc(reports.Observe, Observation, READ, permission="observe"),
+    _admin_rpc(reports.History, Samples, READ, permission="observe"),
+    _admin_rpc(
         reports.ListStats,
         single_field_response_type("queues", list[QueueOverview]),
         READ,
         permission="observe",
     ),
-    _queue(
+    _queue_rpc(
         publishing.Publish,
         single_field_response_type("published", list[Published]),
-        ONCE,
+        UNSAFE,
         permission="send",
     ),
-    _queue(publishing.GetMessage, MessageStatus, READ),
-    _queue(receiving.Failures, single_field_response_type("failures", list[Failure]), READ),
-    _admin(sending.DeliverNow, single_field_response_type("moved", int), REPEATABLE),
-    _admin(sending.ForceCancel, responses.Settled, ONCE),
-    _admin(
+    _queue_rpc(publishing.GetMessage, MessageStatus, READ),
+    _queue_rpc(receiving.Failures, single_field_response_type("failures", list[Failure]), READ),
+    _admin_rpc(sending.DeliverNow, single_field_response_type("moved", int), REPEATABLE),
+    _admin_rpc(sending.ForceCancel, responses.Settled, UNSAFE),
+    _admin_rpc(
         publishing.CancelMessage,
         single_field_response_type("deliveries", list[DeliveryStatus]),
-        ONCE,
+        UNSAFE,
     ),
-    _admin(topics.CreateTopic, responses.Done, REPEATABLE),
-    _admin(topics.DeleteTopic, responses.Deleted, ONCE),
-    _admin(topics.PauseTopic, responses.Done, REPEATABLE),
-    _admin(topics.ResumeTopic, responses.Done, REPEATABLE),
-    _admin(topics.ListTopics, single_field_response_type("topics", list[TopicInfo]), READ),
-    _admin(schedules.CreateSchedule, Schedule, ONCE),
-    _admin(schedules.UpdateSchedule, Schedule, ONCE),
-    _admin(schedules.DeleteSchedule, responses.Done, ONCE),
-    _admin(schedules.PauseSchedule, responses.Done, REPEATABLE),
-    _admin(schedules.ResumeSchedule, responses.Done, REPEATABLE),
-    _admin(schedules.RunSchedule, ScheduleRun, ONCE),
-    _admin(schedules.ScheduleRuns, single_field_response_type("runs", list[ScheduleRun]), READ),
-    _admin(schedules.NextRuns, single_field_response_type("at_ms", list[int]), READ),
-    _admin(schedules.ListSchedules, single_field_response_type("schedules", list[Schedule]), READ),
-    _admin(schedules.PageSchedules, single_field_response_type("schedules", list[Schedule]), READ),
+    _admin_rpc(topics.CreateTopic, responses.Done, REPEATABLE),
+    _admin_rpc(topics.DeleteTopic, responses.Deleted, UNSAFE),
+    _admin_rpc(topics.PauseTopic, responses.Done, REPEATABLE),
+    _admin_rpc(topics.ResumeTopic, responses.Done, REPEATABLE),
+    _admin_rpc(topics.ListTopics, single_field_response_type("topics", list[TopicInfo]), READ),
+    _admin_rpc(schedules.CreateSchedule, Schedule, UNSAFE),
+    _admin_rpc(schedules.UpdateSchedule, Schedule, UNSAFE),
+    _admin_rpc(schedules.DeleteSchedule, responses.Done, UNSAFE),
+    _admin_rpc(schedules.PauseSchedule, responses.Done, REPEATABLE),
+    _admin_rpc(schedules.ResumeSchedule, responses.Done, REPEATABLE),
+    _admin_rpc(schedules.RunSchedule, ScheduleRun, UNSAFE),
+    _admin_rpc(schedules.ScheduleRuns, single_field_response_type("runs", list[ScheduleRun]), READ),
+    _admin_rpc(schedules.NextRuns, single_field_response_type("at_ms", list[int]), READ),
+    _admin_rpc(
+        schedules.ListSchedules, single_field_response_type("schedules", list[Schedule]), READ
+    ),
+    _admin_rpc(
+        schedules.PageSchedules, single_field_response_type("schedules", list[Schedule]), READ
+    ),
     # Our clients give every job an id, so a retry cannot enqueue it twice.
-    _queue(
+    _queue_rpc(
         jobs.Enqueue, single_field_response_type("jobs", list[Job]), REPEATABLE, permission="send"
     ),
-    _queue(jobs.GetJob, Job, READ, permission="send or listen"),
-    _queue(jobs.ListJobs, single_field_response_type("jobs", list[Job]), READ),
-    _queue(jobs.CancelJob, Job, REPEATABLE, permission="send"),
-    _queue(jobs.CanceledJobs, single_field_response_type("ids", list[str]), READ),
-    _settle(jobs.ReportProgress),
-    _queue(receiving.WaitForMessages, receiving.Readiness, READ),
-    _values(values.SetValue, single_field_response_type("version", int), ONCE),
-    _values(values.GetValues, single_field_response_type("values", list[StoredValue]), READ),
-    _values(values.DeleteValues, responses.Done, REPEATABLE),
-    _values(values.AppendItem, single_field_response_type("position", int), REPEATABLE),
-    _values(values.ListItems, single_field_response_type("items", list[bytes]), READ),
-    _queue(jobs.FindJobs, JobPage, READ),
-    _queue(activity.Heartbeat, HeartbeatReply, REPEATABLE),
-    _queue(activity.ListAttempts, single_field_response_type("attempts", list[JobAttempt]), READ),
-    _queue(
+    _queue_rpc(jobs.GetJob, Job, READ, permission="send or listen"),
+    _queue_rpc(jobs.ListJobs, single_field_response_type("jobs", list[Job]), READ),
+    _queue_rpc(jobs.CancelJob, Job, REPEATABLE, permission="send"),
+    _queue_rpc(jobs.CanceledJobs, single_field_response_type("ids", list[str]), READ),
+    _settlement_rpc(jobs.ReportProgress),
+    _queue_rpc(receiving.WaitForMessages, receiving.Readiness, READ),
+    _value_rpc(values.SetValue, single_field_response_type("version", int), UNSAFE),
+    _value_rpc(values.GetValues, single_field_response_type("values", list[StoredValue]), READ),
+    _value_rpc(values.DeleteValues, responses.Done, REPEATABLE),
+    _value_rpc(values.AppendItem, single_field_response_type("position", int), REPEATABLE),
+    _value_rpc(values.ListItems, single_field_response_type("items", list[bytes]), READ),
+    _queue_rpc(jobs.FindJobs, JobPage, READ),
+    _queue_rpc(activity.Heartbeat, HeartbeatReply, REPEATABLE),
+    _queue_rpc(
+        activity.ListAttempts, single_field_response_type("attempts", list[JobAttempt]), READ
+    ),
+    _queue_rpc(
         activity.ListFailureGroups, single_field_response_type("groups", list[FailureGroup]), READ
     ),
-    _admin(
+    _admin_rpc(
         activity.ListWorkers,
         single_field_response_type("workers", list[WorkerInfo]),
         READ,
         permission="listen or observe",
     ),
-    _admin(
+    _admin_rpc(
         activity.ListTaskStats,
         single_field_response_type("tasks", list[TaskStats]),
         READ,
         permission="listen or observe",
     ),
-    _admin(activity.DrainWorker, responses.Done, REPEATABLE),
-    _admin(jobs.RetryJob, Job, ONCE),
-    _admin(bulk.BulkStep, BulkProgress, ONCE),
-    _admin(reports.ObserveRecent, Observation, READ, permission="observe"),
-    _admin(
+    _admin_rpc(activity.DrainWorker, responses.Done, REPEATABLE),
+    _admin_rpc(jobs.RetryJob, Job, UNSAFE),
+    _admin_rpc(bulk.BulkStep, BulkProgress, UNSAFE),
+    _admin_rpc(reports.ObserveRecent, Observation, READ, permission="observe"),
+    _admin_rpc(
         reports.ListRecentStats,
         single_field_response_type("queues", list[QueueOverview]),
         READ,
         permission="observe",
     ),
-    _queue(reports.GetResultLimit, single_field_response_type("max_result_bytes", int), READ),
-    _settle(resumable.SaveCheckpoint, single_field_response_type("stored", bool)),
-    _settle(resumable.Park),
+    _queue_rpc(reports.GetResultLimit, single_field_response_type("max_result_bytes", int), READ),
+    _settlement_rpc(resumable.SaveCheckpoint, single_field_response_type("stored", bool)),
+    _settlement_rpc(resumable.Park),
     # Gather enqueues jobs, so it needs "send". "listen" is not checked, because the request's lock
     # token proves that the client has received the message.
-    _queue(resumable.Gather, responses.Settled, REPEATABLE, permission="send"),
-    _queue(resumable.SignalJob, Job, REPEATABLE, permission="send"),
-    _queue(resumable.ListSteps, StepPage, READ),
-    _queue(resumable.ListChildren, ChildPage, READ),
+    _queue_rpc(resumable.Gather, responses.Settled, REPEATABLE, permission="send"),
+    _queue_rpc(resumable.SignalJob, Job, REPEATABLE, permission="send"),
+    _queue_rpc(resumable.ListSteps, StepPage, READ),
+    _queue_rpc(resumable.ListChildren, ChildPage, READ),
     # CreateKey is not retried: the retry would fail with a conflict instead of returning the token.
-    _keys(keys.CreateKey, CreatedKey, ONCE),
-    _keys(keys.ListKeys, KeyPage, READ),
-    _keys(keys.RevokeKey, responses.Settled, REPEATABLE),
+    _key_rpc(keys.CreateKey, CreatedKey, UNSAFE),
+    _key_rpc(keys.ListKeys, KeyPage, READ),
+    _key_rpc(keys.RevokeKey, responses.Settled, REPEATABLE),
 )
-"""The operations, in the order in which `GET /` lists them: first those of Go mqlite, the original
+"""The RPCs, in the order in which `GET /` lists them: first those of Go mqlite, the original
 implementation of this API, and then ours."""
 
 RPC_BY_REQUEST_TYPE: Final = {rpc.request: rpc for rpc in RPCS}

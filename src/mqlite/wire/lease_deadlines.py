@@ -17,11 +17,11 @@ _DATE_PRECISION_MS: Final = 1000
 
 
 class Arrival(msgspec.Struct, frozen=True):
-    """The timing of a response: when its request was `sent`, in milliseconds of `Clock.elapsed`,
-    and its `Date` header."""
+    """The timing of one response."""
 
-    sent: int
-    date: str
+    sent_at_ms: int
+    """When the request was sent, on `Clock.elapsed`."""
+    date_header: str
 
     def lease_deadline_s(self, lease: MessageData | RenewResult, waited_ms: int = 0) -> float:
         """Returns when a lease in the response ends, in seconds of `Clock.elapsed`. Returns 0 if
@@ -31,7 +31,7 @@ class Arrival(msgspec.Struct, frozen=True):
         remaining_ms = lease.lease_ms or self._remaining_ms_by_date(lease.locked_until_ms)
         if remaining_ms is None:
             return 0.0
-        return (self.sent + waited_ms + remaining_ms) / 1000
+        return (self.sent_at_ms + waited_ms + remaining_ms) / 1000
 
     def _remaining_ms_by_date(self, locked_until_ms: int) -> int | None:
         """Estimates the remaining lease time for a broker that does not send `lease_ms`. It reads
@@ -40,7 +40,7 @@ class Arrival(msgspec.Struct, frozen=True):
         from email.utils import parsedate_to_datetime
 
         try:
-            broker_now = parsedate_to_datetime(self.date)
+            broker_now = parsedate_to_datetime(self.date_header)
         except (ValueError, OverflowError):
             return None
         return max(locked_until_ms - int(broker_now.timestamp() * 1000) - _DATE_PRECISION_MS, 0)

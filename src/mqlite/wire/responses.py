@@ -1,8 +1,8 @@
-"""The broker's response bodies.
+"""The response bodies of mqlite's HTTP API.
 
-The broker calls a class's `of` method to build the body from the result of a request. The client
-calls the body's `to_result` method to convert it back. That method takes an `Arrival`, which holds the
-timing of the response, and uses it to compute when leases end on the client's own clock.
+The broker wraps the result of a request in a body with `from_result`, and the client unwraps it
+with `to_result`. The field names are part of the API, which began in the original Go implementation
+of mqlite.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ NO_SUCH_PATH: Final = "no such path"
 """The start of a broker's error for an unknown path. Clients use it to detect a broker that is too
 old for an operation, so it must not change."""
 
-_MAX_ERROR_TEXT: Final = 1000
+_MAX_ERROR_TEXT_LENGTH: Final = 1000
 
 
 class ResponseBody(msgspec.Struct, Generic[T], omit_defaults=True):
@@ -45,15 +45,16 @@ class ResponseBody(msgspec.Struct, Generic[T], omit_defaults=True):
     def from_result(cls, result: T) -> Self:
         return cls(result)
 
-    def to_result(self, arrival: Arrival) -> T:
-        """Converts the response back to the result, on the client."""
+    def to_result(self, timing: Arrival) -> T:
+        """Converts the response back to the result, on the client. A response with leases needs
+        `timing` to compute when they end on the client's own clock."""
         value: T = getattr(self, self.__struct_fields__[0])
         return value
 
 
-def single_field_response_type(field: str, kind: type) -> type[msgspec.Struct]:
+def single_field_response_type(field: str, result_type: type) -> type[msgspec.Struct]:
     """Creates a response class whose only field holds the result."""
-    return msgspec.defstruct("Holding", [(field, kind)], bases=(ResponseBody,))
+    return msgspec.defstruct("Holding", [(field, result_type)], bases=(ResponseBody,))
 
 
 class Done(ResponseBody[None]):
@@ -63,7 +64,7 @@ class Done(ResponseBody[None]):
     def from_result(cls, result: None) -> Self:
         return cls()
 
-    def to_result(self, arrival: Arrival) -> None:
+    def to_result(self, timing: Arrival) -> None:
         return None
 
 
@@ -74,11 +75,11 @@ class Deleted(Done, omit_defaults=False):
 
 
 class Settled(Done, omit_defaults=False):
-    """The response of most settlements, and of Cancel and RevokeKey."""
+    """The response of most requests that settle a message, and of Cancel and RevokeKey."""
 
     ok: bool = True
 
-    def to_result(self, arrival: Arrival) -> None:
+    def to_result(self, timing: Arrival) -> None:
         if not self.ok:
             raise LockLost("the message is not locked under this token")
 
@@ -93,8 +94,8 @@ class Abandoned(ResponseBody[bool], omit_defaults=False):
     def from_result(cls, result: bool) -> Self:
         return cls(dead_lettered=result or UNSET)
 
-    def to_result(self, arrival: Arrival) -> bool:
-        Settled(self.ok).to_result(arrival)  # This raises LockLost unless `ok` is set.
+    def to_result(self, timing: Arrival) -> bool:
+        Settled(self.ok).to_result(timing)  # This raises LockLost unless `ok` is set.
         return self.dead_lettered is True
 
 
@@ -108,17 +109,15 @@ class SlotResult(msgspec.Struct, omit_defaults=True):
 
 
 class Sent(ResponseBody[list[int | MqliteError]]):
-    """The response of a send. `seq_numbers` has one number per message, or is None if the request
-    had no messages.
-
-    `results` is present only if the request asked for it. `to_result` then returns an error in place
-    of the number of each refused message.
-    """
+    """The response of a send."""
 
     seq_numbers: list[int] | None
+    """One number for each message, or None if the request had no messages."""
     results: list[SlotResult] | UnsetType = UNSET
+    """Present only if the request asked for it. `to_result` then returns an error in place of the
+    number of each refused message."""
 
-    def to_result(self, arrival: Arrival) -> list[int | MqliteError]:
+    def to_result(self, timing: Arrival) -> list[int | MqliteError]:
         numbers = self.seq_numbers or []
         if self.results is UNSET or len(self.results) != len(numbers):
             return [*numbers]
@@ -135,10 +134,10 @@ class Claimed(ResponseBody[Received]):
     messages: list[MessageData]
     waited_ms: int = 0
 
-    def to_result(self, arrival: Arrival) -> Received:
+    def to_result(self, timing: Arrival) -> Received:
         waited_ms = self.waited_ms
         return Received(
-            self.messages, [arrival.lease_deadline_s(each, waited_ms) for each in self.messages]
+            self.messages, [timing.lease_deadline_s(each, waited_ms) for each in self.messages]
         )
 
 
@@ -149,8 +148,8 @@ class Undeferred(ResponseBody[Received]):
     messages: list[MessageData]
     truncated: bool = False
 
-    def to_result(self, arrival: Arrival) -> Received:
-        return Received(self.messages, [arrival.lease_deadline_s(each) for each in self.messages])
+    def to_result(self, timing: Arrival) -> Received:
+        return Received(self.messages, [timing.lease_deadline_s(each) for each in self.messages])
 
 
 class Peeked(ResponseBody[PeekedMessages]):
@@ -165,16 +164,18 @@ class Peeked(ResponseBody[PeekedMessages]):
     def from_result(cls, result: PeekedMessages) -> Self:
         return cls(result, result.next_from_seq, result.examined)
 
-    def to_result(self, arrival: Arrival) -> PeekedMessages:
+    def to_result(self, timing: Arrival) -> PeekedMessages:
         return PeekedMessages(self.messages, self.next_from_seq, self.examined)
 
 
 class Renewed(ResponseBody[list[RenewResult]]):
+    """The response of RenewBatch."""
+
     results: list[RenewResult]
 
-    def to_result(self, arrival: Arrival) -> list[RenewResult]:
+    def to_result(self, timing: Arrival) -> list[RenewResult]:
         return [
-            msgspec.structs.replace(each, lease_deadline=arrival.lease_deadline_s(each))
+            msgspec.structs.replace(each, lease_deadline=timing.lease_deadline_s(each))
             for each in self.results
         ]
 
@@ -188,7 +189,7 @@ class Queues(ResponseBody[list[QueueInfo]]):
     def from_result(cls, result: list[QueueInfo]) -> Self:
         return cls([flatten_queue_info(queue) for queue in result])
 
-    def to_result(self, arrival: Arrival) -> list[QueueInfo]:
+    def to_result(self, timing: Arrival) -> list[QueueInfo]:
         return [
             # The flat object supplies both the queue's fields and its `config`. A broker may omit
             # `generation`.
@@ -216,7 +217,7 @@ class Redriven(ResponseBody[MoveResult]):
     def from_result(cls, result: MoveResult) -> Self:
         return cls(result.count, result.complete, result.still_canceled or UNSET)
 
-    def to_result(self, arrival: Arrival) -> MoveResult:
+    def to_result(self, timing: Arrival) -> MoveResult:
         return MoveResult(self.moved, self.complete, self.still_canceled or ())
 
 
@@ -230,7 +231,7 @@ class Purged(ResponseBody[MoveResult]):
     def from_result(cls, result: MoveResult) -> Self:
         return cls(result.count, result.complete)
 
-    def to_result(self, arrival: Arrival) -> MoveResult:
+    def to_result(self, timing: Arrival) -> MoveResult:
         return MoveResult(self.purged, self.complete)
 
 
@@ -244,19 +245,19 @@ class BrokerStatus(StoreStatus, kw_only=True, frozen=True, omit_defaults=True):
 
 
 class ErrorBody(msgspec.Struct, omit_defaults=True):
-    """The response of every failed request. `reason`, which Go mqlite does not send, gives the
-    cause of an `unavailable` error."""
+    """The response of every failed request."""
 
     code: str
     message: str
     reason: str = ""
+    """The cause of an `unavailable` error. The Go implementation does not send it."""
 
     @classmethod
-    def from_error(cls, problem: MqliteError) -> ErrorBody:
+    def from_error(cls, error: MqliteError) -> ErrorBody:
         """Builds the body for an error. Its text is truncated, because it may quote a name that is
         as long as the request."""
-        reason = problem.reason if isinstance(problem, Unavailable) else ""
-        return cls(problem.code, str(problem)[:_MAX_ERROR_TEXT], reason)
+        reason = error.reason if isinstance(error, Unavailable) else ""
+        return cls(error.code, str(error)[:_MAX_ERROR_TEXT_LENGTH], reason)
 
 
 class DiscoveryCard(msgspec.Struct, kw_only=True, omit_defaults=True):

@@ -1,4 +1,8 @@
-"""The limits, formats and descriptions that the fields of `/v1` requests and responses share."""
+"""The limits and field types that the requests and responses of the `/v1` API share.
+
+`/v1` is the broker's REST API, which is compatible with the BlockQueue message broker. The
+annotations on the types are msgspec constraints, and they also appear in the OpenAPI document.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,9 @@ MAX_REQUEST_BYTES: Final = 16 * 1024 * 1024
 MAX_MESSAGE_BYTES: Final = 1024 * 1024
 MAX_HEADERS_BYTES: Final = 16 * 1024
 MAX_ITEMS: Final = 1000
+"""The most items in a batch or a page."""
 MAX_NAME_BYTES: Final = 150
+"""The limit for the name of a topic, subscriber or schedule."""
 MAX_KEY_BYTES: Final = 128
 MAX_PRIORITY: Final = 1000
 LONGEST_LEASE: Final = "12h"
@@ -26,27 +32,30 @@ DELIVERY_STATE_BY_ENGINE_STATE: Final[dict[str, DeliveryState]] = {
     "dead_lettered": "dead_letter",
     "canceled": "cancelled",
 }
-"""Maps the engine's delivery states to those of `/v1`."""
+"""Maps mqlite's own message states to the delivery states that `/v1` shows."""
 
 
-def describe_field(text: str, **more: Any) -> msgspec.Meta:
+def describe_field(description: str, **constraints: Any) -> msgspec.Meta:
     """Returns a field's description, and any constraints, for the OpenAPI document."""
-    return msgspec.Meta(description=text, **more)
+    return msgspec.Meta(description=description, **constraints)
 
 
-def _format(name: str, *examples: str) -> msgspec.Meta:
+def _schema_format(name: str, *examples: str) -> msgspec.Meta:
+    """Returns a field's JSON Schema `format` and examples, for the OpenAPI document."""
     return msgspec.Meta(extra_json_schema={"format": name}, examples=[*examples])
 
 
 ResourceName = Annotated[
-    str, msgspec.Meta(min_length=1, max_length=MAX_NAME_BYTES), _format("name", "orders")
+    str, msgspec.Meta(min_length=1, max_length=MAX_NAME_BYTES), _schema_format("name", "orders")
 ]
 """The name of a topic or subscriber. JSON Schema cannot express its further rules, which the broker
 checks."""
-GoDuration = Annotated[str, _format("go-duration", "30s")]
-Timestamp = Annotated[str, _format("date-time")]
-Id = Annotated[str, _format("uuid")]
+GoDuration = Annotated[str, _schema_format("go-duration", "30s")]
+"""A duration in Go's syntax, such as "1h30m"."""
+Timestamp = Annotated[str, _schema_format("date-time")]
+Id = Annotated[str, _schema_format("uuid")]
 ReceiptToken = Annotated[str, describe_field("The `receipt_token` of the claim.", min_length=1)]
+"""Proves that the client holds the lease on a delivery."""
 Headers = Annotated[
     dict[str, str], describe_field(f"String values, up to {MAX_HEADERS_BYTES:,} bytes as JSON.")
 ]
@@ -57,3 +66,4 @@ Priority = Annotated[
     int, describe_field("Higher priorities are claimed first.", ge=-MAX_PRIORITY, le=MAX_PRIORITY)
 ]
 Reason = Annotated[str, describe_field("The reason, truncated to 16 KiB.")]
+"""Why a client reports a delivery as failed, or cancels it."""

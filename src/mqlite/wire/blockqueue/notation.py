@@ -1,4 +1,7 @@
-"""Parses and formats the durations, times and page cursors of the `/v1` API."""
+"""Parses and formats the durations, times and page cursors of `/v1`, the broker's REST API.
+
+The formats are those of BlockQueue, the Go program with which that API is compatible.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +17,9 @@ import msgspec
 from mqlite.durations import format_rfc3339, parse_duration, parse_rfc3339, to_epoch_ms
 from mqlite.errors import InvalidArgument
 
-_MAX_TEXT_LENGTH: Final = 100
-"""Longer texts are refused before parsing, so that they cannot fill the cache of `_parse_exact_ms`. No
-sensible duration is this long."""
+_MAX_DURATION_TEXT_LENGTH: Final = 100
+"""Longer texts are refused before parsing, so that they cannot fill the cache of `_parse_exact_ms`.
+No sensible duration is this long."""
 _GO_DURATION: Final = re.compile(r"[+-]?(0|([0-9.]+(ns|us|µs|μs|ms|s|m|h))+)")
 _UNITS: Final = ((3_600_000, "h"), (60_000, "m"), (1000, "s"), (1, "ms"))
 _MAX_DURATION_MS: Final = Decimal(2**63) / 1_000_000
@@ -30,7 +33,7 @@ def parse_duration_ms(text: str, field: str, *, above: str = "", at_most: str = 
     `above` and `at_most` are optional bounds, also written as durations. Raises InvalidArgument,
     which names `field`, if the duration is malformed, negative or outside these bounds.
     """
-    exact_ms = _parse_exact_ms(text) if len(text) <= _MAX_TEXT_LENGTH else None
+    exact_ms = _parse_exact_ms(text) if len(text) <= _MAX_DURATION_TEXT_LENGTH else None
     if exact_ms is None or exact_ms < 0 or exact_ms >= _MAX_DURATION_MS:
         raise InvalidArgument(f"{field} must be a duration such as 500ms, 30s or 1h30m")
     if (above and exact_ms <= parse_duration(above)) or (
@@ -45,8 +48,8 @@ def parse_duration_ms(text: str, field: str, *, above: str = "", at_most: str = 
 
 def format_duration(ms: int) -> str:
     """Formats milliseconds as a duration in Go's syntax, in the largest unit that divides it."""
-    size, unit = next(each for each in _UNITS if ms % each[0] == 0)
-    return f"{ms // size}{unit}"
+    unit_ms, suffix = next((unit_ms, suffix) for unit_ms, suffix in _UNITS if ms % unit_ms == 0)
+    return f"{ms // unit_ms}{suffix}"
 
 
 def is_below_one_millisecond(text: str) -> bool:
@@ -71,7 +74,7 @@ def parse_time_ms(text: str, field: str) -> int:
         raise InvalidArgument(
             f"{field} must be a time of the years 1 to 9999 such as 2030-01-31T08:00:00Z"
         )
-    return to_epoch_ms(time, field, 0)  # 0 stands for "now", which is unused for a datetime
+    return to_epoch_ms(time, field, now=0)  # `now` is only for delays
 
 
 def format_optional_time(ms: int) -> str:
@@ -88,13 +91,13 @@ class _CursorPosition(msgspec.Struct):
 
 def encode_name_cursor(name: str, id_: str) -> str:
     """Returns the cursor for the page after this item, in a list sorted by name."""
-    return _encoded(msgspec.json.encode(_CursorPosition(name, id_)).decode())
+    return _encode_base64(msgspec.json.encode(_CursorPosition(name, id_)).decode())
 
 
 def decode_name_cursor(cursor: str) -> str:
     """Returns the name after which the list continues. Raises InvalidArgument."""
     try:
-        position = msgspec.json.decode(_decoded(cursor), type=_CursorPosition)
+        position = msgspec.json.decode(_decode_base64(cursor), type=_CursorPosition)
         UUID(position.id)  # This raises ValueError for an invalid id.
     except (ValueError, RecursionError):
         raise invalid_cursor_error() from None
@@ -103,24 +106,25 @@ def decode_name_cursor(cursor: str) -> str:
 
 def encode_time_cursor(ms: int, id_: str) -> str:
     """Returns the cursor for the page after this item, in a list sorted by time."""
-    return _encoded(f"{format_rfc3339(ms)}|{id_}")
+    return _encode_base64(f"{format_rfc3339(ms)}|{id_}")
 
 
 def decode_time_cursor(cursor: str) -> tuple[int, str]:
     """Returns the time, in epoch milliseconds, and the id after which the list continues. Raises
     InvalidArgument."""
-    text, _, id_ = _decoded(cursor).partition("|")
+    text, _, id_ = _decode_base64(cursor).partition("|")
     time = parse_rfc3339(text)
     if time is None or not id_:
         raise invalid_cursor_error()
-    return to_epoch_ms(time, "cursor", 0), id_
+    return to_epoch_ms(time, "cursor", now=0), id_
 
 
-def _encoded(text: str) -> str:
+def _encode_base64(text: str) -> str:
+    """Encodes text as URL-safe base64 without padding."""
     return urlsafe_b64encode(text.encode()).decode().rstrip("=")
 
 
-def _decoded(cursor: str) -> str:
+def _decode_base64(cursor: str) -> str:
     try:
         return urlsafe_b64decode(cursor + "=" * (-len(cursor) % 4)).decode()
     except ValueError:

@@ -107,6 +107,8 @@ class MessageStatus(_Output):
     headers: dict[str, str] = {}
     correlation_id: str = ""
     idempotency_key: str = ""
+    # Counts the different messages that were dropped for reusing this `idempotency_key`. Their
+    # publishers did not wait for the write, so they could not get an error.
     conflicts: Annotated[
         int, describe_field("Different messages published under its key without waiting.")
     ] = 0

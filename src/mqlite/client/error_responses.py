@@ -1,0 +1,96 @@
+"""Converts a broker's HTTP error responses to exceptions.
+
+An error response may also come from a proxy, or from a server that is not a broker at all. Only a
+broker's own errors have a JSON body with a `code`.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+import msgspec
+
+from mqlite.errors import MqliteError, Unavailable, Unsupported, error_from_code
+from mqlite.transport.http import Response
+from mqlite.wire.responses import NO_SUCH_PATH
+
+_RETRY_AFTER_SECONDS: Final = re.compile(r"[0-9]{1,9}")
+_UNKNOWN_FIELD_MESSAGE: Final = re.compile(r"[\w :]*unknown field [`'\"](\w+)[`'\"]")
+
+
+class BrokerErrorBody(msgspec.Struct):
+    """The broker's error body. All fields are optional, because the response may come from a
+    proxy."""
+
+    code: str = ""
+    message: str = ""
+    reason: str = ""
+
+
+_error_body_decoder: Final = msgspec.json.Decoder(BrokerErrorBody)
+
+
+class UnknownField(Unsupported):
+    """The broker is too old to know a field of the request."""
+
+    def __init__(self, message: str, field: str) -> None:
+        super().__init__(message)
+        self.field = field
+
+
+def decode_error_body(response: Response) -> BrokerErrorBody | None:
+    """Decodes the body of an error response. Returns None if it does not have the broker's
+    format."""
+    try:
+        return _error_body_decoder.decode(response.body)
+    except (msgspec.DecodeError, RecursionError):
+        return None
+
+
+def error_from_response(operation_name: str, response: Response) -> MqliteError:
+    """Returns the exception for an error response. Its text may quote `operation_name`."""
+    status = response.status
+    error_body = decode_error_body(response)
+    if error_body is None:
+        return not_a_broker_error(status)
+    code, message = error_body.code, error_body.message
+    # A broker's errors have a code, so a 404 without one comes from some other server.
+    if status == 404 and not code:
+        return Unsupported(
+            f"the endpoint does not know the operation {operation_name}, and its response is not "
+            "an mqlite broker's; is it the right address, with its prefix?"
+        )
+    if status == 404 and message.startswith(NO_SUCH_PATH):
+        return Unsupported(f"this broker does not know the operation {operation_name} ({message})")
+    if code == Unavailable.code:
+        retry_after = response.headers.get("retry-after", "")
+        return Unavailable(
+            message,
+            reason=error_body.reason or "unspecified",
+            retry_after=int(retry_after) if _RETRY_AFTER_SECONDS.fullmatch(retry_after) else None,
+        )
+    # Match only at the start, because the rest of a message may quote the caller's input. This
+    # client chooses the field names, so an unknown field means that the broker is older.
+    if status == 400 and (field_match := _UNKNOWN_FIELD_MESSAGE.match(message)):
+        field = field_match[1]
+        return UnknownField(
+            f"this broker does not know the field {field} of {operation_name} ({message})", field
+        )
+    return error_from_code(code, message, status)
+
+
+def is_gateway_error(response: Response) -> bool:
+    """Whether this is a 5xx response from a proxy in front of the broker. The request's outcome is
+    then unknown."""
+    if response.status < 500:
+        return False
+    error_body = decode_error_body(response)
+    return error_body is None or not error_body.code
+
+
+def not_a_broker_error(status: int) -> MqliteError:
+    return MqliteError(
+        f"the endpoint returned HTTP status {status}, and its response is not an mqlite "
+        "broker's; is it the right address?"
+    )
