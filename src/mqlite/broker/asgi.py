@@ -1,7 +1,7 @@
 """ASGI 3 types and helpers that the broker's modules share.
 
-The built-in server (`broker/server/`) adds two shortcuts to the scope, under the keys `RESPOND_SCOPE_KEY` and
-`BUFFERED_BODY_SCOPE_KEY`. Other ASGI servers do not provide them.
+The built-in server (`broker/server/`) adds two shortcuts to the scope, under the keys
+`RESPOND_SCOPE_KEY` and `BUFFERED_BODY_SCOPE_KEY`. Other ASGI servers do not provide them.
 """
 
 from __future__ import annotations

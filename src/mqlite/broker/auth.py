@@ -1,7 +1,8 @@
-"""Authentication and permissions: configured bearer tokens, and access keys from the database.
+"""Authenticates requests, and determines their permissions.
 
-Each operation requires one `RequiredPermission`, such as "send or listen". A credential's rights
-are the set of those requirements that it satisfies.
+A request carries a bearer token. That is either a configured token of an administrator or a
+monitor, which `Authenticator` checks in memory, or the token of an access key, which
+`AccessKeyVerifier` looks up in the database.
 """
 
 from __future__ import annotations
@@ -29,23 +30,24 @@ if TYPE_CHECKING:
 
 Tokens = Sequence[str] | Literal["off"]
 GrantedPermissions = frozenset[RequiredPermission]
+"""Everything that a client may do. An operation is allowed if its required permission is in this
+set. So the set also lists the alternatives that the client satisfies, such as "send or listen"."""
 
 ADMINISTRATOR_RIGHTS: Final[GrantedPermissions] = frozenset(get_args(RequiredPermission))
 MONITOR_RIGHTS: Final[GrantedPermissions] = frozenset({"observe", "listen or observe"})
-ANONYMOUS_RIGHTS: Final[GrantedPermissions] = ADMINISTRATOR_RIGHTS - {"keys"}
-"""The rights of every caller while authentication is off. They exclude managing access keys,
+ANONYMOUS_PERMISSIONS: Final[GrantedPermissions] = ADMINISTRATOR_RIGHTS - {"keys"}
+"""The permissions of every client while authentication is off. They exclude managing access keys,
 because a key created now would still work once authentication is on."""
 
-_GRANTED: Final[dict[Permission, GrantedPermissions]] = {
+_GRANTED_BY_KEY_PERMISSION: Final[dict[Permission, GrantedPermissions]] = {
     "send": frozenset({"send", "send or listen"}),
     "listen": frozenset({"listen", "send or listen", "listen or observe"}),
     "manage": ADMINISTRATOR_RIGHTS,
 }
-"""The requirements that each permission of an access key satisfies."""
 
 PUBLIC_PATHS: Final = frozenset({"/", "/healthz", "/livez", "/readyz", "/openapi.json"})
 _DEFAULT_ORIGIN_CHECK: Final = CrossOriginProtection(Cors(None))
-_SCHEME: Final = b"Bearer "
+_BEARER_PREFIX: Final = b"Bearer "
 _ACCESS_KEY_TOKEN: Final = re.compile(rb"mqk_[0-9a-f]{64}")
 
 
@@ -68,11 +70,11 @@ class Authenticator:
     If authentication is off, the only check is `origin_check`, which rejects requests from the web
     pages of other sites.
 
-    Only digests are kept, so that no token can reach a log, an error or a repr. Digests have a
-    fixed length, so the time of a comparison does not reveal a token's length either.
+    Only SHA-256 digests are kept, so that no token can reach a log, an error or a repr. Digests
+    have a fixed length, so the time of a comparison does not reveal a token's length either.
     """
 
-    __slots__ = ("_administrators", "_monitors", "_origin_check")
+    __slots__ = ("_administrator_digests", "_monitor_digests", "_origin_check")
 
     def __init__(
         self,
@@ -82,25 +84,27 @@ class Authenticator:
     ) -> None:
         """Raises InvalidArgument if `tokens` is empty, if there are monitor tokens although
         `tokens` is "off", or if a token is in both lists."""
-        self._administrators = () if tokens == "off" else _digests(tokens, "tokens")
-        self._monitors = _digests(monitor_tokens, "monitor_tokens")
+        self._administrator_digests = (
+            () if tokens == "off" else _validate_and_hash_tokens(tokens, "tokens")
+        )
+        self._monitor_digests = _validate_and_hash_tokens(monitor_tokens, "monitor_tokens")
         self._origin_check = origin_check
-        if not self._administrators and tokens != "off":
+        if not self._administrator_digests and tokens != "off":
             raise InvalidArgument("tokens is empty; pass 'off' to serve without authentication")
-        if self._monitors and tokens == "off":
+        if self._monitor_digests and tokens == "off":
             raise InvalidArgument("monitor_tokens needs authentication, which is off")
-        if not set(self._monitors).isdisjoint(self._administrators):
+        if not set(self._monitor_digests).isdisjoint(self._administrator_digests):
             raise InvalidArgument("monitor_tokens and tokens must not share a token")
 
     @property
     def is_enabled(self) -> bool:
-        return bool(self._administrators)
+        return bool(self._administrator_digests)
 
     def rights_or_key_digest(
         self, path: str, headers: Iterable[Header]
     ) -> GrantedPermissions | bytes:
-        """Returns the request's rights. If the token may be an access key, returns its digest
-        instead, for `AccessKeyVerifier` to look up.
+        """Returns the request's permissions. If the token looks like an access key's, returns its
+        digest instead, for `AccessKeyVerifier` to look up.
 
         Raises CredentialRefused for a missing or invalid token. With authentication off, raises
         PermissionDenied for a request from another site's page.
@@ -108,29 +112,29 @@ class Authenticator:
         The scheme must be exactly `Bearer` and one space. A second Authorization header is always
         refused.
         """
-        if not self._administrators:
+        if not self._administrator_digests:
             self._origin_check.check(headers)
-            return ANONYMOUS_RIGHTS
+            return ANONYMOUS_PERMISSIONS
         if path in PUBLIC_PATHS:
-            return ANONYMOUS_RIGHTS
-        given = b""
+            return ANONYMOUS_PERMISSIONS
+        authorization = b""
         for name, value in headers:
             if name == b"authorization":
-                if given:
+                if authorization:
                     raise CredentialRefused("only one Authorization header is allowed", "invalid")
                 # An empty value becomes a space, so that the header still counts as present.
-                given = value.rstrip(b" \t") or b" "
-        if not given.startswith(_SCHEME):
+                authorization = value.rstrip(b" \t") or b" "
+        if not authorization.startswith(_BEARER_PREFIX):
             raise CredentialRefused(
                 "an 'Authorization: Bearer <token>' header is required; pass token= or set "
                 "MQLITE_TOKEN",
-                "invalid" if given else "missing",
+                "invalid" if authorization else "missing",
             )
-        token = given[len(_SCHEME) :]
+        token = authorization[len(_BEARER_PREFIX) :]
         digest = hashlib.sha256(token).digest()
-        if _is_among(self._administrators, digest):
+        if _is_among(self._administrator_digests, digest):
             return ADMINISTRATOR_RIGHTS
-        if _is_among(self._monitors, digest):
+        if _is_among(self._monitor_digests, digest):
             return MONITOR_RIGHTS
         if not _ACCESS_KEY_TOKEN.fullmatch(token):
             raise CredentialRefused("the bearer token is not valid", "invalid")
@@ -140,21 +144,21 @@ class Authenticator:
 def _is_among(digests: tuple[bytes, ...], digest: bytes) -> bool:
     """Whether `digest` is one of `digests`. It compares all of them, so that the time taken does
     not reveal which one matched."""
-    known = False
+    found = False
     for candidate in digests:
-        known |= hmac.compare_digest(candidate, digest)
-    return known
+        found |= hmac.compare_digest(candidate, digest)
+    return found
 
 
-def _digests(tokens: Sequence[str], field: str) -> tuple[bytes, ...]:
+def _validate_and_hash_tokens(tokens: Sequence[str], field: str) -> tuple[bytes, ...]:
     if not isinstance(tokens, list | tuple) or not all(isinstance(each, str) for each in tokens):
         raise InvalidArgument(f"{field} must be a list of strings")
-    cleaned = [validate_bearer_token(token, field) for token in tokens if token.strip()]
-    if any(token.lower() == "off" for token in cleaned):
+    valid_tokens = [validate_bearer_token(token, field) for token in tokens if token.strip()]
+    if any(token.lower() == "off" for token in valid_tokens):
         raise InvalidArgument(
             f"{field}: 'off' is not a token; pass tokens='off' to serve without authentication"
         )
-    return tuple(hashlib.sha256(token.encode()).digest() for token in cleaned)
+    return tuple(hashlib.sha256(token.encode()).digest() for token in valid_tokens)
 
 
 class PendingKeyLookup(NamedTuple):
@@ -169,18 +173,17 @@ class AccessKeyVerifier:
 
     Nothing is cached: the database is read after each request arrives, so a revoked key is refused
     from the next request on. Requests that arrive during a lookup are batched into the next one, so
-    that they share the cost of handing it to another thread. With 64 concurrent requests, a
-    lookup then takes 12 us of processor time per request instead of 49 us.
+    that they share the cost of handing it to another thread.
     """
 
     def __init__(self, core: OpenDatabase) -> None:
         self._core = core
-        self._queued: list[PendingKeyLookup] = []
-        self._serving: asyncio.Task[None] | None = None
-        """The task that runs the batches, for as long as there are queued lookups."""
+        self._next_batch: list[PendingKeyLookup] = []
+        self._batch_task: asyncio.Task[None] | None = None
+        """The task that runs the batches. It ends when no lookup is waiting."""
 
     async def look_up(self, digest: bytes) -> tuple[GrantedPermissions, str]:
-        """Returns the rights and the id of the key with this digest.
+        """Returns the permissions and the id of the key with this digest.
 
         Raises CredentialRefused for an invalid key. Database errors propagate, so access is denied
         while the database is unreadable.
@@ -188,23 +191,23 @@ class AccessKeyVerifier:
         return verify_key(await self.submit(digest))
 
     def submit(self, digest: bytes) -> asyncio.Future[TokenLookup]:
-        """Adds the digest to the next lookup. Pass the future's result to `verify_key`."""
+        """Adds the digest to the next batch. Pass the future's result to `verify_key`."""
         loop = asyncio.get_running_loop()
         lookup = PendingKeyLookup(digest, loop.create_future())
-        self._queued.append(lookup)
-        if self._serving is None:
+        self._next_batch.append(lookup)
+        if self._batch_task is None:
             # The task gets an empty context, so that the first request's deadline does not apply to
             # the whole batch.
-            self._serving = loop.create_task(self._serve(), context=Context())
+            self._batch_task = loop.create_task(self._run_queued_batches(), context=Context())
         return lookup.future
 
-    async def _serve(self) -> None:
+    async def _run_queued_batches(self) -> None:
         try:
-            while self._queued:
-                lookups, self._queued = self._queued, []
+            while self._next_batch:
+                lookups, self._next_batch = self._next_batch, []
                 await self._run_batch(lookups)
         finally:
-            self._serving = None
+            self._batch_task = None
 
     async def _run_batch(self, lookups: list[PendingKeyLookup]) -> None:
         waiting = [lookup for lookup in lookups if not lookup.future.done()]
@@ -223,28 +226,28 @@ class AccessKeyVerifier:
                 lookup.future.set_result(result)
 
 
-def verify_key(presented: TokenLookup) -> tuple[GrantedPermissions, str]:
-    """Returns the rights and the id of a key that was looked up. Raises CredentialRefused if the
-    key is not valid."""
-    key_id, permissions_or_refusal = presented
+def verify_key(lookup: TokenLookup) -> tuple[GrantedPermissions, str]:
+    """Returns the permissions and the id of a key that was looked up. Raises CredentialRefused if
+    the key is not valid."""
+    key_id, permissions_or_refusal = lookup
     if isinstance(permissions_or_refusal, str):
         raise CredentialRefused("the bearer token is not valid", permissions_or_refusal, key_id)
     return rights_of(permissions_or_refusal), key_id
 
 
 def rights_of(permissions: Iterable[Permission]) -> GrantedPermissions:
-    """Returns the rights of an access key with these permissions."""
+    """Returns everything that an access key with these permissions may do."""
     return frozenset[RequiredPermission]().union(
-        *(_GRANTED[permission] for permission in permissions)
+        *(_GRANTED_BY_KEY_PERMISSION[permission] for permission in permissions)
     )
 
 
-def denial_message(right: RequiredPermission, held: GrantedPermissions) -> str:
-    """Returns the error message for a caller that has the rights `held` but needs `right`."""
-    if held == ANONYMOUS_RIGHTS:
+def denial_message(required: RequiredPermission, granted: GrantedPermissions) -> str:
+    """Returns the error message for a client that lacks the required permission."""
+    if granted == ANONYMOUS_PERMISSIONS:
         return "access keys cannot be managed while authentication is off"
-    if right == "listen or observe":
+    if required == "listen or observe":
         return "this needs the permission listen, or the token of a monitor"
-    if right == "observe":
+    if required == "observe":
         return "this needs the permission manage, or the token of a monitor"
-    return f"this needs the permission {'manage' if right == 'keys' else right}"
+    return f"this needs the permission {'manage' if required == 'keys' else required}"

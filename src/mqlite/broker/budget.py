@@ -1,7 +1,7 @@
-"""The budget: limits on the requests and responses in progress, which keep memory bounded.
+"""Keeps the broker's memory bounded, by limiting the requests and responses in progress.
 
-A request is pending until its handler has finished. A settlement is a request that acts on a
-received message, for example to complete it.
+`RequestBudget` holds the totals and their limits. A request counts as pending until its handler has
+finished. A response counts, through a `ResponseReservation`, until the client has read it.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ _HEADROOM_DIVISOR: Final = 8
 _RETRY_AFTER_SECONDS: Final = 1
 _SMALL_RESPONSE_BYTES: Final = 64 * 1024
 _MAX_WAIT_SECONDS: Final = 5.0
-_MAX_WAITING: Final = 256
+_MAX_WAITING_REQUESTS: Final = 256
 
 
 class BudgetFull(MqliteError):
-    """The budget has no room for this response now. No message was read or claimed, so the request
+    """The response does not fit in the budget now. No message was read or claimed, so the request
     can be retried."""
 
 
@@ -40,8 +40,9 @@ class BudgetShare(NamedTuple):
 class RequestBudget:
     """Counts pending requests, their bytes, and the bytes of responses.
 
-    Sends and receives cannot use the whole budget. The rest is kept for settlements, so that
-    workers can still complete or abandon their messages during an overload, and thereby end it.
+    Sends and receives cannot use the whole budget. The rest is kept for settlements (requests that
+    complete, abandon or otherwise act on leased messages), so that workers can still finish their
+    messages during an overload, and thereby end it.
 
     Use it from one event loop only. The exception is `response_bytes`, which other threads change
     too.
@@ -71,18 +72,18 @@ class RequestBudget:
         """The lower limits for all other requests and responses."""
 
     def add_request(self, *, is_settlement: bool) -> BudgetShare:
-        """Counts one more request, which is a settlement if `is_settlement` is true. Returns its share,
-        or raises Unavailable if that share is full."""
+        """Counts one more request, and returns the share that it may use. Raises Unavailable if
+        that share is full."""
         share = self._full_share if is_settlement else self._reduced_share
         if self.pending_requests >= share.max_requests:
             raise overloaded_error("too many requests are pending")
         self.pending_requests += 1
         return share
 
-    def remove_request(self, held: int) -> None:
-        """Stops counting a request, and the `held` bytes of its body."""
+    def remove_request(self, body_bytes: int) -> None:
+        """Stops counting a request and its body."""
         self.pending_requests -= 1
-        self.pending_bytes -= held
+        self.pending_bytes -= body_bytes
 
     def add_request_bytes(self, size: int, share: BudgetShare) -> None:
         """Counts `size` more bytes of a request. Raises Unavailable if the share is full."""
@@ -92,9 +93,8 @@ class RequestBudget:
 
     def response_limit(self, size: int) -> int:
         """Returns the limit on total response bytes that applies to a response of this size."""
-        return (
-            self._full_share if size <= _SMALL_RESPONSE_BYTES else self._reduced_share
-        ).max_bytes
+        share = self._full_share if size <= _SMALL_RESPONSE_BYTES else self._reduced_share
+        return share.max_bytes
 
     async def retry_when_full(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Returns the result of `attempt`, and retries it after `BudgetFull` whenever a large
@@ -106,10 +106,10 @@ class RequestBudget:
             try:
                 return await attempt()
             except BudgetFull:
-                if self._waiting >= _MAX_WAITING or not await self._wait_for_release(
-                    seen_release_count, deadline
-                ):
-                    raise _too_many_responses() from None
+                if self._waiting >= _MAX_WAITING_REQUESTS:
+                    raise _too_many_responses_error() from None
+                if not await self._wait_for_release(seen_release_count, deadline):
+                    raise _too_many_responses_error() from None
 
     async def _wait_for_release(self, seen_release_count: int, deadline: float) -> bool:
         """Waits until `_release_count` changes. Returns False if the deadline passes first. The
@@ -128,7 +128,7 @@ class RequestBudget:
             self.pending_requests += 1
         return asyncio.get_running_loop().time() < deadline
 
-    def response_released(self) -> None:
+    def notify_response_released(self) -> None:
         """Wakes the requests in `retry_when_full`. Call it after releasing a large response."""
         self._release_count += 1
         self._release_event.set()
@@ -138,24 +138,23 @@ class ResponseReservation:
     """The bytes that one response occupies in the budget, from before its messages are read from
     the database until the client has received it. Thread-safe."""
 
-    __slots__ = ("_budget", "_held", "_left")
+    __slots__ = ("_budget", "_is_released", "_reserved_bytes")
 
     def __init__(self, budget: RequestBudget) -> None:
         self._budget = budget
-        self._held = 0
-        """The reserved bytes, which are included in the budget's `response_bytes`."""
-        self._left = False
-        """Whether `leave` has been called."""
+        self._reserved_bytes = 0
+        """This response's part of the budget's `response_bytes`."""
+        self._is_released = False
 
     def reserve_for_bodies(self, body_bytes: int) -> None:
-        """Adds room for `body_bytes` of message bodies. Raises `BudgetFull`, or Canceled after
-        `leave`.
+        """Grows the reservation to cover `body_bytes` more of message bodies. Raises `BudgetFull`,
+        or Canceled after `release`.
 
         While the response is built, each body exists both raw and as base64, which together take
         7/3 of its size.
         """
         try:
-            self.resize(self._held + body_bytes * 7 // 3)
+            self.resize(self._reserved_bytes + body_bytes * 7 // 3)
         except Unavailable:
             raise BudgetFull from None
 
@@ -164,35 +163,34 @@ class ResponseReservation:
 
         If the reservation would grow beyond the budget, this releases all of it and raises
         Unavailable. A response always fits if no other holds any bytes. Raises Canceled after
-        `leave`.
+        `release`.
         """
         budget = self._budget
         with budget.lock:
-            if self._left:
+            if self._is_released:
                 raise Canceled("the client disconnected")
-            other_bytes = budget.response_bytes - self._held
-            if (
-                size > self._held
-                and other_bytes
-                and other_bytes + size > budget.response_limit(size)
-            ):
-                budget.response_bytes, self._held = other_bytes, 0
-                raise _too_many_responses()
+            other_bytes = budget.response_bytes - self._reserved_bytes
+            is_growing = size > self._reserved_bytes
+            if is_growing and other_bytes > 0 and other_bytes + size > budget.response_limit(size):
+                budget.response_bytes = other_bytes
+                self._reserved_bytes = 0
+                raise _too_many_responses_error()
             budget.response_bytes = other_bytes + size
-            self._held = size
+            self._reserved_bytes = size
 
     def release(self) -> None:
         """Releases the reservation once the response is delivered or lost. Must be called on the
         event loop."""
         with self._budget.lock:
-            self._budget.response_bytes -= self._held
-            held, self._held = self._held, 0
-            self._left = True
-        if held > _SMALL_RESPONSE_BYTES:
-            self._budget.response_released()
+            released_bytes = self._reserved_bytes
+            self._budget.response_bytes -= released_bytes
+            self._reserved_bytes = 0
+            self._is_released = True
+        if released_bytes > _SMALL_RESPONSE_BYTES:
+            self._budget.notify_response_released()
 
 
-def _too_many_responses() -> Unavailable:
+def _too_many_responses_error() -> Unavailable:
     return overloaded_error("too many responses are waiting for clients to read them")
 
 

@@ -17,6 +17,11 @@ from typing import Any, Final, Literal
 import msgspec
 
 from mqlite.broker.auth import GrantedPermissions
+from mqlite.broker.celery_routes import (
+    DECODING_ERRORS,
+    _may_overlap as _may_overlap,  # MOVED
+    check_routing_table_write,
+)
 from mqlite.embedded.core import OpenDatabase
 from mqlite.embedded.dispatch import dispatch_async
 from mqlite.errors import PermissionDenied, VersionConflict
@@ -32,20 +37,19 @@ from mqlite.wire.celery import (
     HASHED_RESULT_KEY_PREFIX,
     QUEUE_IN_USE_KEY_PREFIX,
     ROUTES_KEY,
-    CeleryRoutes,
-    ExchangeBinding,
 )
 
 _DataKind = Literal["result", "group", "chord", "routing"]
 """What a key holds: a task's result, a group of tasks, the state of a chord (a group with a
 callback), or routing data."""
 
+_AT_START_OR_AFTER_PREFIX: Final = r"(?<![^:_.-])"
+"""Matches at the start of a key, or after one of the characters `:_.-`, with which Celery ends a
+`global_keyprefix`."""
 _KEY_PATTERNS: Final[dict[_DataKind, re.Pattern[str]]] = {
-    # Each pattern matches at the start of the key, or after one of the characters `:_.-`, because
-    # Celery ends a `global_keyprefix` with one of those.
-    "result": re.compile(r"(?<![^:_.-])celery-task-meta-"),
-    "group": re.compile(r"(?<![^:_.-])celery-taskset-meta-"),
-    "chord": re.compile(r"(?<![^:_.-])chord-unlock-"),
+    "result": re.compile(_AT_START_OR_AFTER_PREFIX + "celery-task-meta-"),
+    "group": re.compile(_AT_START_OR_AFTER_PREFIX + "celery-taskset-meta-"),
+    "chord": re.compile(_AT_START_OR_AFTER_PREFIX + "chord-unlock-"),
 }
 _DIGEST_KEY: Final = re.compile(HASHED_RESULT_KEY_PREFIX + "[0-9a-f]{64}")
 """Matches the digest that replaces a long or unprintable key, and so hides the kind of data."""
@@ -60,35 +64,32 @@ _DECODERS: Final[dict[tuple[str, str], Callable[[bytes], Any]]] = {
     ("application/x-msgpack", "binary"): msgspec.msgpack.decode,
 }
 """The decoders, by a message's content type and encoding."""
-_DECODING_ERRORS: Final = (msgspec.DecodeError, ValueError, TypeError, RecursionError)
 
 
-def check_write_permission(request: Request[Any], rights: GrantedPermissions) -> None:
-    """Raises PermissionDenied if the caller may not make this write. Checks that depend on the
+def check_write_permission(request: Request[Any], permissions: GrantedPermissions) -> None:
+    """Raises PermissionDenied if the client may not make this write. Checks that depend on the
     stored value are in `set_for_producer`."""
-    if "manage" in rights:
+    if "manage" in permissions:
         return
     match request:
         case Send() if _COMMAND_QUEUE.search(request.queue):
             for message in request.messages:
-                _check_command(request.queue, message)
+                _require_revoke_command(request.queue, message)
         # `Gather` enqueues the children of a job.
         case Enqueue() | Gather():
             for job in request.jobs:
                 if _COMMAND_QUEUE.search(job.queue):
-                    _check_command(job.queue, job.message)
+                    _require_revoke_command(job.queue, job.message)
         case SetValue() if kinds := _possible_kinds(request.key):
-            _check_write(
-                request.key, rights, allowed_for_producer=_producer_may_store(kinds, request.data)
-            )
+            may_store = _producer_may_store(kinds, request.data)
+            _require_producer_access(request.key, permissions, allowed_for_producer=may_store)
         case AppendItem() if _possible_kinds(request.key):
-            _check_write(request.key, rights, allowed_for_producer=False)
+            _require_producer_access(request.key, permissions, allowed_for_producer=False)
         case DeleteValues():
             for key in request.keys:
                 if kinds := _possible_kinds(key):
-                    _check_write(
-                        key, rights, allowed_for_producer=not kinds.isdisjoint(("result", "group"))
-                    )
+                    may_delete = "result" in kinds or "group" in kinds
+                    _require_producer_access(key, permissions, allowed_for_producer=may_delete)
 
 
 def _possible_kinds(key: str) -> set[_DataKind]:
@@ -113,39 +114,44 @@ def _producer_may_store(kinds: set[_DataKind], data: bytes) -> bool:
     """
     if kinds in ({"group"}, {"routing"}):
         return True
-    return ("chord" in kinds and data.isdigit()) or ("group" in kinds and _is_group(data))
+    return ("chord" in kinds and data.isdigit()) or ("group" in kinds and _is_saved_group(data))
 
 
-def _is_group(data: bytes) -> bool:
+def _is_saved_group(data: bytes) -> bool:
     """Whether the data has the form in which Celery saves a group: `{"result": ...}`."""
     for decode in _DECODERS.values():
-        with suppress(*_DECODING_ERRORS):
+        with suppress(*DECODING_ERRORS):
             if isinstance(value := decode(data), dict) and value.keys() == {"result"}:
                 return True
     return False
 
 
-def _check_write(key: str, rights: GrantedPermissions, *, allowed_for_producer: bool) -> None:
+def _require_producer_access(
+    key: str, permissions: GrantedPermissions, *, allowed_for_producer: bool
+) -> None:
     """Raises PermissionDenied unless producers may make this write and the client is a producer."""
     if not allowed_for_producer:
         raise _reserved_key_error(key, "manage")
-    if "send" not in rights:
+    if "send" not in permissions:
         raise _reserved_key_error(key, "send")
 
 
-def _reserved_key_error(key: str, needed: str) -> PermissionDenied:
-    text = f"the key {key[:255]!r} is reserved for Celery; this write needs the permission {needed}"
-    if needed == "manage" and len(_possible_kinds(key)) > 1:
+def _reserved_key_error(key: str, permission: str) -> PermissionDenied:
+    text = (
+        f"the key {key[:255]!r} is reserved for Celery; this write needs the permission"
+        f" {permission}"
+    )
+    if permission == "manage" and len(_possible_kinds(key)) > 1:
         text += " (to save a group with send, use a short, plain global_keyprefix)"
     return PermissionDenied(text)
 
 
-def _check_command(queue: str, message: OutMessage) -> None:
+def _require_revoke_command(queue: str, message: OutMessage) -> None:
     """Raises PermissionDenied unless a message to a worker's command queue is a revocation."""
     # A worker that accepts pickle runs any sender's code, so there is nothing left to protect.
     if message.content_type == "application/x-python-serialize":
         return
-    with suppress(KeyError, *_DECODING_ERRORS):
+    with suppress(KeyError, *DECODING_ERRORS):
         # `ENVELOPE_PROPERTY` is the property in which Celery's transport stores its metadata.
         encoding, headers, _ = msgspec.json.decode(message.properties[ENVELOPE_PROPERTY])
         command = _DECODERS[message.content_type, encoding](message.body)
@@ -157,12 +163,13 @@ def _check_command(queue: str, message: OutMessage) -> None:
     )
 
 
-def is_producer_write_to_shared_key(request: SetValue, rights: GrantedPermissions) -> bool:
+def is_producer_write_to_shared_key(request: SetValue, permissions: GrantedPermissions) -> bool:
     """Whether a producer is writing to a key that workers may write too. Such a write must go
     through `set_for_producer`, because its permission depends on the value that is stored now."""
-    return "manage" not in rights and (
-        "routing" in (kinds := _possible_kinds(request.key)) or len(kinds) > 1
-    )
+    if "manage" in permissions:
+        return False
+    kinds = _possible_kinds(request.key)
+    return "routing" in kinds or len(kinds) > 1
 
 
 async def set_for_producer(core: OpenDatabase, request: SetValue) -> int:
@@ -173,24 +180,20 @@ async def set_for_producer(core: OpenDatabase, request: SetValue) -> int:
     key = request.key
     while True:
         values: list[StoredValue] = await dispatch_async(core, GetValues(keys=[key]))
-        # A missing value is treated as an empty one with version 0.
-        stored = values[0] if values else StoredValue(key, 0, b"", 0, 0)
+        stored = values[0] if values else StoredValue(key, version=0, data=b"")
         if request.if_version not in (None, stored.version):
             raise VersionConflict(
                 f"key {key!r} has version {stored.version}, not {request.if_version}"
             )
         if key == ROUTES_KEY:
-            _check_routes(request, stored.data or b"{}", core.max_message_bytes)
-        elif _ROUTING_DATA_KEY.fullmatch(key):
-            # This is the in-use marker of a temporary queue, which must be empty and must expire.
-            if request.data or request.ttl_ms <= 0:
-                raise _reserved_key_error(key, "manage")
+            check_routing_table_write(request, stored.data or b"{}", core.max_message_bytes)
+        elif _ROUTING_DATA_KEY.fullmatch(key):  # The in-use marker of a temporary queue.
+            _check_in_use_marker(request)
             if stored.expires_at_ms > core.clock.now() + request.ttl_ms:
                 # Skip the write: an earlier expiry could delete a queue that is still in use.
                 return stored.version
-        elif stored.data and not _producer_may_store(_possible_kinds(key), stored.data):
-            # A producer could not have stored this value, so it may not replace it either.
-            raise _reserved_key_error(key, "manage")
+        else:
+            _check_may_replace(key, stored.data)
         # Write only if the value is still the one that was checked. Otherwise check again.
         with suppress(VersionConflict):
             conditional_write = msgspec.structs.replace(request, if_version=stored.version)
@@ -198,58 +201,13 @@ async def set_for_producer(core: OpenDatabase, request: SetValue) -> int:
             return new_version
 
 
-def _check_routes(request: SetValue, stored: bytes, max_bytes: int) -> None:
-    """Raises PermissionDenied unless the write adds exactly one permitted binding to the `stored`
-    routing table. A binding routes the matching messages of an exchange to a queue."""
-    # A producer may fill only half of the maximum size. The rest is reserved for workers, which
-    # cannot start without their own bindings.
-    if not request.ttl_ms and len(request.data) <= max_bytes // 2:
-        with suppress(*_DECODING_ERRORS):
-            old = msgspec.json.decode(stored, type=CeleryRoutes)
-            new = msgspec.json.decode(request.data, type=CeleryRoutes)
-            # The unpacking raises ValueError unless exactly one binding is new.
-            [added] = new.bindings - old.bindings
-            if new == CeleryRoutes(old.bindings | {added}, old.temporary):
-                _check_binding(added, old)
-                return
-    raise PermissionDenied(
-        "the permission send only adds a binding to Celery's routes; this change needs manage"
-    )
+def _check_in_use_marker(request: SetValue) -> None:
+    """Raises PermissionDenied unless the marker is empty and will expire."""
+    if request.data or request.ttl_ms <= 0:
+        raise _reserved_key_error(request.key, "manage")
 
 
-def _check_binding(added: ExchangeBinding, routes: CeleryRoutes) -> None:
-    """Raises PermissionDenied if the binding would copy another queue's messages, which needs
-    `manage`.
-
-    Bindings of the type "direct" may overlap, because by default Celery gives all queues the same
-    such binding, and sends to each queue by its name.
-    """
-    for other in routes.bindings:
-        if (
-            other.exchange == added.exchange
-            and other.queue != added.queue
-            and {other.exchange_type, added.exchange_type} != {"direct"}
-            and _may_overlap(other, added)
-        ):
-            raise PermissionDenied(
-                f"binding queue {added.queue[:255]!r} would copy messages of queue {other.queue!r},"
-                " which needs the permission manage; start the new queue's worker first"
-            )
-
-
-def _may_overlap(one: ExchangeBinding, other: ExchangeBinding) -> bool:
-    """Whether a routing key might match both bindings. When in doubt, returns True."""
-    if "fanout" in (one.exchange_type, other.exchange_type):
-        return True
-    left, right = one.pattern.split("."), other.pattern.split(".")
-    if "#" not in (*left, *right) and len(left) != len(right):
-        return False
-    # Compare the words from the start and then from the end, each time up to the first "#". In a
-    # pattern, "*" matches one word and "#" any number of words.
-    for pairs in (zip(left, right, strict=False), zip(left[::-1], right[::-1], strict=False)):
-        for words in pairs:
-            if "#" in words:
-                break
-            if "*" not in words and words[0] != words[1]:
-                return False
-    return True
+def _check_may_replace(key: str, stored_data: bytes) -> None:
+    """Raises PermissionDenied if only a worker could have stored this data."""
+    if stored_data and not _producer_may_store(_possible_kinds(key), stored_data):
+        raise _reserved_key_error(key, "manage")

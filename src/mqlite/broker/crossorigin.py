@@ -17,7 +17,7 @@ from typing import Final
 from mqlite.broker.asgi import Event, Header, Send
 from mqlite.errors import InvalidArgument, PermissionDenied
 
-_PREFLIGHT: Final[tuple[Header, ...]] = (
+_PREFLIGHT_HEADERS: Final[tuple[Header, ...]] = (
     (b"access-control-allow-methods", b"GET, POST, PUT, DELETE, OPTIONS"),
     (b"access-control-allow-headers", b"Authorization, Content-Type"),
     (b"access-control-max-age", b"86400"),
@@ -65,7 +65,7 @@ class Cors:
         return self._origin == origin or (self._origin == b"*" and not has_cookie)
 
     async def send_preflight_response(self, send: Send) -> None:
-        headers = [*_PREFLIGHT, *self.headers]
+        headers = [*_PREFLIGHT_HEADERS, *self.headers]
         start: Event = {"type": "http.response.start", "status": 204, "headers": headers}
         await send(start)
         await send({"type": "http.response.body", "body": b""})
@@ -91,14 +91,14 @@ class CrossOriginProtection:
     pages, may also use a private name such as `queue.local`.
     """
 
-    __slots__ = ("_cors", "_hosts")
+    __slots__ = ("_allowed_hosts", "_cors")
 
     def __init__(self, cors: Cors, allowed_hosts: Sequence[str] = ()) -> None:
         """Raises InvalidArgument for an invalid host name."""
         if not isinstance(allowed_hosts, list | tuple):
             raise InvalidArgument("allowed_hosts must be a list of host names")
         self._cors = cors
-        self._hosts = frozenset(map(normalize_allowed_host, allowed_hosts))
+        self._allowed_hosts = frozenset(map(normalize_allowed_host, allowed_hosts))
 
     def check(self, headers: Iterable[Header]) -> None:
         """Raises PermissionDenied for a request that is not allowed. The message names the header
@@ -119,44 +119,45 @@ class CrossOriginProtection:
             elif name in (b"content-length", b"transfer-encoding", b"sec-fetch-mode"):
                 has_body_or_fetch_mode = True
         if host:
-            # Decide whether a browser page sent the request. Origin or Sec-Fetch-Site shows that.
-            # Without TLS, however, a page's GET to its own origin has neither, so Accept-Language
-            # counts as a sign too. Programs such as Node.js also send Accept-Language, but along
-            # with a body or Sec-Fetch-Mode. A browser would have added Origin or Sec-Fetch-Site to
-            # such a request, so it is taken to come from a program.
-            from_page = bool(origin or fetch_site) or (
-                has_accept_language and not has_body_or_fetch_mode
-            )
-            _check_host(host, self._hosts, from_page)
+            # A page's request normally has Origin or Sec-Fetch-Site. The exception is a GET to the
+            # page's own origin without TLS, which only Accept-Language gives away. Programs such as
+            # Node.js send Accept-Language too, but along with a body or Sec-Fetch-Mode.
+            looks_like_page_get = has_accept_language and not has_body_or_fetch_mode
+            is_from_page = bool(origin or fetch_site) or looks_like_page_get
+            _check_host(host, self._allowed_hosts, is_from_page)
         if self._cors.allows(origin, has_cookie=has_cookie):
             return
-        # The page must have the broker's own origin. Either its origin matches the Host header, or
-        # the browser reports `same-origin` and the origin is one of the allowed hosts.
-        authority = origin.partition(b"://")[2]
-        if (
-            origin
-            and authority != host
-            and not (fetch_site == b"same-origin" and self._is_allowed_host(authority))
-        ):
+        # CORS does not allow the origin, so a page must have the broker's own.
+        if origin and not self._is_same_origin(origin, host, fetch_site):
             raise _cross_site_error("Origin", origin)
         if fetch_site not in _ALLOWED_FETCH_SITES:
             raise _cross_site_error("Sec-Fetch-Site", fetch_site)
 
-    def _is_allowed_host(self, authority: bytes) -> bool:
-        """Whether an origin's host is an allowed host. This matters behind a proxy that replaces
-        the Host header, so that it no longer matches the origin."""
-        match = _AUTHORITY.fullmatch(authority.decode("latin-1").lower())
-        return match is not None and not self._hosts.isdisjoint(
-            (ANY_HOST, match[1].removesuffix("."))
-        )
+    def _is_same_origin(self, origin: bytes, host: bytes, fetch_site: bytes) -> bool:
+        """Whether the Origin header names the broker itself."""
+        authority = origin.partition(b"://")[2]
+        if authority == host:
+            return True
+        # A proxy may have replaced the Host header. Then the browser must report `same-origin`, and
+        # the origin's host must be one of the allowed hosts.
+        if fetch_site != b"same-origin":
+            return False
+        name = _host_name(authority)
+        return name is not None and (name in self._allowed_hosts or ANY_HOST in self._allowed_hosts)
+
+
+def _host_name(authority: bytes) -> str | None:
+    """Returns the normalized host of `host` or `host:port`, or None if it is malformed."""
+    match = _AUTHORITY.fullmatch(authority.decode("latin-1").lower())
+    return match[1].removesuffix(".") if match else None
 
 
 @lru_cache(maxsize=256)
-def _check_host(host: bytes, allowed: frozenset[str], from_page: bool) -> None:
+def _check_host(host: bytes, allowed_hosts: frozenset[str], is_from_page: bool) -> None:
     """Raises PermissionDenied for an unknown host. The cache stays small, because it does not keep
     calls that raise, and `_AUTHORITY` limits the length of an accepted host."""
-    match = _AUTHORITY.fullmatch(host.decode("latin-1").lower())
-    if not match or not _is_acceptable_host(match[1].removesuffix("."), allowed, from_page):
+    name = _host_name(host)
+    if name is None or not _is_trusted_host(name, allowed_hosts, is_from_page):
         raise PermissionDenied(
             f"the Host header is {_quoted(host)}: without authentication it must be an IP "
             "address, localhost, or a name in MQLITE_ALLOWED_HOSTS (in a program: "
@@ -164,13 +165,15 @@ def _check_host(host: bytes, allowed: frozenset[str], from_page: bool) -> None:
         )
 
 
-def _is_acceptable_host(name: str, allowed: frozenset[str], from_page: bool) -> bool:
-    if name == "localhost" or name in allowed or ANY_HOST in allowed or _is_address(name):
+def _is_trusted_host(name: str, allowed_hosts: frozenset[str], is_from_page: bool) -> bool:
+    if name in allowed_hosts or ANY_HOST in allowed_hosts:
         return True
-    return not from_page and _PRIVATE_NAME.fullmatch(name) is not None
+    if name == "localhost" or _is_ip_address(name):
+        return True
+    return not is_from_page and _PRIVATE_NAME.fullmatch(name) is not None
 
 
-def _is_address(name: str) -> bool:
+def _is_ip_address(name: str) -> bool:
     """Whether this is an IP address, which DNS rebinding cannot affect."""
     try:
         ipaddress.ip_address(name.removeprefix("[").removesuffix("]"))

@@ -38,7 +38,9 @@ async def handle(call: ServerCall, *, auth: bool, ui: bool, stopping: bool) -> H
     monitoring = call.monitoring
     if call.path == "/":
         prefix = call.scope.get("root_path", "").rstrip("/")
-        return HttpResponse(200, _card(prefix, auth=auth, ui=ui, metrics=monitoring.serves_metrics))
+        return HttpResponse(
+            200, _discovery_card(prefix, auth=auth, ui=ui, metrics=monitoring.serves_metrics)
+        )
     if call.path == METRICS_PATH and monitoring.serves_metrics:
         if "observe" not in call.permissions:
             raise PermissionDenied(denial_message("observe", call.permissions))
@@ -65,7 +67,7 @@ async def handle(call: ServerCall, *, auth: bool, ui: bool, stopping: bool) -> H
     raise NotFound(f"{NO_SUCH_PATH}: {call.path}")
 
 
-def _card(prefix: str, *, auth: bool, ui: bool, metrics: bool) -> bytes:
+def _discovery_card(prefix: str, *, auth: bool, ui: bool, metrics: bool) -> bytes:
     """Returns the discovery card. Clients resolve its paths against the origin, so the paths
     include the prefix of a mounted application."""
     return encode(

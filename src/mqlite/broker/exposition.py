@@ -1,7 +1,8 @@
 """Formats metrics in the Prometheus text format, version 0.0.4.
 
-This module uses no library because speed matters: a scrape has thousands of lines, and formatting
-them holds the GIL, which delays sends in the same process.
+Prometheus calls all the lines of one metric a family. This module uses no library because speed
+matters: a scrape has thousands of lines, and formatting them holds the GIL, which delays sends in
+the same process.
 """
 
 from __future__ import annotations
@@ -33,6 +34,11 @@ def gauge(name: str, help_text: str, labels: Labels, samples: LabelledValues) ->
     Sleeps after every `SAMPLES_PER_PAUSE` samples, so do not call it on an event loop.
     """
     return [*_header_lines("gauge", name, help_text), *_sample_lines(name, labels, samples)]
+
+
+def unlabeled_gauge(name: str, help_text: str, value: float) -> list[str]:
+    """Returns the lines of a gauge with one sample and no labels."""
+    return gauge(name, help_text, labels=(), samples=[((), value)])
 
 
 def counter(name: str, help_text: str, labels: Labels, samples: LabelledValues) -> list[str]:

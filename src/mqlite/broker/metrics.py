@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from mqlite.broker import task_metrics
-from mqlite.broker.exposition import counter, encode_families, gauge, histogram
+from mqlite.broker.exposition import counter, encode_families, gauge, histogram, unlabeled_gauge
 from mqlite.observation.schema import (
     CollectionStatus,
     Http,
@@ -64,12 +64,12 @@ def _identity(observed: Observation) -> Families:
         ("version", "backend", "schema_version"),
         [((observed.version, observed.backend, observed.runtime.schema_version), 1)],
     )
-    yield _unlabeled_gauge(
+    yield unlabeled_gauge(
         "mqlite_start_time_seconds",
         "When the queue was opened, in Unix time.",
         observed.started_at_ms / 1000,
     )
-    yield _unlabeled_gauge(
+    yield unlabeled_gauge(
         "mqlite_sample_timestamp_seconds",
         "When this was sampled, in Unix time.",
         observed.sampled_at_ms / 1000,
@@ -77,7 +77,7 @@ def _identity(observed: Observation) -> Families:
 
 
 def _collection(collection: CollectionStatus) -> Families:
-    yield _unlabeled_gauge(
+    yield unlabeled_gauge(
         "mqlite_collection_success",
         "1 if the queues could be counted, else 0.",
         collection.state == "available",
@@ -88,12 +88,12 @@ def _collection(collection: CollectionStatus) -> Families:
         ("state", "error_code"),
         [((collection.state, collection.error_code), 1)],
     )
-    yield _unlabeled_gauge(
+    yield unlabeled_gauge(
         "mqlite_collection_last_success_timestamp_seconds",
         "When the queues were last counted, in Unix time; 0 before the first time.",
         collection.last_success_at_ms / 1000,
     )
-    yield _unlabeled_gauge(
+    yield unlabeled_gauge(
         "mqlite_collection_duration_seconds",
         "How long counting the queues took.",
         collection.duration_seconds,
@@ -238,22 +238,22 @@ def _pool(pool: Pool) -> Families:
 
 
 def _database(runtime: Runtime) -> Families:
-    yield _unlabeled_gauge(
+    yield unlabeled_gauge(
         "mqlite_storage_read_available",
         "1 if a database read succeeded, else 0.",
         runtime.read_available,
     )
-    yield _unlabeled_gauge(
+    yield unlabeled_gauge(
         "mqlite_storage_size_available",
         "1 if the size of the database on disk is known, else 0.",
         runtime.db_size_available,
     )
-    yield _unlabeled_gauge(
+    yield unlabeled_gauge(
         "mqlite_storage_file_in_place",
         "1 if the database is where it was opened, 0 if it was deleted, moved or replaced.",
         runtime.file_in_place,
     )
-    yield _unlabeled_gauge(
+    yield unlabeled_gauge(
         "mqlite_storage_sends_refused",
         "1 while the disk is full and sends are refused.",
         runtime.sends_refused,
@@ -277,7 +277,7 @@ def _database(runtime: Runtime) -> Families:
         ),
     ):
         if value is not None:
-            yield _unlabeled_gauge(name, help_text, value)
+            yield unlabeled_gauge(name, help_text, value)
 
 
 def _maintenance(tasks: list[MaintenanceTask]) -> Families:
@@ -335,8 +335,3 @@ def _filters(observed: Observation) -> Families:
         ("stage",),
         [((each.stage,), each.count) for each in observed.filters],
     )
-
-
-def _unlabeled_gauge(name: str, help_text: str, value: float) -> list[str]:
-    """Returns a gauge with one sample and no labels."""
-    return gauge(name, help_text, (), [((), value)])

@@ -1,4 +1,8 @@
-"""The broker's reports on itself and its database: `Status`, `Observe` and `/metrics`."""
+"""The broker's reports on itself and its database.
+
+The operation `Status` returns a summary. `Observe` returns a snapshot of all metrics, called an
+`Observation`, and `GET /metrics` returns the metrics in Prometheus's text format.
+"""
 
 from __future__ import annotations
 
@@ -44,14 +48,14 @@ class Monitoring:
     def __init__(
         self,
         core: OpenDatabase,
-        labels: Iterable[str],
-        other_labels: Iterable[str],
+        rpc_operations: Iterable[str],
+        other_operations: Iterable[str],
         *,
         auth_enabled: bool,
         metrics: MetricsSetting,
     ) -> None:
-        """`labels` names the operations of mqlite's own HTTP API, and `other_labels` those of
-        further APIs such as `/v1`. `auth_enabled` is whether authentication is on.
+        """Requests are counted by operation name. `rpc_operations` are the names in mqlite's own
+        HTTP API, and `other_operations` those in further APIs such as `/v1`.
 
         Raises InvalidArgument if `metrics` conflicts with `auth_enabled`.
         """
@@ -66,24 +70,27 @@ class Monitoring:
                 " metrics='anonymous'"
             )
         self.serves_metrics = bool(metrics)
-        self._meter = RequestMeter(labels, (SUCCESS_CODE, *_error_codes()), other_labels)
+        self._meter = RequestMeter(
+            rpc_operations, (SUCCESS_CODE, *_error_codes()), other_operations
+        )
         self._core = core
-        self._auth = auth_enabled
-        self._started = time.monotonic()
+        self._auth_enabled = auth_enabled
+        self._started_at_s = time.monotonic()
 
     def count_request(
-        self, label: str, code: str, seconds: float, handler_seconds: float | None
+        self, operation_or_path: str, code: str, seconds: float, handler_seconds: float | None
     ) -> None:
         """Counts a finished request. `seconds` is its total duration, and `handler_seconds` the
         part after authentication, or None if authentication failed."""
-        self._meter.count_request(label, code, seconds, handler_seconds)
-        if self._auth and handler_seconds is not None and label not in PUBLIC_PATHS:
+        self._meter.count_request(operation_or_path, code, seconds, handler_seconds)
+        was_authenticated = handler_seconds is not None
+        if self._auth_enabled and was_authenticated and operation_or_path not in PUBLIC_PATHS:
             denied = code == PermissionDenied.code
             self._meter.count_authentication("permission_denied" if denied else "success")
 
     def count_auth_failure(self, error: BaseException) -> None:
         """Counts a request whose authentication failed."""
-        if not self._auth:
+        if not self._auth_enabled:
             return
         outcome = error.outcome if isinstance(error, CredentialRefused) else "backend_error"
         self._meter.count_authentication(outcome)
@@ -94,42 +101,44 @@ class Monitoring:
         return BrokerStatus(
             **msgspec.structs.asdict(status),
             version=__version__,
-            uptime_ms=int((time.monotonic() - self._started) * 1000),
-            auth=self._auth,
+            uptime_ms=int((time.monotonic() - self._started_at_s) * 1000),
+            auth=self._auth_enabled,
         )
 
     async def observe(
-        self, rights: GrantedPermissions, request: Observe | None = None
+        self, permissions: GrantedPermissions, request: Observe | None = None
     ) -> Observation:
-        """Returns the current metrics of the database and the broker. `rights` are the client's,
-        and determine the `access` field of the result."""
+        """Returns the current metrics of the database and the broker. The client's `permissions`
+        determine the `access` field of the result."""
         observation: Observation = await dispatch_async(self._core, request or Observe())
-        observation.access = self._access(rights)
+        observation.access = self._access_level(permissions)
         observation.http = self._meter.snapshot()
         return observation
 
-    async def render_prometheus_metrics(self, rights: GrantedPermissions) -> bytes:
+    async def render_prometheus_metrics(self, permissions: GrantedPermissions) -> bytes:
         """Returns the metrics in Prometheus format. Formatting runs in a thread, so that it does
         not block the event loop."""
-        observation, tasks = await self.observe(rights), None
+        observation = await self.observe(permissions)
+        task_readings = None
         if observation.queues is not None:  # It is None if the queues could not be counted.
             # The in-memory counters must be served even if the database fails.
             with suppress(MqliteError):
-                tasks = await self._core.run_plan_async(task_metrics.read_task_metrics(self._core))
+                plan = task_metrics.read_task_metrics(self._core)
+                task_readings = await self._core.run_plan_async(plan)
         return await asyncio.to_thread(
             prometheus.render_metrics,
             observation,
-            tasks,
-            publish_metrics.render_metric_families(self._core),
+            task_readings,
+            publish_metrics.format_metric_families(self._core),
         )
 
-    def _access(self, rights: GrantedPermissions) -> AccessLevel:
-        if not self._auth:
+    def _access_level(self, permissions: GrantedPermissions) -> AccessLevel:
+        if not self._auth_enabled:
             return "anonymous"
-        return "monitor" if rights == MONITOR_RIGHTS else "manage"
+        return "monitor" if permissions == MONITOR_RIGHTS else "manage"
 
 
 def _error_codes() -> list[str]:
     """Returns every error code that a response can have."""
-    kinds = [kind for kind in vars(errors).values() if isinstance(kind, type)]
-    return sorted({kind.code for kind in kinds if issubclass(kind, MqliteError)})
+    classes = [value for value in vars(errors).values() if isinstance(value, type)]
+    return sorted({cls.code for cls in classes if issubclass(cls, MqliteError)})

@@ -59,7 +59,8 @@ class LogBatch(list[RequestRecord]):
         the part before the duration is formatted once and reused."""
         describe = cache(_describe)
         return [
-            f"{describe(entry.path, entry.status, entry.notes)} dur={format_go_duration(entry.seconds)}"
+            f"{describe(entry.path, entry.status, entry.notes)}"
+            f" dur={format_go_duration(entry.seconds)}"
             for entry in self
         ]
 
@@ -73,23 +74,23 @@ class RequestLog:
         self._timer_running = False
         self._dropped = 0
         # Write the remaining records when the log is freed or the program exits.
-        weakref.finalize(self, _write, self._pending)
+        weakref.finalize(self, _write_records, self._pending)
 
-    def add(self, path: str, status: int, notes: LogFields, seconds: float, quiet: bool) -> None:
+    def add(self, path: str, status: int, fields: LogFields, seconds: float, quiet: bool) -> None:
         """Adds a record. `quiet` logs a routine success, such as an empty poll, at DEBUG level."""
-        level = logging.INFO if status < 400 and not quiet else _level(status)
+        level = logging.INFO if status < 400 and not quiet else _level_for_error_or_quiet(status)
         if not LOGGER.isEnabledFor(level):
             return
         if len(self._pending) >= self._max_pending:
             self._dropped += 1
             return
-        self._pending.append(RequestRecord(time.time(), level, path, status, notes, seconds))
+        self._pending.append(RequestRecord(time.time(), level, path, status, fields, seconds))
         if not self._timer_running:
             self._arm()
 
     def flush(self) -> None:
         """Writes the pending records."""
-        _write(self._pending)
+        _write_records(self._pending)
         dropped, self._dropped = self._dropped, 0
         if dropped:
             LOGGER.warning("%d request records were dropped: the log could not keep up", dropped)
@@ -129,7 +130,7 @@ class LineFormatter(SafeFormatter):
         self._color = color
 
     def format(self, record: logging.LogRecord) -> str:
-        # `_write` attaches its batch to the `logging` record as the attribute `requests`.
+        # `_write_records` attaches its batch to the `logging` record as the attribute `requests`.
         requests: LogBatch | None = getattr(record, "requests", None)
         if requests is None:
             times, texts = [record.created], [super().format(record)]
@@ -159,16 +160,16 @@ def format_go_duration(seconds: float) -> str:
     return f"{minutes}m{text}s" if minutes else f"{text}s"
 
 
-def _level(status: int) -> int:
+def _level_for_error_or_quiet(status: int) -> int:
     """Returns the log level for an error or a quiet success."""
     if status >= 500:
         return logging.ERROR
     return logging.WARNING if status >= 400 else logging.DEBUG
 
 
-def _describe(path: str, status: int, notes: LogFields) -> str:
+def _describe(path: str, status: int, fields: LogFields) -> str:
     text = f"{_quoted(path)} status={status}"
-    for name, value in zip(notes[::2], notes[1::2], strict=True):
+    for name, value in zip(fields[::2], fields[1::2], strict=True):
         text += f" {name}={_quoted(value) if isinstance(value, str) else value}"
     return text
 
@@ -191,7 +192,7 @@ def _seconds_text(seconds: int) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(seconds))
 
 
-def _write(pending: deque[RequestRecord]) -> None:
+def _write_records(pending: deque[RequestRecord]) -> None:
     """Empties `pending`, and logs each run of records with the same level as one `LogBatch`."""
     # Pop the records one at a time, because other threads may be adding or popping them too.
     drained: list[RequestRecord] = []

@@ -1,8 +1,8 @@
-"""The handlers of mqlite's own HTTP API, `/mqlite.v1.<Service>/<Method>`. An `Rpc` describes one of
-its methods.
+"""The routes and handlers of mqlite's own HTTP API, `/mqlite.v1.<Service>/<Method>`.
 
-`dispatch_async` validates and runs most requests, just as it does for local calls. This module
-checks only what depends on the client's credential.
+An `Rpc` describes one method of the API. `dispatch_async` validates and runs most requests, just as
+it does for local calls. This module adds what a remote call needs: decoding and encoding, checks
+that depend on the client's credential, long polls, and the fields of the request log.
 """
 
 from __future__ import annotations
@@ -51,28 +51,24 @@ from mqlite.wire.codec import decode, encode
 from mqlite.wire.contract import PREFIX, RPCS, Rpc
 
 
-async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec.Struct:
+async def _run_request(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec.Struct:
     """Runs a request and returns its response struct. Raises the operation's errors, and
-    `BudgetFull` if the broker has no memory to spare for the response.
-
-    It also sets `call.notes`, the details for the request log. For a poll that found nothing it
-    sets `call.log_success_at_debug`, so that the request is logged only at DEBUG level.
-    """
+    `BudgetFull` if the broker has no memory to spare for the response."""
     call.log_fields = request_log_fields(request)
     celery_access.check_write_permission(request, call.permissions)
     match request:
         case Receive():
-            return await _receive(call, request)
+            return await _run_receive(call, request)
         case WatchRequest():  # A read that can wait for its result to change.
             watch_result = await _poll(call, request)
             call.log_success_at_debug = not watch_result
             if isinstance(watch_result, Job):
-                _hide_arguments(watch_result, call)
+                _hide_arguments_unless_listener(watch_result, call)
             return rpc.build_response(watch_result)
         case Send(results=True):  # The client asks for a separate result for each message.
-            return await _send_each(call.core, request)
+            return await _send_with_separate_results(call.core, request)
         case Heartbeat():
-            return await _heartbeat(call, request)
+            return await _record_heartbeat(call, request)
         case SetValue() if celery_access.is_producer_write_to_shared_key(request, call.permissions):
             return rpc.build_response(await celery_access.set_for_producer(call.core, request))
         case Status():
@@ -82,22 +78,22 @@ async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec
         case Observe():
             return await call.monitoring.observe(call.permissions)
     # `work_ms` limits how long a redrive or purge works before it responds.
-    result = await dispatch_async(call.core, request, call, rpc.work_ms or None)
+    result = await dispatch_async(call.core, request, call, budget_ms=rpc.work_ms or None)
     if isinstance(request, Peek | ReceiveDeferred):
         call.log_fields += ("msgs", len(result))
-    elif isinstance(result, MoveResult):
-        call.log_fields += ("n", result.count)
-    # Log an access key's id only now that it is validated, because an invalid id might be a token.
     elif isinstance(request, CreateKey | RevokeKey):
+        # Log the id only now that it is validated, because an invalid id might be a token.
         call.log_fields = ("key", request.id)
-    elif isinstance(result, Job):
-        _hide_arguments(result, call)
+    if isinstance(result, MoveResult):
+        call.log_fields += ("n", result.count)
+    if isinstance(result, Job):
+        _hide_arguments_unless_listener(result, call)
     if isinstance(result, ClaimedMessages):  # The result of `ReceiveDeferred`.
         return responses.Undeferred(result, result.truncated)
     return rpc.build_response(result)
 
 
-def _hide_arguments(job: Job, call: ServerCall) -> None:
+def _hide_arguments_unless_listener(job: Job, call: ServerCall) -> None:
     """Removes a job's arguments unless the client has the permission `listen`. A client that can
     only send may look up other producers' jobs, but must not read their messages."""
     if "listen" not in call.permissions:
@@ -107,13 +103,13 @@ def _hide_arguments(job: Job, call: ServerCall) -> None:
 def _poll(call: ServerCall, request: Receive | WatchRequest[Any]) -> Awaitable[Any]:
     """Runs a request that may wait. The wait ends if the client disconnects."""
     run = partial(dispatch_async, call.core, request, call)
-    return call.polls.run(run, call.receive) if request.wait_time_ms > 0 else run()
+    return call.poll_runner.run(run, call.asgi_receive) if request.wait_time_ms > 0 else run()
 
 
-async def _heartbeat(call: ServerCall, request: Heartbeat) -> HeartbeatReply:
+async def _record_heartbeat(call: ServerCall, request: Heartbeat) -> HeartbeatReply:
     """Records a worker's heartbeat. The id of the worker's access key comes from the credential,
     not from the request, so that a worker cannot report another one."""
-    report = workers.heartbeat(
+    operation = workers.heartbeat(
         request.worker,
         request.sent_at_ms,
         request.batch,
@@ -122,10 +118,10 @@ async def _heartbeat(call: ServerCall, request: Heartbeat) -> HeartbeatReply:
         stopped=request.stopped,
         key_id=call.key_id,
     )
-    return await call.core.store.run_async(report)
+    return await call.core.store.run_async(operation)
 
 
-async def _send_each(core: OpenDatabase, request: Send) -> responses.Sent:
+async def _send_with_separate_results(core: OpenDatabase, request: Send) -> responses.Sent:
     """Sends messages, and returns a result for each. A deduplication conflict is reported in its
     message's result, even if there is only one message."""
     try:
@@ -142,8 +138,9 @@ async def _send_each(core: OpenDatabase, request: Send) -> responses.Sent:
     return responses.Sent([*sent], results)
 
 
-async def _receive(call: ServerCall, request: Receive) -> responses.Claimed:
-    clock, is_long_poll = call.core.clock, request.wait_time_ms > 0
+async def _run_receive(call: ServerCall, request: Receive) -> responses.Claimed:
+    clock = call.core.clock
+    is_long_poll = request.wait_time_ms > 0
     began_ms = clock.elapsed()
     claimed = ClaimedMessages()
     try:
@@ -154,9 +151,9 @@ async def _receive(call: ServerCall, request: Receive) -> responses.Claimed:
     waited_ms = 0
     if claimed and is_long_poll:
         waited_ms = clock.elapsed() - began_ms
-        # The client expects a lease to end at: start of its request + `waited_ms` + time left.
-        # `check_leases_after_commit` computes the time left, and drops expired messages. It runs after `waited_ms` is
-        # measured, so that the client's estimate can be too early but never too late.
+        # This drops messages whose lease has expired, and computes how long the other leases have
+        # left. The client adds that and `waited_ms` to the start of its request, to estimate when a
+        # lease ends. Measuring `waited_ms` first makes the estimate early rather than late.
         claimed.check_leases_after_commit(clock.now())
     call.log_fields += ("msgs", len(claimed))
     call.log_success_at_debug = not claimed
@@ -167,9 +164,9 @@ def request_log_fields(request: Any) -> LogFields:
     """Returns a request's details for the request log, as alternating names and values."""
     if isinstance(request, Send):
         messages = request.messages
-        details: LogFields = ("queue", request.queue, "n", len(messages))
-        message_id = len(messages) == 1 and messages[0].message_id
-        return (*details, "msg_id", message_id) if message_id else details
+        fields: LogFields = ("queue", request.queue, "n", len(messages))
+        message_id = messages[0].message_id if len(messages) == 1 else None
+        return (*fields, "msg_id", message_id) if message_id else fields
     if isinstance(request, Settlement):
         return ("queue", request.queue, "seq", request.seq_number)
     if isinstance(request, Receive):
@@ -196,19 +193,23 @@ def request_log_fields(request: Any) -> LogFields:
     return ("queue", queue)
 
 
-def _begin_on_fast_path(call: ServerCall, request: Request[Any], waiter: ResultSink) -> bool:
+def _try_submit_on_fast_path(
+    call: ServerCall, request: Request[Any], result_sink: ResultSink
+) -> bool:
     """Submits a request on the fast path, which uses callbacks instead of an asyncio task. The
-    result goes to `waiter`. Returns False if the request needs a task."""
+    result goes to `result_sink`. Returns False if the request needs a task."""
     call.log_fields = request_log_fields(request)
     celery_access.check_write_permission(request, call.permissions)
-    return try_submit(call.core, request, call, waiter, call.is_only_request)
+    return try_submit(call.core, request, call, result_sink, call.is_only_request)
 
 
-def _to_response(rpc: Rpc, call: ServerCall, request: Request[Any], result: Any) -> HttpResponse:
+def _build_fast_path_response(
+    rpc: Rpc, call: ServerCall, request: Request[Any], result: Any
+) -> HttpResponse:
     return HttpResponse(200, encode(rpc.build_response(result)))
 
 
-def _receive_response(
+def _build_fast_path_receive_response(
     call: ServerCall, request: Receive, claimed: ClaimedMessages
 ) -> HttpResponse | None:
     """Builds a receive's response on the fast path. Returns None if the request is a long poll that
@@ -220,59 +221,55 @@ def _receive_response(
     call.record_claim(claimed)
     call.log_fields += ("msgs", len(claimed))
     call.log_success_at_debug = not claimed
-    # The request has not waited, so `waited_ms` is 0.
-    return HttpResponse(200, encode(responses.Claimed(set_visible_times(request, claimed), 0)))
+    messages = set_visible_times(request, claimed)
+    return HttpResponse(200, encode(responses.Claimed(messages, waited_ms=0)))
 
 
-async def _handle(rpc: Rpc, call: ServerCall, request: Request[Any]) -> HttpResponse:
-    return HttpResponse(200, encode(await _perform(rpc, call, request)))
+async def _run_and_encode(rpc: Rpc, call: ServerCall, request: Request[Any]) -> HttpResponse:
+    return HttpResponse(200, encode(await _run_request(rpc, call, request)))
 
 
-def _read(rpc: Rpc, body: bytes | bytearray) -> Request[Any]:
+def _decode_request(rpc: Rpc, body: bytes | bytearray) -> Request[Any]:
+    """Decodes the body. A request class without fields is instantiated instead."""
     return decode(rpc.request_decoder, body) if rpc.takes_fields else rpc.request()
 
 
-def _error_response(problem: MqliteError, path: str) -> HttpResponse:
-    body = encode(responses.ErrorBody.from_error(problem))
-    return HttpResponse(problem.status, body, JSON_CONTENT_TYPE, retry_after_header(problem))
+def _error_response(error: MqliteError, path: str) -> HttpResponse:
+    body = encode(responses.ErrorBody.from_error(error))
+    return HttpResponse(error.status, body, JSON_CONTENT_TYPE, retry_after_header(error))
 
 
-def _route(rpc: Rpc) -> HttpRoute:
+def _build_route(rpc: Rpc) -> HttpRoute:
     """Returns the route of a method. Sends, receives and settlements (such as Complete) can take
     the fast path."""
-    options: dict[str, Any] = {
+    route_fields: dict[str, Any] = {
+        "label": rpc.name,
+        "required_permission": rpc.permission,
+        "decode_body": partial(_decode_request, rpc),
+        "handle": partial(_run_and_encode, rpc),
         "takes_body": rpc.takes_fields,
-        "uses_reserved_capacity": rpc.settles,
+        "is_settlement": rpc.settles,
     }
-    read, handle = partial(_read, rpc), partial(_handle, rpc)
     if rpc.request is Receive:
         return FastPathRoute(
-            rpc.name,
-            rpc.permission,
-            read,
-            handle,
-            **options,
-            try_submit=_begin_on_fast_path,
-            to_response=_receive_response,
+            **route_fields,
+            try_submit=_try_submit_on_fast_path,
+            to_response=_build_fast_path_receive_response,
         )
     if rpc.settles or rpc.request is Send:
         return FastPathRoute(
-            rpc.name,
-            rpc.permission,
-            read,
-            handle,
-            **options,
-            try_submit=_begin_on_fast_path,
-            to_response=partial(_to_response, rpc),
+            **route_fields,
+            try_submit=_try_submit_on_fast_path,
+            to_response=partial(_build_fast_path_response, rpc),
         )
-    return HttpRoute(rpc.name, rpc.permission, read, handle, **options)
+    return HttpRoute(**route_fields)
 
 
-_ROUTES: Final = {rpc.path: _route(rpc) for rpc in RPCS}
+_ROUTES_BY_PATH: Final = {rpc.path: _build_route(rpc) for rpc in RPCS}
 
 CONTRACT: Final = HttpApi(
-    PREFIX,
-    [route.label for route in _ROUTES.values()],
-    lambda method, path, target: _ROUTES.get(path),
-    _error_response,
+    prefix=PREFIX,
+    labels=[route.label for route in _ROUTES_BY_PATH.values()],
+    find_route=lambda method, path, target: _ROUTES_BY_PATH.get(path),
+    error_response=_error_response,
 )

@@ -75,7 +75,7 @@ def asgi(mq: EmbeddedHandle, *, tokens: Tokens, **options: Unpack[BrokerOptions]
         raise InvalidArgument(
             f"mq must be a queue of mqlite.open or mqlite.open_async, got {type(mq).__name__}"
         )
-    return Broker(mq.core, tokens, current=lambda: mq.core, **options)
+    return Broker(mq.core, tokens, get_current_core=lambda: mq.core, **options)
 
 
 def serve(
@@ -98,7 +98,7 @@ def serve(
     check_known_keys(options, ServeOptions, "option")
     broker = asgi(mq, tokens=tokens, **options)
     with _listening(broker, addr, insecure_allow_remote) as (listener, url):
-        server = _server(broker, timeouts, (lambda: ready(url)) if ready else None)
+        server = _create_server(broker, timeouts, (lambda: ready(url)) if ready else None)
         server.run(sockets=[listener])
 
 
@@ -120,14 +120,14 @@ def serving(
     broker = asgi(mq, tokens=tokens, **options)
     with _listening(broker, addr, insecure_allow_remote) as (listener, url):
         ready = threading.Event()
-        server = _server(broker, timeouts, ready.set)
+        server = _create_server(broker, timeouts, ready.set)
         failure: list[BaseException] = []
 
         def run() -> None:
             try:
                 server.run(sockets=[listener])
-            except BaseException as problem:
-                failure.append(problem)
+            except BaseException as error:
+                failure.append(error)
             finally:
                 ready.set()
 
@@ -149,7 +149,7 @@ def _listening(
     broker: Broker, addr: str, allow_remote: bool
 ) -> Iterator[tuple[socket.socket, str]]:
     """Binds the address, and yields the listening socket and its URL."""
-    _require_extra()
+    _require_uvicorn()
     from mqlite.broker.server.lifecycle import bind, is_loopback, local_url_for_listener
 
     with bind(addr) as listener:
@@ -161,7 +161,7 @@ def _listening(
         yield listener, local_url_for_listener(listener)
 
 
-def _server(
+def _create_server(
     broker: Broker, timeouts: Timeouts | None, ready: Callable[[], None] | None
 ) -> BrokerServer:
     from mqlite.broker.server.lifecycle import BrokerServer
@@ -169,7 +169,7 @@ def _server(
     return BrokerServer(broker, timeouts or Timeouts(), ready)
 
 
-def _require_extra() -> None:
+def _require_uvicorn() -> None:
     """Raises ImportError with an installation hint if uvicorn is missing. Only `asgi` works without
     it."""
     if find_spec("uvicorn") is None:

@@ -46,58 +46,70 @@ _EXPORTED_BOUNDS_MS: Final = (
 
 
 class TaskReadings(NamedTuple):
-    """The data that the metrics are made from.
+    """The data from the database that the metrics are made from."""
 
-    - `totals`: the attempts and durations that workers have reported, for each queue and task.
-    - `counts`: the number of jobs and messages in each state, for each queue and task.
-    - `workers`: the known workers.
-    - `runs`: the number of recent schedule runs, by status.
-    """
-
-    totals: list[TaskSample]
-    counts: task_counts.StateCounts
+    attempt_totals: list[TaskSample]
+    """The attempts and durations that workers have reported, for each queue and task."""
+    state_counts: task_counts.StateCounts
+    """The number of jobs and messages in each state, for each queue and task."""
     workers: list[WorkerInfo]
-    runs: dict[str, int]
+    schedule_runs_by_status: dict[str, int]
 
 
 def read_task_metrics(core: OpenDatabase) -> TransactionPlan[TaskReadings]:
-    """Reads the data. This is a plan: it yields database operations, and receives their results."""
-    # `core.recent_counts` reuses a recent count. It also returns the time of that count.
-    counts, _ = yield from core.recent_counts.get(task_counts.count_by_task)
-    totals, worker_list = (yield task_history.totals()), (yield workers.list_workers())
-    return TaskReadings(totals, counts, worker_list, (yield run_counts.count_recent()))
+    """Reads the data. The caller runs each database operation that this generator yields, and sends
+    the result back."""
+    # `recent_counts` is a cache, which counts again only if it has no recent result.
+    state_counts, _counted_at = yield from core.recent_counts.get(task_counts.count_by_task)
+    attempt_totals = yield task_history.totals()
+    known_workers = yield workers.list_workers()
+    schedule_runs_by_status = yield run_counts.count_recent()
+    return TaskReadings(attempt_totals, state_counts, known_workers, schedule_runs_by_status)
+
+
+def _group_by_label(
+    readings: TaskReadings,
+) -> tuple[dict[TaskKey, Counter[str]], dict[TaskKey, TaskSample]]:
+    """Returns the state counts and the attempt totals, each keyed by its labels: queue and task.
+
+    A message's subject is its task name, and plain messages can have any number of subjects. So a
+    task is included only if it has jobs or a worker has reported it.
+    """
+    attempts_by_task = {(each.queue, each.task): each for each in readings.attempt_totals}
+    tasks_with_jobs = sorted(
+        key for key, counts in readings.state_counts.items() if counts[task_counts.JOB_COUNT_KEY]
+    )
+    unique_tasks = dict.fromkeys([*attempts_by_task, *tasks_with_jobs])
+    states_by_label: dict[TaskKey, Counter[str]] = {}
+    attempts_by_label: dict[TaskKey, TaskSample] = {}
+    for index, key in enumerate(unique_tasks):
+        label = key if index < MAX_LABELED_TASKS else (OTHER_TASKS_NAME, OTHER_TASKS_NAME)
+        states_by_label.setdefault(label, Counter()).update(readings.state_counts.get(key, ()))
+        attempts = attempts_by_task.get(key) or TaskSample()
+        attempts_by_label.setdefault(label, TaskSample()).add(attempts)
+    return states_by_label, attempts_by_label
 
 
 def format_metric_families(readings: TaskReadings) -> Iterator[list[str]]:
-    """Yields the metric families.
-
-    A message's subject is its task name. It becomes a label only if it belongs to a job or a worker
-    has reported it, because plain messages can have any number of subjects.
-    """
-    totals_by_task = {(each.queue, each.task): each for each in readings.totals}
-    tasks_with_jobs = sorted(
-        key for key, counts in readings.counts.items() if counts[task_counts.JOB_COUNT_KEY]
-    )
-    totals: dict[TaskKey, TaskSample] = {}
-    counts: dict[TaskKey, Counter[str]] = {}
-    # Each key is a pair of queue and task name. `dict.fromkeys` drops duplicates in order.
-    for number, key in enumerate(dict.fromkeys([*totals_by_task, *tasks_with_jobs])):
-        label = key if number < MAX_LABELED_TASKS else (OTHER_TASKS_NAME, OTHER_TASKS_NAME)
-        counts.setdefault(label, Counter()).update(readings.counts.get(key, ()))
-        totals.setdefault(label, TaskSample()).add(totals_by_task.get(key) or TaskSample())
+    """Yields the lines of each metric in Prometheus's text format."""
+    states_by_label, attempts_by_label = _group_by_label(readings)
     yield gauge(
         "mqlite_task_jobs",
         "Jobs and messages of a task, by state.",
         (*_LABELS, "state"),
-        [((*key, state), each[state]) for key, each in counts.items() for state in JOB_STATES],
+        [
+            ((*label, state), counts[state])
+            for label, counts in states_by_label.items()
+            for state in JOB_STATES
+        ],
     )
     yield counter(
         "mqlite_task_attempts_total",
         "Attempts that workers have finished, by outcome.",
         (*_LABELS, "outcome"),
         [
-            ((*key, outcome), getattr(each, outcome))
-            for key, each in totals.items()
+            ((*label, outcome), getattr(attempts, outcome))
+            for label, attempts in attempts_by_label.items()
             for outcome in ("succeeded", "failed")
         ],
     )
@@ -105,32 +117,41 @@ def format_metric_families(readings: TaskReadings) -> Iterator[list[str]]:
         "mqlite_task_waiting_seconds",
         "Time from when a message was due until its handler started.",
         _LABELS,
-        [(key, _histogram(each.waiting)) for key, each in totals.items()],
+        [
+            (label, _to_prometheus_histogram(attempts.waiting))
+            for label, attempts in attempts_by_label.items()
+        ],
     )
     yield histogram(
         "mqlite_task_running_seconds",
         "Time that a handler ran.",
         _LABELS,
-        [(key, _histogram(each.running)) for key, each in totals.items()],
+        [
+            (label, _to_prometheus_histogram(attempts.running))
+            for label, attempts in attempts_by_label.items()
+        ],
     )
-    states = Counter(worker.state for worker in readings.workers)
+    workers_by_state = Counter(worker.state for worker in readings.workers)
     yield gauge(
         "mqlite_workers",
         "Workers, by state.",
         ("state",),
-        [((state,), states[state]) for state in get_args(WorkerState)],
+        [((state,), workers_by_state[state]) for state in get_args(WorkerState)],
     )
     yield gauge(
         "mqlite_schedule_runs",
         "Runs of schedules that are unfinished or have finished in the last hour.",
         ("status",),
-        [((status,), readings.runs.get(status, 0)) for status in get_args(RunStatus)],
+        [
+            ((status,), readings.schedule_runs_by_status.get(status, 0))
+            for status in get_args(RunStatus)
+        ],
     )
 
 
-def _histogram(times: TimeHistogram) -> Histogram:
-    """Converts a stored histogram, which has a separate count for each index of `HISTOGRAM_BOUNDS_MS`, to
-    Prometheus's cumulative buckets in seconds."""
+def _to_prometheus_histogram(times: TimeHistogram) -> Histogram:
+    """Converts a stored histogram to Prometheus's cumulative buckets in seconds. The stored one has
+    a separate count for each index of `HISTOGRAM_BOUNDS_MS`."""
     cumulative = [
         *accumulate(times.buckets.get(index, 0) for index in range(len(HISTOGRAM_BOUNDS_MS)))
     ]

@@ -1,1 +1,2 @@
-"""BlockQueue's HTTP API, `/v1`, served from the same queue as mqlite's own."""
+"""The REST API `/v1`, which is compatible with the queue server BlockQueue. It serves the same
+database as mqlite's own API."""

@@ -1,5 +1,8 @@
-"""Assembles BlockQueue's HTTP API, `/v1`: routes requests to endpoints, and converts errors to
-responses."""
+"""Assembles the REST API `/v1`, which is compatible with the queue server BlockQueue.
+
+It routes requests to the endpoints of the other modules in this package, and converts errors to
+responses of the type `application/problem+json`.
+"""
 
 from __future__ import annotations
 
@@ -41,13 +44,16 @@ from mqlite.errors import (
     Unsupported,
 )
 from mqlite.stores.tickets import ResultSink
+from mqlite.types.messages import Published
 from mqlite.wire.blockqueue import outputs
 
 _PROBLEM_CONTENT_TYPE: Final[Header] = (b"content-type", b"application/problem+json")
 _PROBLEM_TYPE_PREFIX: Final = "https://blockqueue.dev/problems/"
 _MAX_DETAIL_LENGTH: Final = 1000
-_MAX_CACHED_TARGET: Final = 256
-_NO_ENDPOINT: Final = "no_endpoint"
+_MAX_CACHED_TARGET_LENGTH: Final = 256
+_PREFIX_LENGTH_WITHOUT_SLASH: Final = len(PREFIX) - 1
+"""The paths in `TABLE` omit `/v1`, but keep the slash that follows it."""
+_NO_ENDPOINT_LABEL: Final = "no_endpoint"
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -65,43 +71,43 @@ TABLE: Final[EndpointTable] = EndpointTable.merge(
 """All endpoints of `/v1`."""
 
 
-def _route(method: str, path: str, target: str) -> HttpRoute:
-    """Returns the route for a request. `target` is the percent-encoded path with the query."""
-    return (_find_route_cached if len(target) <= _MAX_CACHED_TARGET else _find_route)(
-        method, target
-    )
+_PUBLISH_ENDPOINT: Final = next(each for each in TABLE.endpoints if each.name == "publish_message")
 
 
-def _find_route(method: str, target: str) -> HttpRoute:
+def _find_route(method: str, path: str, target: str) -> HttpRoute:
+    """Returns the route for a request. It needs only `target`, which is the percent-encoded path
+    with the query, and not the decoded `path`."""
+    if len(target) <= _MAX_CACHED_TARGET_LENGTH:
+        return _build_route_cached(method, target)
+    return _build_route(method, target)
+
+
+def _build_route(method: str, target: str) -> HttpRoute:
     raw_path, _, query = target.partition("?")
-    endpoints_by_method, segments = TABLE.find(raw_path[len(PREFIX) - 1 :])
+    endpoints_by_method, segments = TABLE.find(raw_path[_PREFIX_LENGTH_WITHOUT_SLASH:])
     endpoint = endpoints_by_method.get("GET" if method == "HEAD" else method)
     if endpoint is None:
-        # Return a route whose handler raises the error. The route needs no permission (None), does
-        # not decode the body (`bytes`), and accepts any method ("").
         return HttpRoute(
-            _NO_ENDPOINT,
-            None,
-            bytes,
-            partial(_no_endpoint, raw_path, endpoints_by_method),
-            "",
+            label=_NO_ENDPOINT_LABEL,
+            required_permission=None,
+            decode_body=bytes,
+            handle=partial(_raise_no_endpoint_error, raw_path, endpoints_by_method),
+            method="",  # Accept any method, so that the handler decides on the error.
             takes_body=False,
         )
     path_parameters = extract_path_parameters(endpoint, segments)
     route = endpoint.build_route(method, path_parameters, query, raw_path)
-    return (
-        _with_fast_path(route, path_parameters, query, raw_path) if endpoint is _PUBLISH else route
-    )
+    if endpoint is _PUBLISH_ENDPOINT:
+        return _with_fast_path(route, path_parameters, query, raw_path)
+    return route
 
 
-_find_route_cached: Final = lru_cache(maxsize=1024)(_find_route)
-"""`_find_route` with a cache. Uncached routing takes a tenth of a publish's time, and programs
-publish to few topics, so the same targets recur."""
-
-_PUBLISH: Final = next(each for each in TABLE.endpoints if each.name == "publish_message")
+_build_route_cached: Final = lru_cache(maxsize=1024)(_build_route)
+"""Uncached routing takes a tenth of a publish's time. Programs publish to few topics, so the same
+targets recur."""
 
 
-async def _no_endpoint(
+async def _raise_no_endpoint_error(
     raw_path: str, endpoints_by_method: dict[str, RestEndpoint], call: ServerCall, _: Any
 ) -> HttpResponse:
     """Raises the error for a request that matches no endpoint. A missing topic takes precedence
@@ -110,11 +116,10 @@ async def _no_endpoint(
         case ["topics", name, *_] if name:
             await require_topic(call, unquote(name))
     if endpoints_by_method:
-        raise MethodNotAllowed(
-            [*endpoints_by_method, "HEAD"]
-            if "GET" in endpoints_by_method
-            else [*endpoints_by_method]
-        )
+        allowed_methods = [*endpoints_by_method]
+        if "GET" in allowed_methods:
+            allowed_methods.append("HEAD")
+        raise MethodNotAllowed(allowed_methods)
     raise NotFound("there is nothing at this path")
 
 
@@ -128,66 +133,70 @@ def _with_fast_path(
         route.decode_body,
         route.handle,
         route.method,
-        try_submit=partial(_begin_publish, path_parameters["topic"], query),
-        to_response=lambda call, request, published: messages.publish_reply(
-            published[0], raw_path
-        ).to_response(),
+        try_submit=partial(_try_submit_publish, path_parameters["topic"], query),
+        to_response=partial(_build_publish_response, raw_path),
     )
 
 
-def _begin_publish(
-    name: str, query: str, call: ServerCall, body: bytes | bytearray, waiter: ResultSink
+def _build_publish_response(
+    raw_path: str, call: ServerCall, body: bytes | bytearray, published: Sequence[Published]
+) -> HttpResponse:
+    return messages.publish_reply(published[0], raw_path).to_response()
+
+
+def _try_submit_publish(
+    topic_name: str, query: str, call: ServerCall, body: bytes | bytearray, result_sink: ResultSink
 ) -> bool:
-    """Submits a publish to the topic `name` on the fast path. Returns False, so that the request
-    runs in a task, unless the topic is in the store's cache and has no filters."""
+    """Submits a publish on the fast path, which needs a cached topic without filters. Otherwise
+    returns False, and the request then runs in a task."""
     core = call.core
-    topic = core.store.name_cache.get_by_name(name)
+    topic = core.store.name_cache.get_by_name(topic_name)
     if not isinstance(topic, Topic) or topic.has_filters:
         return False
-    message = messages.to_publication(_PUBLISH.decode_body(body))
-    call.log_fields = ("topic", name, "n", 1)
-    core.submit_publish(topic, message, waiter, wait=messages.should_wait_for_commit(query))
+    message = messages.to_publication(_PUBLISH_ENDPOINT.decode_body(body))
+    call.log_fields = ("topic", topic_name, "n", 1)  # "n" is the number of messages.
+    core.submit_publish(topic, message, result_sink, wait=messages.should_wait_for_commit(query))
     return True
 
 
-def _error_response(problem: MqliteError, path: str) -> HttpResponse:
-    if isinstance(problem, Canceled):
+def _error_response(error: MqliteError, path: str) -> HttpResponse:
+    if isinstance(error, Canceled):
         # The client has disconnected, so only the log sees this status.
-        return HttpResponse(problem.status, b"")
-    code, status = _code_and_status(problem)
-    extra_headers = retry_after_header(problem)
-    if isinstance(problem, MethodNotAllowed):
-        extra_headers = ((b"allow", problem.allow.encode()),)
+        return HttpResponse(error.status, b"")
+    code, status = _code_and_status(error)
+    extra_headers = retry_after_header(error)
+    if isinstance(error, MethodNotAllowed):
+        extra_headers = ((b"allow", error.allow.encode()),)
     # Only these two errors report the request's path, in the field `instance`.
-    has_instance = isinstance(problem, TopicNotFound | Unauthenticated)
+    has_instance = isinstance(error, TopicNotFound | Unauthenticated)
     body = outputs.Problem(
         type=_PROBLEM_TYPE_PREFIX + code,
         title=HTTPStatus(status).phrase,
         status=status,
-        detail=_shortened(str(problem)),
+        detail=_truncate_detail(str(error)),
         code=code,
         instance=unquote(path.partition("?")[0]) if has_instance else "",
-        reason=_reason(problem, code),
+        reason=_reason(error, code),
     )
     return HttpResponse(status, _encode(body) + b"\n", _PROBLEM_CONTENT_TYPE, extra_headers)
 
 
-def _shortened(text: str) -> str:
+def _truncate_detail(text: str) -> str:
     """Truncates an error message, which may quote input of any length."""
     return text if len(text) <= _MAX_DETAIL_LENGTH else f"{text[:_MAX_DETAIL_LENGTH]}..."
 
 
-def _reason(problem: MqliteError, code: outputs.Code) -> str:
+def _reason(error: MqliteError, code: outputs.Code) -> str:
     """Returns the `reason` field of an error response, which is more specific than its `/v1` code.
     It is empty for most errors."""
-    if isinstance(problem, Unavailable):
-        return problem.reason
-    return problem.code if code in ("conflict", "service_unavailable") else ""
+    if isinstance(error, Unavailable):
+        return error.reason
+    return error.code if code in ("conflict", "service_unavailable") else ""
 
 
-def _code_and_status(problem: MqliteError) -> tuple[outputs.Code, int]:
+def _code_and_status(error: MqliteError) -> tuple[outputs.Code, int]:
     """Returns the `/v1` error code and the HTTP status for an error."""
-    match problem:
+    match error:
         case TopicNotFound():
             return "topic_not_found", 404
         case NotFound():
@@ -204,16 +213,16 @@ def _code_and_status(problem: MqliteError) -> tuple[outputs.Code, int]:
             return "service_unavailable", 503
         case Unavailable():
             return "writer_unhealthy", 503
-    if problem.status == HTTPStatus.CONFLICT:
+    if error.status == HTTPStatus.CONFLICT:
         return "conflict", 409
-    if isinstance(problem, InvalidArgument) or problem.status in (400, 413):
-        return "validation_error", problem.status
-    return ("service_unavailable", 503) if problem.status == 503 else ("internal_error", 500)
+    if isinstance(error, InvalidArgument) or error.status in (400, 413):
+        return "validation_error", error.status
+    return ("service_unavailable", 503) if error.status == 503 else ("internal_error", 500)
 
 
-CONTRACT: Final[HttpApi] = HttpApi(
-    PREFIX,
-    [_NO_ENDPOINT, *(endpoint.name for endpoint in TABLE.endpoints)],
-    _route,
-    _error_response,
+HTTP_API: Final[HttpApi] = HttpApi(
+    prefix=PREFIX,
+    labels=[_NO_ENDPOINT_LABEL, *(endpoint.name for endpoint in TABLE.endpoints)],
+    find_route=_find_route,
+    error_response=_error_response,
 )

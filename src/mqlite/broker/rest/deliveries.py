@@ -32,25 +32,24 @@ from mqlite.wire.blockqueue.fields import (
 from mqlite.wire.blockqueue.notation import format_optional_time, parse_duration_ms
 
 # A delivery is a published message in one subscriber's queue. To claim it is to lease it, which
-# yields a receipt token; settling it (ack, nack, snooze) needs that token.
+# yields a receipt token. Settling it (ack, nack, snooze) needs that token.
 #
-# `endpoint` registers a handler with its method, path and required permission. `body` and `data`
-# are the types of the request and the response, and `optional` allows an empty body. The docstrings
-# of this module and its handlers are published in the OpenAPI document.
+# `@endpoint(method, path, required_permission, ...)` adds a handler to the HTTP API `/v1`. The
+# docstrings of this module and its handlers are published in the OpenAPI document.
 TABLE: Final[EndpointTable] = EndpointTable()
 endpoint = TABLE.endpoint
 
-_DELIVERY: Final = SUBSCRIBER_PATH + "/messages/{id}"
+_DELIVERY_PATH: Final = SUBSCRIBER_PATH + "/messages/{id}"
 _DEFAULT_TIMEOUT: Final = "30s"
 _DEFAULT_CLAIM_LIMIT: Final = 10
-_NOT_FOUND: Final = "delivery not found"
-_settlement: Final = partial(
-    endpoint, "POST", required_permission="listen", statuses=(200, 409), settles=True
+_NOT_FOUND_MESSAGE: Final = "delivery not found"
+_settlement_endpoint: Final = partial(
+    endpoint, "POST", required_permission="listen", statuses=(200, 409), is_settlement=True
 )
 """Like `endpoint`, with the options that the settlements of a single delivery share."""
 
 
-def _delivery_fields(
+def _shared_delivery_fields(
     message: MessageData, visible_at: int, state: DeliveryState, token: str
 ) -> dict[str, Any]:
     """Returns the response fields that claimed and listed deliveries share."""
@@ -75,9 +74,9 @@ def _delivery_fields(
     "POST",
     f"{SUBSCRIBER_PATH}/claim",
     "listen",
-    data=list[outputs.Delivery],
+    response_type=list[outputs.Delivery],
     statuses=(200, 409),
-    query=("timeout", "lease", "limit"),
+    query_parameters=("timeout", "lease", "limit"),
 )
 async def claim_deliveries(request: RestRequest) -> RestReply:
     """Claim deliveries, by priority and then by due time.
@@ -85,49 +84,50 @@ async def claim_deliveries(request: RestRequest) -> RestReply:
     Waits up to `timeout` (30s, at most 60s) for the first, and returns up to `limit` (10). Each has
     a receipt token for settling it.
     """
-    call, limit = request.call, request.page_size(_DEFAULT_CLAIM_LIMIT)
-    timeout_ms = parse_duration_ms(
-        request.query_parameter("timeout") or _DEFAULT_TIMEOUT,
-        "timeout",
-        above="0",
-        at_most=LONGEST_POLL,
-    )
-    lease_text = request.query_parameter("lease")
-    # 0 means the subscriber's own lease duration.
-    lease_ms = (
-        parse_duration_ms(lease_text, "lease", above="0", at_most=LONGEST_LEASE)
-        if lease_text
-        else 0
-    )
-    operation = deliveries.claim(
-        *request.topic_and_subscriber, limit, lease_ms, call.reservation.reserve_for_bodies
-    )
+    call = request.call
+    limit = request.page_size(default=_DEFAULT_CLAIM_LIMIT)
+    timeout_text = request.query_parameter("timeout") or _DEFAULT_TIMEOUT
+    timeout_ms = parse_duration_ms(timeout_text, "timeout", above="0", at_most=LONGEST_POLL)
+    lease_ms = 0  # 0 means the subscriber's own lease duration.
+    if lease_text := request.query_parameter("lease"):
+        lease_ms = parse_duration_ms(lease_text, "lease", above="0", at_most=LONGEST_LEASE)
+    topic, subscriber = request.topic_and_subscriber
+    # The engine calls this before it reads the messages, to keep the broker's memory bounded.
+    reserve_memory = call.reservation.reserve_for_bodies
+    operation = deliveries.claim(topic, subscriber, limit, lease_ms, reserve_memory)
 
-    async def poll() -> ClaimedMessages:
-        """Claims deliveries. The broker undoes the claim if the client does not get the
-        response."""
-        claimed = await call.core.receiving.claim_async(operation, timeout_ms, call.polls.stopper)
+    async def wait_and_claim() -> ClaimedMessages:
+        claimed = await call.core.receiving.claim_async(
+            operation, timeout_ms, call.poll_runner.stopper
+        )
+        # The broker releases the deliveries again if the client does not get the response.
         call.undo_if_undelivered = make_undo_operation(claimed)
         return claimed
 
     claimed = ClaimedMessages()
     with suppress(Closed):  # At shutdown, a waiting client gets an empty list instead of an error.
-        claimed = await call.polls.run(poll, call.receive)
-    call.log_fields = ("queue", "/".join(request.topic_and_subscriber), "msgs", len(claimed))
+        # The runner cancels the wait if the client disconnects.
+        claimed = await call.poll_runner.run(wait_and_claim, call.asgi_receive)
+    call.log_fields = ("queue", f"{topic}/{subscriber}", "msgs", len(claimed))
     call.log_success_at_debug = not claimed
     return RestReply(
         [
             outputs.Delivery(
-                **_delivery_fields(
-                    each, claimed.visible_at_by_seq[each.seq_number], "delivered", each.lock_token
+                **_shared_delivery_fields(
+                    message,
+                    visible_at=claimed.visible_at_by_seq[message.seq_number],
+                    state="delivered",
+                    token=message.lock_token,
                 )
             )
-            for each in claimed
+            for message in claimed
         ]
     )
 
 
-@_settlement(f"{_DELIVERY}/ack", body=inputs.Ack, data=outputs.Outcome)
+@_settlement_endpoint(
+    f"{_DELIVERY_PATH}/ack", request_type=inputs.Ack, response_type=outputs.Outcome
+)
 async def ack_delivery(request: RestRequest, payload: inputs.Ack) -> RestReply:
     """Acknowledge a delivery.
 
@@ -138,26 +138,33 @@ async def ack_delivery(request: RestRequest, payload: inputs.Ack) -> RestReply:
     return RestReply(outputs.Outcome(status="processed"))
 
 
-@_settlement(f"{_DELIVERY}/nack", body=inputs.Nack, data=outputs.Outcome)
+@_settlement_endpoint(
+    f"{_DELIVERY_PATH}/nack", request_type=inputs.Nack, response_type=outputs.Outcome
+)
 async def nack_delivery(request: RestRequest, payload: inputs.Nack) -> RestReply:
     """Report a delivery as failed.
 
     It is redelivered or dead-lettered.
     """
-    token, delay = payload.receipt_token, _retry_delay(payload.retry_delay, "retry_delay")
+    token = payload.receipt_token
+    delay_ms = _parse_retry_delay_ms(payload.retry_delay, "retry_delay")
     retry_at = await request.run(
-        deliveries.fail(*request.topic_subscriber_and_id, token, delay, payload.error)
+        deliveries.fail(*request.topic_subscriber_and_id, token, delay_ms, payload.error)
     )
     return RestReply(outputs.Outcome(status="pending", dead_letter=retry_at is None))
 
 
-def _retry_delay(text: str, field: str) -> int | None:
+def _parse_retry_delay_ms(text: str, field: str) -> int | None:
     """Parses a retry delay. Returns None if it is empty or zero, and the retry policy then
     applies."""
-    return (parse_duration_ms(text, field) or None) if text else None
+    if not text:
+        return None
+    return parse_duration_ms(text, field) or None
 
 
-@_settlement(f"{_DELIVERY}/lease", body=inputs.Extension, data=outputs.Lease)
+@_settlement_endpoint(
+    f"{_DELIVERY_PATH}/lease", request_type=inputs.Extension, response_type=outputs.Lease
+)
 async def extend_lease(request: RestRequest, payload: inputs.Extension) -> RestReply:
     """Extend a lease."""
     token = payload.receipt_token
@@ -172,26 +179,30 @@ async def extend_lease(request: RestRequest, payload: inputs.Extension) -> RestR
     return RestReply(outputs.Lease(lease_expires_at=format_rfc3339(expires_at)))
 
 
-@_settlement(f"{_DELIVERY}/snooze", body=inputs.Snooze, data=outputs.Snoozed)
+@_settlement_endpoint(
+    f"{_DELIVERY_PATH}/snooze", request_type=inputs.Snooze, response_type=outputs.Snoozed
+)
 async def snooze_delivery(request: RestRequest, payload: inputs.Snooze) -> RestReply:
     """Postpone a delivery.
 
     No failure is counted.
     """
     token = payload.receipt_token
-    delay = parse_duration_ms(payload.delay, "delay") if payload.delay else 0
-    due = await request.run(deliveries.snooze(*request.topic_subscriber_and_id, token, delay))
-    return RestReply(outputs.Snoozed(status="pending", visible_at=format_rfc3339(due or 0)))
+    delay_ms = parse_duration_ms(payload.delay, "delay") if payload.delay else 0
+    visible_at = await request.run(
+        deliveries.snooze(*request.topic_subscriber_and_id, token, delay_ms)
+    )
+    return RestReply(outputs.Snoozed(status="pending", visible_at=format_rfc3339(visible_at or 0)))
 
 
 @endpoint(
     "POST",
-    f"{_DELIVERY}/cancel",
+    f"{_DELIVERY_PATH}/cancel",
     "manage",
-    body=inputs.DeliveryCancellation,
-    data=outputs.Outcome,
+    request_type=inputs.DeliveryCancellation,
+    response_type=outputs.Outcome,
     statuses=(200, 409),
-    optional=True,
+    is_body_optional=True,
 )
 async def cancel_delivery(request: RestRequest, payload: inputs.DeliveryCancellation) -> RestReply:
     """Cancel a delivery."""
@@ -205,18 +216,18 @@ async def cancel_delivery(request: RestRequest, payload: inputs.DeliveryCancella
     "POST",
     f"{SUBSCRIBER_PATH}/messages/batch/ack",
     "listen",
-    body=inputs.Acks,
-    data=list[outputs.ItemOutcome],
-    settles=True,
+    request_type=inputs.Acks,
+    response_type=list[outputs.ItemOutcome],
+    is_settlement=True,
 )
 async def ack_deliveries(request: RestRequest, payload: list[inputs.BatchAck]) -> RestReply:
     """Acknowledge several deliveries, each independently."""
     items = [SettlementItem(each.message_id, each.receipt_token) for each in payload]
-    results = await request.run(deliveries.acknowledge_batch(*request.topic_and_subscriber, items))
+    errors = await request.run(deliveries.acknowledge_batch(*request.topic_and_subscriber, items))
     return RestReply(
         [
-            _outcome(item, "processed" if result is None else result)
-            for item, result in zip(items, results, strict=True)
+            _batch_item_outcome(item, "processed" if error is None else error)
+            for item, error in zip(items, errors, strict=True)
         ]
     )
 
@@ -225,9 +236,9 @@ async def ack_deliveries(request: RestRequest, payload: list[inputs.BatchAck]) -
     "POST",
     f"{SUBSCRIBER_PATH}/messages/batch/nack",
     "listen",
-    body=inputs.Nacks,
-    data=list[outputs.ItemOutcome],
-    settles=True,
+    request_type=inputs.Nacks,
+    response_type=list[outputs.ItemOutcome],
+    is_settlement=True,
 )
 async def nack_deliveries(request: RestRequest, payload: list[inputs.BatchNack]) -> RestReply:
     """Report several deliveries as failed, each independently."""
@@ -235,7 +246,7 @@ async def nack_deliveries(request: RestRequest, payload: list[inputs.BatchNack])
         SettlementItem(
             each.message_id,
             each.receipt_token,
-            _retry_delay(each.retry_delay, f"[{index}].retry_delay"),
+            _parse_retry_delay_ms(each.retry_delay, f"[{index}].retry_delay"),
             each.error,
         )
         for index, each in enumerate(payload)
@@ -243,56 +254,65 @@ async def nack_deliveries(request: RestRequest, payload: list[inputs.BatchNack])
     results = await request.run(deliveries.fail_batch(*request.topic_and_subscriber, items))
     return RestReply(
         [
-            _outcome(item, _after_failure(result))
+            _batch_item_outcome(item, _state_after_nack(result))
             for item, result in zip(items, results, strict=True)
         ]
     )
 
 
-def _after_failure(result: int | MqliteError | None) -> DeliveryState | MqliteError:
-    """Converts the result of a nack to the delivery's new state. The engine returns the time of the
-    retry, None for a dead letter, or an error."""
-    if isinstance(result, MqliteError):
-        return result
-    return "dead_letter" if result is None else "pending"
+def _state_after_nack(retry_at_or_error: int | MqliteError | None) -> DeliveryState | MqliteError:
+    """Returns the delivery's new state, or the error. A delivery without a retry time has been
+    dead-lettered."""
+    if isinstance(retry_at_or_error, MqliteError):
+        return retry_at_or_error
+    return "dead_letter" if retry_at_or_error is None else "pending"
 
 
-def _outcome(item: SettlementItem, result: DeliveryState | MqliteError) -> outputs.ItemOutcome:
+def _batch_item_outcome(
+    item: SettlementItem, result: DeliveryState | MqliteError
+) -> outputs.ItemOutcome:
     """Returns the entry for one item of a batch, from the delivery's new state or the error."""
     if not isinstance(result, MqliteError):
         return outputs.ItemOutcome(message_id=item.message_id, status=result)
     if not item.token:
         error = "receipt_token is required"
     else:
-        error = "delivery lease lost" if isinstance(result, LockLost) else _NOT_FOUND
+        error = "delivery lease lost" if isinstance(result, LockLost) else _NOT_FOUND_MESSAGE
     return outputs.ItemOutcome(message_id=item.message_id, status="failed", error=error)
 
 
 @endpoint(
-    "GET", f"{SUBSCRIBER_PATH}/messages", "listen", data=outputs.Deliveries, query=PAGING_PARAMETERS
+    "GET",
+    f"{SUBSCRIBER_PATH}/messages",
+    "listen",
+    response_type=outputs.Deliveries,
+    query_parameters=PAGING_PARAMETERS,
 )
 async def list_deliveries(request: RestRequest) -> RestReply:
     """List deliveries that are not finished, newest message first."""
-    return await _list(request, dead=False)
+    return await _list_page(request, dead=False)
 
 
 @endpoint(
-    "GET", f"{SUBSCRIBER_PATH}/dlq", "listen", data=outputs.Deliveries, query=PAGING_PARAMETERS
+    "GET",
+    f"{SUBSCRIBER_PATH}/dlq",
+    "listen",
+    response_type=outputs.Deliveries,
+    query_parameters=PAGING_PARAMETERS,
 )
 async def list_dead_letters(request: RestRequest) -> RestReply:
     """List dead letters, newest message first."""
-    return await _list(request, dead=True)
+    return await _list_page(request, dead=True)
 
 
-async def _list(request: RestRequest, *, dead: bool) -> RestReply:
-    before, limit, reserve = (
-        request.cursor_row_number("message"),
-        request.page_size(),
-        request.call.reservation.reserve_for_bodies,
-    )
+async def _list_page(request: RestRequest, *, dead: bool) -> RestReply:
     rows, has_more = await request.run(
         deliveries.list_deliveries(
-            *request.topic_and_subscriber, dead=dead, before=before, limit=limit, reserve=reserve
+            *request.topic_and_subscriber,
+            dead=dead,
+            before=request.cursor_row_number("message"),
+            limit=request.page_size(),
+            reserve=request.call.reservation.reserve_for_bodies,
         )
     )
     # Only a client with `manage` sees receipt tokens, because anyone who has a token can settle
@@ -304,15 +324,15 @@ async def _list(request: RestRequest, *, dead: bool) -> RestReply:
         cursor = notation.encode_time_cursor(
             last.enqueued_at_ms, encode_row_uuid("message", last.seq_number)
         )
-    messages = [_listed_delivery(each, show_tokens) for each in rows]
+    messages = [_to_listed_delivery(each, show_tokens) for each in rows]
     return RestReply(outputs.Deliveries(messages=messages, next_cursor=cursor))
 
 
-def _listed_delivery(row: DeliveryListEntry, show_token: bool) -> outputs.ListedDelivery:
+def _to_listed_delivery(row: DeliveryListEntry, show_token: bool) -> outputs.ListedDelivery:
     message = row.message
     token = row.token if show_token else ""
     return outputs.ListedDelivery(
-        **_delivery_fields(
+        **_shared_delivery_fields(
             message, message.visible_at_ms, DELIVERY_STATE_BY_ENGINE_STATE[message.state], token
         ),
         last_error=message.dead_letter_description,
@@ -324,31 +344,37 @@ def _listed_delivery(row: DeliveryListEntry, show_token: bool) -> outputs.Listed
     "POST",
     f"{SUBSCRIBER_PATH}/dlq/replay",
     "manage",
-    body=inputs.Replay,
-    data=list[outputs.ItemOutcome],
+    request_type=inputs.Replay,
+    response_type=list[outputs.ItemOutcome],
 )
 async def replay_dead_letters(request: RestRequest, payload: inputs.Replay) -> RestReply:
     """Redeliver dead letters, with their failure counts reset."""
     ids = payload.message_ids
-    results = await request.run(deliveries.redrive(*request.topic_and_subscriber, ids))
+    was_replayed = await request.run(deliveries.redrive(*request.topic_and_subscriber, ids))
     return RestReply(
         [
             outputs.ItemOutcome(message_id=id_, status="pending")
             if replayed
-            else outputs.ItemOutcome(message_id=id_, status="failed", error=_NOT_FOUND)
-            for id_, replayed in zip(ids, results, strict=True)
+            else outputs.ItemOutcome(message_id=id_, status="failed", error=_NOT_FOUND_MESSAGE)
+            for id_, replayed in zip(ids, was_replayed, strict=True)
         ]
     )
 
 
 @endpoint(
-    "GET", f"{_DELIVERY}/errors", "listen", data=outputs.DeliveryErrors, query=PAGING_PARAMETERS
+    "GET",
+    f"{_DELIVERY_PATH}/errors",
+    "listen",
+    response_type=outputs.DeliveryErrors,
+    query_parameters=PAGING_PARAMETERS,
 )
 async def list_delivery_errors(request: RestRequest) -> RestReply:
     """List a delivery's failures, newest first."""
-    before, limit = request.cursor_row_number("failure"), request.page_size()
+    before_row = request.cursor_row_number("failure")
+    limit = request.page_size()
+    # The extra row shows whether there is another page.
     queue_id, failures = await request.run(
-        deliveries.list_failures(*request.topic_subscriber_and_id, before, limit + 1)
+        deliveries.list_failures(*request.topic_subscriber_and_id, before_row, limit + 1)
     )
     page_items, cursor = split_page(
         failures,

@@ -1,5 +1,8 @@
-"""The framework for `/v1` endpoints: declares them, finds them by path, and calls their
-handlers."""
+"""The small framework behind the REST API `/v1`.
+
+Handlers are registered in an `EndpointTable`, which finds them by path. `RestEndpoint` looks up the
+topic in the path, decodes the body and calls the handler, which returns a `RestReply`.
+"""
 
 from __future__ import annotations
 
@@ -26,14 +29,14 @@ from mqlite.wire.blockqueue import fields, inputs, notation, outputs
 from mqlite.wire.contract import RequiredPermission
 
 T = TypeVar("T")
-H = TypeVar("H", bound=Callable[..., Awaitable["RestReply"]])
+HandlerT = TypeVar("HandlerT", bound=Callable[..., Awaitable["RestReply"]])
 
 PREFIX: Final = "/v1/"
 SUBSCRIBER_PATH: Final = "/topics/{topic}/subscribers/{subscriber}"
 PAGING_PARAMETERS: Final = ("limit", "cursor")
 """The query parameters of every list endpoint."""
-_MAX_PARAMETERS: Final = 100
-_ANY: Final = "{}"
+_MAX_QUERY_PARAMETERS: Final = 100
+_WILDCARD_SEGMENT: Final = "{}"
 """The key in the routing tree for a path parameter, which matches any segment."""
 _INTEGER: Final = re.compile(r"[+-]?[0-9]{1,18}", re.ASCII)
 _encode: Final = msgspec.json.Encoder().encode
@@ -48,9 +51,10 @@ def first_query_value(query: str, name: str) -> str:
     the query has too many parameters."""
     if not query:
         return ""
-    if query.count("&") >= _MAX_PARAMETERS:
-        raise InvalidArgument(f"the query has more than {_MAX_PARAMETERS} parameters")
-    return next((v for n, v in parse_qsl(query, keep_blank_values=True) if n == name), "")
+    if query.count("&") >= _MAX_QUERY_PARAMETERS:
+        raise InvalidArgument(f"the query has more than {_MAX_QUERY_PARAMETERS} parameters")
+    pairs = parse_qsl(query, keep_blank_values=True)
+    return next((value for key, value in pairs if key == name), "")
 
 
 def split_page(
@@ -59,12 +63,12 @@ def split_page(
     """Returns the first `limit` items and the cursor of the next page, which is empty if there are
     no more. Fetch `limit + 1` items for this: the extra item shows that there is a next page."""
     page_items = items[:limit]
-    return page_items, cursor_after(page_items[-1]) if len(items) > limit else ""
+    next_cursor = cursor_after(page_items[-1]) if len(items) > limit else ""
+    return page_items, next_cursor
 
 
 class RestReply(msgspec.Struct, frozen=True):
-    """A handler's result. `data` is the payload and `headers` are extra headers. Status 204 has no
-    body."""
+    """A handler's result. The response body is `{"data": data}`, or empty for status 204."""
 
     data: Any = None
     status: int = 200
@@ -79,19 +83,15 @@ class RestReply(msgspec.Struct, frozen=True):
 
 
 class RestRequest(msgspec.Struct):
-    """A request to an endpoint.
-
-    - `path`: the decoded path parameters, by name.
-    - `query`: the raw query string.
-    - `raw_path`: the percent-encoded path, without the query.
-    - `topic`: the topic that the path names, if any. It is looked up before the handler runs.
-    """
+    """A request to an endpoint, as its handler sees it."""
 
     call: ServerCall
     path_parameters: dict[str, str]
     query_string: str
     raw_path: str
+    """The percent-encoded path, without the query."""
     topic: Topic | None = None
+    """The topic that the path names, if any. It is looked up before the handler runs."""
 
     @property
     def known_topic(self) -> Topic:
@@ -130,99 +130,105 @@ class RestRequest(msgspec.Struct):
         cursor = self.query_parameter("cursor")
         if not cursor:
             return MAX_INT64
-        number = decode_row_uuid(kind, notation.decode_time_cursor(cursor)[1])
-        if not number:
+        _time_ms, row_uuid = notation.decode_time_cursor(cursor)
+        row_number = decode_row_uuid(kind, row_uuid)
+        if not row_number:
             raise notation.invalid_cursor_error()
-        return number
+        return row_number
 
     def page_size(self, default: int = 100) -> int:
-        """Returns the page size. A value that is not a positive integer means the default."""
+        """Returns the query parameter `limit`, or the default unless it is a positive integer."""
         text = self.query_parameter("limit")
         number = int(text) if _INTEGER.fullmatch(text) else 0
         return min(number, fields.MAX_ITEMS) if number > 0 else default
 
 
 class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
-    """One endpoint.
-
-    - `required_permission`: the required permission.
-    - `body`: the type of the request body, or None if the endpoint takes none.
-    - `data`: the type of the response's payload.
-    - `statuses`, `query`: the statuses and query parameters to list in the OpenAPI document.
-    - `optional`: whether the body may be empty or null.
-    - `settles`: whether the endpoint may use the capacity that is reserved for settling messages.
-    """
+    """A handler with its method and path."""
 
     name: str
     method: str
     path: str
+    """A template without the `/v1` prefix, such as `/topics/{topic}`."""
     required_permission: RequiredPermission
     handler: Callable[..., Awaitable[RestReply]]
-    body: Any = None
-    data: Any = None
+    """Gets the `RestRequest`, and also the decoded body if there is a `request_type`."""
+    request_type: Any = None
+    """The type of the request body, or None if the endpoint takes none."""
+    is_body_optional: bool = False
+    """Whether the body may be empty or null."""
+    is_settlement: bool = False
+    """Whether the endpoint acts on leased messages. The broker keeps capacity free for that."""
+
+    # Only the OpenAPI document uses these.
+    response_type: Any = None
     statuses: tuple[int, ...] = (200,)
-    query: tuple[str, ...] = ()
-    optional: bool = False
-    settles: bool = False
+    query_parameters: tuple[str, ...] = ()
 
     @cached_property
     def decoder(self) -> msgspec.json.Decoder[Any]:
-        return msgspec.json.Decoder(self.body)
+        return msgspec.json.Decoder(self.request_type)
 
     def decode_body(self, body: bytes | bytearray) -> Any:
         """Decodes a request body. Raises InvalidArgument or MessageTooLarge."""
         if len(body) > fields.MAX_REQUEST_BYTES:
             raise MessageTooLarge(f"the body is larger than {fields.MAX_REQUEST_BYTES} bytes")
-        if self.optional and body.strip() in (b"", b"null"):
-            return self.body()
+        if self.is_body_optional and body.strip() in (b"", b"null"):
+            return self.request_type()  # Every field gets its default.
         return inputs.decode_body(self.decoder, body)
 
-    def build_route(self, method: str, path: dict[str, str], query: str, target: str) -> HttpRoute:
-        """Returns the route for one request. `method` is the endpoint's own method, or HEAD. The
-        other arguments become the fields of the `RestRequest`."""
+    def build_route(
+        self, method: str, path_parameters: dict[str, str], query_string: str, raw_path: str
+    ) -> HttpRoute:
+        """Returns the route through which the broker runs this endpoint for one URL. `method` is
+        the endpoint's own method, or HEAD."""
         return HttpRoute(
-            self.name,
-            self.required_permission,
-            _raw_body,
-            partial(self._handle, path, query, target),
-            method,
-            takes_body=self.body is not None,
-            uses_reserved_capacity=self.settles,
+            label=self.name,
+            required_permission=self.required_permission,
+            decode_body=_keep_body_undecoded,
+            handle=partial(self._call_handler, path_parameters, query_string, raw_path),
+            method=method,
+            takes_body=self.request_type is not None,
+            is_settlement=self.is_settlement,
         )
 
-    async def _handle(
+    async def _call_handler(
         self,
-        path: dict[str, str],
-        query: str,
-        target: str,
+        path_parameters: dict[str, str],
+        query_string: str,
+        raw_path: str,
         call: ServerCall,
         body: bytes | bytearray,
     ) -> HttpResponse:
-        """Calls the handler. A missing topic is reported before any error in the body."""
-        request = RestRequest(call, path, query, target)
+        """Looks up the topic, decodes the body and calls the handler. With this order, a missing
+        topic is reported before any error in the body."""
+        request = RestRequest(call, path_parameters, query_string, raw_path)
         try:
-            if "topic" in path:
-                request.topic = await require_topic(call, path["topic"])
-            arguments = () if self.body is None else (self.decode_body(body),)
-            return (await self.handler(request, *arguments)).to_response()
-        except MqliteError as problem:
-            call.log_fields = call.log_fields or _path_notes(path)
-            if isinstance(problem, NotFound) and request.topic is not None:
+            if "topic" in path_parameters:
+                request.topic = await require_topic(call, path_parameters["topic"])
+            if self.request_type is None:
+                reply = await self.handler(request)
+            else:
+                reply = await self.handler(request, self.decode_body(body))
+            return reply.to_response()
+        except MqliteError as error:
+            call.log_fields = call.log_fields or _log_fields_from_path(path_parameters)
+            if isinstance(error, NotFound) and request.topic is not None:
                 # The topic came from the cache, and another broker may have deleted it since. In
                 # that case this lookup raises TopicNotFound, which replaces the error.
-                await require_topic(call, path["topic"], cached=False)
+                await require_topic(call, path_parameters["topic"], cached=False)
             raise
 
 
-def _path_notes(path: dict[str, str]) -> LogFields:
-    if "subscriber" in path:
-        return "topic", path["topic"], "sub", path["subscriber"]
-    return ("topic", path["topic"]) if "topic" in path else ()
+def _log_fields_from_path(path_parameters: dict[str, str]) -> LogFields:
+    """Returns the topic and subscriber for the request log, as alternating names and values."""
+    if "subscriber" in path_parameters:
+        return "topic", path_parameters["topic"], "sub", path_parameters["subscriber"]
+    return ("topic", path_parameters["topic"]) if "topic" in path_parameters else ()
 
 
-def _raw_body(body: bytes | bytearray) -> bytes | bytearray:
-    """Leaves the body undecoded, because `RestEndpoint._handle` decodes it only after it has looked
-    up the topic."""
+def _keep_body_undecoded(body: bytes | bytearray) -> bytes | bytearray:
+    """`RestEndpoint._call_handler` decodes the body later, after it has looked up the topic."""
     return body
 
 
@@ -241,17 +247,17 @@ class EndpointTable:
 
     def __init__(self) -> None:
         self.endpoints: list[RestEndpoint] = []
-        self._root: dict[str | None, Any] = {}
+        self._routing_tree: dict[str | None, Any] = {}
         """A tree of dictionaries by path segment. The key None holds a path's endpoints by
         method."""
 
     def endpoint(
         self, method: str, path: str, required_permission: RequiredPermission, **options: Any
-    ) -> Callable[[H], H]:
+    ) -> Callable[[HandlerT], HandlerT]:
         """Returns a decorator that registers a handler. `options` are further fields of
         `RestEndpoint`."""
 
-        def declare(handler: H) -> H:
+        def register(handler: HandlerT) -> HandlerT:
             self.add(
                 RestEndpoint(
                     handler.__name__, method, path, required_permission, handler, **options
@@ -259,30 +265,29 @@ class EndpointTable:
             )
             return handler
 
-        return declare
+        return register
 
     @classmethod
-    def merge(cls, *parts: EndpointTable) -> EndpointTable:
-        """Merges several tables into one."""
+    def merge(cls, *tables: EndpointTable) -> EndpointTable:
         merged = cls()
-        for part in parts:
-            for endpoint in part.endpoints:
+        for table in tables:
+            for endpoint in table.endpoints:
                 merged.add(endpoint)
         return merged
 
     def add(self, endpoint: RestEndpoint) -> None:
-        node = self._root
-        for part in endpoint.path.split("/")[1:]:
-            node = node.setdefault(_ANY if part.startswith("{") else part, {})
+        node = self._routing_tree
+        for segment in endpoint.path.split("/")[1:]:
+            node = node.setdefault(_WILDCARD_SEGMENT if segment.startswith("{") else segment, {})
         node.setdefault(None, {})[endpoint.method] = endpoint
         self.endpoints.append(endpoint)
 
     def find(self, path: str) -> tuple[dict[str, RestEndpoint], list[str]]:
         """Returns the endpoints at a path by method, and the path's percent-decoded segments."""
-        node = self._root
+        node = self._routing_tree
         segments = path.split("/")[1:]
         for segment in segments:
-            child = node.get(segment) or (node.get(_ANY) if segment else None)
+            child = node.get(segment) or (node.get(_WILDCARD_SEGMENT) if segment else None)
             if child is None:
                 return {}, []
             node = child
@@ -292,15 +297,15 @@ class EndpointTable:
 def extract_path_parameters(endpoint: RestEndpoint, segments: list[str]) -> dict[str, str]:
     """Returns the path parameters by name. An `id` that is a UUID is converted to its canonical
     form."""
-    parts = endpoint.path.split("/")[1:]
-    values = {
-        part[1:-1]: segment
-        for part, segment in zip(parts, segments, strict=True)
-        if part.startswith("{")
+    template_segments = endpoint.path.split("/")[1:]
+    parameters = {
+        template_segment[1:-1]: segment  # The slice removes the braces.
+        for template_segment, segment in zip(template_segments, segments, strict=True)
+        if template_segment.startswith("{")
     }
-    id_ = values.get("id")
+    id_ = parameters.get("id")
     # A canonical UUID has 36 lower-case characters, so such an id needs no conversion.
     if id_ and (len(id_) != 36 or id_ != id_.lower()):
         with suppress(ValueError):
-            values["id"] = str(UUID(id_))
-    return values
+            parameters["id"] = str(UUID(id_))
+    return parameters

@@ -20,9 +20,8 @@ from mqlite.wire.blockqueue import fields, inputs, outputs
 from mqlite.wire.blockqueue.fields import DELIVERY_STATE_BY_ENGINE_STATE
 from mqlite.wire.blockqueue.notation import format_optional_time, parse_duration_ms, parse_time_ms
 
-# `endpoint` registers a handler with its method, path and required permission. `body` and `data`
-# are the types of the request and the response, and `optional` allows an empty body. The docstrings
-# of this module and its handlers are published in the OpenAPI document.
+# `@endpoint(method, path, required_permission, ...)` adds a handler to the HTTP API `/v1`. The
+# docstrings of this module and its handlers are published in the OpenAPI document.
 TABLE: Final[EndpointTable] = EndpointTable()
 endpoint = TABLE.endpoint
 
@@ -30,44 +29,47 @@ _WAIT_FOR_COMMIT_QUERY: Final = "wait_for=commit"
 _MAX_CORRELATION_BYTES: Final = 255
 
 
-def to_publication(payload: inputs.Message, field: str = "") -> Publication:
-    """Converts a request's message to a `Publication`. Raises InvalidArgument; `field` is the
-    prefix for field names in the error."""
-    body = validate_and_encode_body(payload, field)
-    _check_text(payload.idempotency_key, f"{field}idempotency_key", fields.MAX_KEY_BYTES)
+def to_publication(payload: inputs.Message, prefix: str = "") -> Publication:
+    """Converts a request's message to the engine's form. Raises InvalidArgument, in which each
+    field name starts with `prefix`, such as `[2].` for a message of a batch."""
+    body = validate_and_encode_body(payload, prefix)
+    _check_text(payload.idempotency_key, f"{prefix}idempotency_key", fields.MAX_KEY_BYTES)
     if payload.delay and payload.schedule_at:
-        raise InvalidArgument(f"{field}delay and {field}schedule_at are mutually exclusive")
+        raise InvalidArgument(f"{prefix}delay and {prefix}schedule_at are mutually exclusive")
+    delay_ms = scheduled_at_ms = None
+    if payload.delay:
+        delay_ms = parse_duration_ms(payload.delay, f"{prefix}delay")
+    if payload.schedule_at:
+        scheduled_at_ms = parse_time_ms(payload.schedule_at, f"{prefix}schedule_at")
     return Publication(
         body=body,
         properties=payload.headers,
         correlation_id=payload.correlation_id,
         idempotency_key=payload.idempotency_key,
         priority=payload.priority,
-        delay_ms=parse_duration_ms(payload.delay, f"{field}delay") if payload.delay else None,
-        scheduled_at_ms=parse_time_ms(payload.schedule_at, f"{field}schedule_at")
-        if payload.schedule_at
-        else None,
+        delay_ms=delay_ms,
+        scheduled_at_ms=scheduled_at_ms,
     )
 
 
 def validate_and_encode_body(
-    payload: inputs.Message | inputs.ScheduleInput, field: str = ""
+    payload: inputs.Message | inputs.ScheduleInput, prefix: str = ""
 ) -> bytes:
     """Validates the fields that messages and schedules share, and returns the encoded body. Raises
-    InvalidArgument."""
+    InvalidArgument, in which each field name starts with `prefix`."""
     body = payload.message.encode()
     if len(body) > fields.MAX_MESSAGE_BYTES:
         raise InvalidArgument(
-            f"{field}message must be at most {fields.MAX_MESSAGE_BYTES} bytes of UTF-8"
+            f"{prefix}message must be at most {fields.MAX_MESSAGE_BYTES} bytes of UTF-8"
         )
     headers = payload.headers
     if headers and len(msgspec.json.encode(headers)) > fields.MAX_HEADERS_BYTES:
         raise InvalidArgument(
-            f"{field}headers must be at most {fields.MAX_HEADERS_BYTES} bytes of JSON"
+            f"{prefix}headers must be at most {fields.MAX_HEADERS_BYTES} bytes of JSON"
         )
     if headers and any("\0" in text for pair in headers.items() for text in pair):
-        raise InvalidArgument(f"{field}headers must not contain NUL characters")
-    _check_text(payload.correlation_id, f"{field}correlation_id", _MAX_CORRELATION_BYTES)
+        raise InvalidArgument(f"{prefix}headers must not contain NUL characters")
+    _check_text(payload.correlation_id, f"{prefix}correlation_id", _MAX_CORRELATION_BYTES)
     return body
 
 
@@ -97,12 +99,13 @@ def to_receipt(published: Published) -> outputs.PublishReceipt:
     )
 
 
-def publish_reply(published: Published, target: str) -> RestReply:
+def publish_reply(published: Published, request_path: str) -> RestReply:
     """Returns the reply for a single published message: 200 if it is committed, or 202 with its
-    location if it is only buffered. `target` is the path that it was posted to."""
-    if published.duplicate is not None:
+    location if it is only buffered."""
+    is_committed = published.duplicate is not None
+    if is_committed:
         return RestReply(to_receipt(published))
-    location = f"{target}/{published.message_id}".encode("latin-1")
+    location = f"{request_path}/{published.message_id}".encode("latin-1")
     extra_headers: tuple[Header, ...] = ((b"location", location),)
     return RestReply(to_receipt(published), 202, extra_headers)
 
@@ -111,10 +114,10 @@ def publish_reply(published: Published, target: str) -> RestReply:
     "POST",
     "/topics/{topic}/messages",
     "send",
-    body=inputs.Message,
-    data=outputs.PublishReceipt,
+    request_type=inputs.Message,
+    response_type=outputs.PublishReceipt,
     statuses=(202, 200, 409, 429),
-    query=("wait_for",),
+    query_parameters=("wait_for",),
 )
 async def publish_message(request: RestRequest, payload: inputs.Message) -> RestReply:
     """Publish a message to every subscriber.
@@ -129,10 +132,10 @@ async def publish_message(request: RestRequest, payload: inputs.Message) -> Rest
     "POST",
     "/topics/{topic}/messages/batch",
     "send",
-    body=inputs.NewMessages,
-    data=list[outputs.PublishReceipt],
+    request_type=inputs.NewMessages,
+    response_type=list[outputs.PublishReceipt],
     statuses=(202, 200, 409, 429),
-    query=("wait_for",),
+    query_parameters=("wait_for",),
 )
 async def publish_messages(request: RestRequest, payload: list[inputs.Message]) -> RestReply:
     """Publish messages, all or none."""
@@ -145,9 +148,10 @@ async def publish_messages(request: RestRequest, payload: list[inputs.Message]) 
 
 
 async def _publish(request: RestRequest, messages: Sequence[Publication]) -> list[Published]:
-    request.call.log_fields = ("topic", request.path_parameters["topic"], "n", len(messages))
+    topic_name = request.path_parameters["topic"]
+    request.call.log_fields = ("topic", topic_name, "n", len(messages))
     publish = Publish(
-        topic=request.path_parameters["topic"],
+        topic=topic_name,
         messages=[*messages],
         wait=should_wait_for_commit(request.query_string),
     )
@@ -155,15 +159,16 @@ async def _publish(request: RestRequest, messages: Sequence[Publication]) -> lis
     return result
 
 
-@endpoint("GET", "/topics/{topic}/messages/{id}", "listen", data=outputs.MessageStatus)
+@endpoint("GET", "/topics/{topic}/messages/{id}", "listen", response_type=outputs.MessageStatus)
 async def get_message(request: RestRequest) -> RestReply:
     """Read a message and the status of its deliveries."""
-    topic, id_ = request.known_topic, request.path_parameters["id"]
-    status = await request.run(delivery_status.get_message(topic.name, id_))
+    topic = request.known_topic
+    message_id = request.path_parameters["id"]
+    status = await request.run(delivery_status.get_message(topic.name, message_id))
     message = status.message
     return RestReply(
         outputs.MessageStatus(
-            id=id_,
+            id=message_id,
             topic_id=topic.uuid,
             message=message.body.decode(errors="replace"),
             headers=message.properties,
@@ -173,16 +178,18 @@ async def get_message(request: RestRequest) -> RestReply:
             scheduled_at=format_rfc3339(status.scheduled_at_ms),
             created_at=format_rfc3339(status.published_at_ms),
             conflicts=status.conflicts,
-            deliveries=[_status(each, status.published_at_ms) for each in status.deliveries],
+            deliveries=[
+                _to_message_delivery(each, status.published_at_ms) for each in status.deliveries
+            ],
         )
     )
 
 
-def _status(delivery: DeliveryStatus, published_at: int) -> outputs.MessageDelivery:
+def _to_message_delivery(delivery: DeliveryStatus, published_at: int) -> outputs.MessageDelivery:
     """Converts the status of one delivery to its `/v1` form."""
     finished_at = format_optional_time(delivery.finished_at_ms)
     return outputs.MessageDelivery(
-        subscriber_id=subscriber_id(delivery),
+        subscriber_id=_subscriber_uuid(delivery),
         subscriber=delivery.subscription,
         status=DELIVERY_STATE_BY_ENGINE_STATE[delivery.state],
         delivery_count=delivery.delivery_count,
@@ -195,7 +202,7 @@ def _status(delivery: DeliveryStatus, published_at: int) -> outputs.MessageDeliv
     )
 
 
-def subscriber_id(delivery: DeliveryStatus) -> str:
+def _subscriber_uuid(delivery: DeliveryStatus) -> str:
     # `generation` is the id of the subscription's queue.
     return encode_row_uuid("subscription", int(delivery.generation))
 
@@ -204,23 +211,23 @@ def subscriber_id(delivery: DeliveryStatus) -> str:
     "POST",
     "/topics/{topic}/messages/{id}/cancel",
     "manage",
-    body=inputs.Cancellation,
-    data=list[outputs.CancelledDelivery],
-    optional=True,
+    request_type=inputs.Cancellation,
+    response_type=list[outputs.CancelledDelivery],
+    is_body_optional=True,
 )
 async def cancel_message(request: RestRequest, payload: inputs.Cancellation) -> RestReply:
     """Cancel every delivery of a message that is not finished."""
-    id_ = request.path_parameters["id"]
+    message_id = request.path_parameters["id"]
     canceled = await request.run(
-        delivery_status.cancel_message(request.path_parameters["topic"], id_, payload.reason)
+        delivery_status.cancel_message(request.path_parameters["topic"], message_id, payload.reason)
     )
     return RestReply(
         [
             outputs.CancelledDelivery(
-                message_id=id_,
-                subscriber_id=subscriber_id(each),
+                message_id=message_id,
+                subscriber_id=_subscriber_uuid(each),
                 status=DELIVERY_STATE_BY_ENGINE_STATE[each.state],
             )
-            for each in sorted(canceled, key=subscriber_id)
+            for each in sorted(canceled, key=_subscriber_uuid)
         ]
     )

@@ -7,7 +7,7 @@ import re
 import sys
 from functools import cache
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -16,10 +16,26 @@ from mqlite.broker.rest.contract import TABLE
 from mqlite.broker.rest.endpoints import RestEndpoint
 from mqlite.wire.blockqueue import fields, outputs
 
+
+class _ParameterSpec(NamedTuple):
+    schema: dict[str, Any]
+    description: str
+
+
+class _LinkSpec(NamedTuple):
+    """The data for OpenAPI links, which say how values from one operation can be used to call
+    others. The values are OpenAPI runtime expressions, such as `$response.body#/data/id`."""
+
+    target_path_prefix: str
+    """The links lead to the operations under this path."""
+    path_parameters: dict[str, str]
+    receipt_token: str = ""
+
+
 _ENDPOINTS: Final = [each for each in TABLE.endpoints if not each.path.endswith("/")]
 """The endpoints to document. Paths with a trailing slash are left out, because they are aliases,
 which would become duplicate methods in generated clients."""
-_REF: Final = "#/components/schemas/{name}"
+_SCHEMA_REF_TEMPLATE: Final = "#/components/schemas/{name}"
 ERROR_STATUS_DESCRIPTIONS: Final = {
     400: "The request is invalid; `detail` says why.",
     401: "No valid token.",
@@ -30,70 +46,57 @@ ERROR_STATUS_DESCRIPTIONS: Final = {
     429: "The broker is overloaded; retry after `Retry-After` seconds.",
     503: "The broker is stopping, or its database cannot be written to.",
 }
-"""The description of each error status."""
 _COMMON_STATUSES: Final = (400, 401, 403, 429, 503)
-_DURATION: Final = {"type": "string", "format": "go-duration", "examples": ["30s"]}
-_QUERY_PARAMETERS: Final[dict[str, tuple[dict[str, Any], str]]] = {
-    "limit": (
+_DURATION_SCHEMA: Final = {"type": "string", "format": "go-duration", "examples": ["30s"]}
+_QUERY_PARAMETERS: Final = {
+    "limit": _ParameterSpec(
         {"type": ["integer", "string"], "examples": [100]},
         f"Maximum number of items, up to {fields.MAX_ITEMS}. An invalid value is ignored.",
     ),
-    "cursor": (
-        {"type": "string", "format": "cursor"},
-        "The `next_cursor` of the previous page.",
+    "cursor": _ParameterSpec(
+        {"type": "string", "format": "cursor"}, "The `next_cursor` of the previous page."
     ),
-    "wait_for": (
+    "wait_for": _ParameterSpec(
         {"type": "string", "enum": ["commit", ""]},
         "`commit`: respond after the message is written.",
     ),
-    "timeout": (_DURATION, "How long to wait for the first message, up to 60s. By default 30s."),
-    "lease": (
-        _DURATION,
-        "Length of the lease, up to 12h. By default the subscriber's setting.",
+    "timeout": _ParameterSpec(
+        _DURATION_SCHEMA, "How long to wait for the first message, up to 60s. By default 30s."
     ),
-    "force": ({"type": "boolean"}, "Run even if the previous run is unfinished."),
+    "lease": _ParameterSpec(
+        _DURATION_SCHEMA, "Length of the lease, up to 12h. By default the subscriber's setting."
+    ),
+    "force": _ParameterSpec({"type": "boolean"}, "Run even if the previous run is unfinished."),
 }
-"""The JSON schema and the description of each query parameter."""
-_NAME: Final = {"type": "string", "format": "name"}
-_PATH_PARAMETERS: Final[dict[str, tuple[dict[str, Any], str]]] = {
-    "topic": (_NAME, "The name of a topic."),
-    "subscriber": (_NAME, "The name of a subscriber of the topic."),
-    "id": ({"type": "string", "format": "uuid"}, "The id that the broker assigned."),
+_NAME_SCHEMA: Final = {"type": "string", "format": "name"}
+_PATH_PARAMETERS: Final = {
+    "topic": _ParameterSpec(_NAME_SCHEMA, "The name of a topic."),
+    "subscriber": _ParameterSpec(_NAME_SCHEMA, "The name of a subscriber of the topic."),
+    "id": _ParameterSpec({"type": "string", "format": "uuid"}, "The id that the broker assigned."),
 }
-"""The JSON schema and the description of each path parameter."""
-_LINKS: Final[dict[str, tuple[str, dict[str, str], str]]] = {
-    "create_topic": (
+_LINKS_BY_SOURCE_OPERATION: Final = {
+    "create_topic": _LinkSpec(
         "/topics/{topic}",
         {"topic": "$response.body#/data/name", "subscriber": "$request.body#/subscribers/0/name"},
-        "",
     ),
-    "publish_message": (
+    "publish_message": _LinkSpec(
         "/topics/{topic}/messages/{id}",
         {"topic": "$request.path.topic", "id": "$response.body#/data/message_id"},
-        "",
     ),
-    "claim_deliveries": (
+    "claim_deliveries": _LinkSpec(
         "/topics/{topic}/subscribers/{subscriber}/messages/{id}",
         {
             "topic": "$request.path.topic",
             "subscriber": "$request.path.subscriber",
             "id": "$response.body#/data/0/id",
         },
-        "$response.body#/data/0/receipt_token",
+        receipt_token="$response.body#/data/0/receipt_token",
     ),
-    "create_schedule": (
+    "create_schedule": _LinkSpec(
         "/topics/{topic}/schedules/{id}",
         {"topic": "$request.path.topic", "id": "$response.body#/data/id"},
-        "",
     ),
 }
-"""The OpenAPI links, which say how values from one operation can be used to call others. Each entry
-has the name of the first operation as its key, and a tuple of:
-
-- the path prefix of the operations that it links to;
-- an OpenAPI runtime expression for each of their path parameters;
-- the expression for the receipt token, or an empty string if there is none.
-"""
 
 
 @cache
@@ -104,28 +107,10 @@ def openapi_json(prefix: str = "") -> bytes:
 
 def build_openapi_document(prefix: str = "") -> dict[str, Any]:
     """Returns the document as a dictionary."""
-    bodies = [endpoint.body for endpoint in _ENDPOINTS if endpoint.body is not None]
-    responses = [endpoint.data for endpoint in _ENDPOINTS if endpoint.data is not None]
-    types = [outputs.Problem, *bodies, *responses]
-    schemas, components = msgspec.json.schema_components(types, ref_template=_REF)
-    for component in components.values():
-        for field in component["properties"].values():
-            # Drop the default, because the field's description explains what omitting it means.
-            field.pop("default", None)
-            if "enum" in field:
-                field["type"] = "string"
-    # Only the components that request bodies use accept nulls.
-    for name in msgspec.json.schema_components(bodies)[1]:
-        _accept_nulls(components[name])
-    # The range of `jitter` applies only if jitter is enabled.
-    components["RetryPolicy"]["anyOf"] = [
-        {"properties": {"jitter": {"minimum": 0, "maximum": 1}}},
-        {"properties": {"disable_jitter": {"const": True}}, "required": ["disable_jitter"]},
-    ]
-    schemas_by_type = dict(zip(map(str, types), schemas, strict=True))
+    schemas_by_type, components = _build_schemas()
     paths: dict[str, dict[str, Any]] = {}
     for endpoint in _ENDPOINTS:
-        paths.setdefault(endpoint.path, {})[endpoint.method.lower()] = _operation(
+        paths.setdefault(endpoint.path, {})[endpoint.method.lower()] = _build_operation(
             endpoint, schemas_by_type
         )
     modules = dict.fromkeys(endpoint.handler.__module__ for endpoint in _ENDPOINTS)
@@ -140,7 +125,10 @@ def build_openapi_document(prefix: str = "") -> dict[str, Any]:
         "servers": [{"url": f"{prefix}/v1"}],
         "security": [{}, {"bearer": []}],
         "tags": [
-            {"name": _tag(each), "description": _docstring_line(sys.modules[each])}
+            {
+                "name": _tag_for_module(each),
+                "description": _docstring_as_one_line(sys.modules[each]),
+            }
             for each in modules
         ],
         "paths": paths,
@@ -162,6 +150,35 @@ def build_openapi_document(prefix: str = "") -> dict[str, Any]:
     }
 
 
+def _build_schemas() -> tuple[dict[str, Any], dict[str, Any]]:
+    """Returns the JSON schema of each request and response type, keyed by `str(type)`, and the
+    named components that those schemas refer to."""
+    request_types = [
+        endpoint.request_type for endpoint in _ENDPOINTS if endpoint.request_type is not None
+    ]
+    response_types = [
+        endpoint.response_type for endpoint in _ENDPOINTS if endpoint.response_type is not None
+    ]
+    types = [outputs.Problem, *request_types, *response_types]
+    schemas, components = msgspec.json.schema_components(types, ref_template=_SCHEMA_REF_TEMPLATE)
+    for component in components.values():
+        for field in component["properties"].values():
+            # Drop the default, because the field's description explains what omitting it means.
+            field.pop("default", None)
+            if "enum" in field:
+                field["type"] = "string"
+    # Only the components that request bodies use accept nulls.
+    _, request_components = msgspec.json.schema_components(request_types)
+    for name in request_components:
+        _accept_nulls(components[name])
+    # The range of `jitter` applies only if jitter is enabled.
+    components["RetryPolicy"]["anyOf"] = [
+        {"properties": {"jitter": {"minimum": 0, "maximum": 1}}},
+        {"properties": {"disable_jitter": {"const": True}}, "required": ["disable_jitter"]},
+    ]
+    return dict(zip(map(str, types), schemas, strict=True)), components
+
+
 def _accept_nulls(schema: dict[str, Any]) -> None:
     """Changes a schema so that optional fields, and the values of message headers, may be null."""
     for name, field in schema["properties"].items():
@@ -177,37 +194,42 @@ def _accept_nulls(schema: dict[str, Any]) -> None:
             field["additionalProperties"] = {"type": ["string", "null"]}
 
 
-def _tag(module: str) -> str:
+def _tag_for_module(module: str) -> str:
     return module.rpartition(".")[2]
 
 
-def _docstring_line(documented: Any) -> str:
+def _docstring_as_one_line(documented: Any) -> str:
     return (inspect.getdoc(documented) or "").replace("\n", " ")
 
 
-def _operation(endpoint: RestEndpoint, schemas: dict[str, Any]) -> dict[str, Any]:
+def _build_operation(endpoint: RestEndpoint, schemas_by_type: dict[str, Any]) -> dict[str, Any]:
     summary, _, details = (inspect.getdoc(endpoint.handler) or "").partition("\n\n")
+    path_parameters = [
+        _build_parameter(name, "path", _PATH_PARAMETERS[name], required=True)
+        for name in _path_parameter_names(endpoint.path)
+    ]
+    query_parameters = [
+        _build_parameter(name, "query", _QUERY_PARAMETERS[name])
+        for name in endpoint.query_parameters
+    ]
     operation: dict[str, Any] = {
         "operationId": endpoint.name,
         "summary": summary.replace("\n", " ").removesuffix("."),
-        "tags": [_tag(endpoint.handler.__module__)],
-        "parameters": [
-            _parameter(name, "path", _PATH_PARAMETERS, required=True)
-            for name in _path_parameter_names(endpoint.path)
-        ]
-        + [_parameter(name, "query", _QUERY_PARAMETERS) for name in endpoint.query],
+        "tags": [_tag_for_module(endpoint.handler.__module__)],
+        "parameters": path_parameters + query_parameters,
         "responses": {
-            str(status): _response(endpoint, status, schemas) for status in _statuses(endpoint)
+            str(status): _build_response(endpoint, status, schemas_by_type)
+            for status in _possible_statuses(endpoint)
         },
     }
     if details:
         operation["description"] = details.replace("\n", " ")
-    if endpoint.body is not None:
-        schema = schemas[str(endpoint.body)]
-        if endpoint.optional:
+    if endpoint.request_type is not None:
+        schema = schemas_by_type[str(endpoint.request_type)]
+        if endpoint.is_body_optional:
             schema = {"anyOf": [schema, {"type": "null"}]}
         operation["requestBody"] = {
-            "required": not endpoint.optional,
+            "required": not endpoint.is_body_optional,
             "content": {"application/json": {"schema": schema}},
         }
     return operation
@@ -217,50 +239,56 @@ def _path_parameter_names(path: str) -> list[str]:
     return re.findall(r"{(\w+)}", path)
 
 
-def _parameter(
-    name: str,
-    location: str,
-    definitions: dict[str, tuple[dict[str, Any], str]],
-    **extra_fields: Any,
+def _build_parameter(
+    name: str, location: str, spec: _ParameterSpec, **extra_fields: Any
 ) -> dict[str, Any]:
-    schema, text = definitions[name]
-    return {"name": name, "in": location, "schema": schema, "description": text, **extra_fields}
+    return {
+        "name": name,
+        "in": location,
+        "schema": spec.schema,
+        "description": spec.description,
+        **extra_fields,
+    }
 
 
-def _statuses(endpoint: RestEndpoint) -> list[int]:
+def _possible_statuses(endpoint: RestEndpoint) -> list[int]:
     """Returns every HTTP status that an endpoint can respond with."""
     not_found = (404,) if "{" in endpoint.path else ()
-    too_large = (413,) if endpoint.body is not None else ()
+    too_large = (413,) if endpoint.request_type is not None else ()
     return sorted({*endpoint.statuses, *_COMMON_STATUSES, *not_found, *too_large})
 
 
-def _response(endpoint: RestEndpoint, status: int, schemas: dict[str, Any]) -> dict[str, Any]:
+def _build_response(
+    endpoint: RestEndpoint, status: int, schemas_by_type: dict[str, Any]
+) -> dict[str, Any]:
     if status in ERROR_STATUS_DESCRIPTIONS:
         return {"$ref": f"#/components/responses/{status}"}
     response: dict[str, Any] = {"description": HTTPStatus(status).phrase}
-    if endpoint.data is not None and status != HTTPStatus.NO_CONTENT:
-        data = {
+    if endpoint.response_type is not None and status != HTTPStatus.NO_CONTENT:
+        envelope = {
             "type": "object",
-            "properties": {"data": schemas[str(endpoint.data)]},
+            "properties": {"data": schemas_by_type[str(endpoint.response_type)]},
             "required": ["data"],
         }
-        response["content"] = {"application/json": {"schema": data}}
-    if endpoint.name in _LINKS:
-        response["links"] = _links(*_LINKS[endpoint.name])
+        response["content"] = {"application/json": {"schema": envelope}}
+    if endpoint.name in _LINKS_BY_SOURCE_OPERATION:
+        response["links"] = _build_links(_LINKS_BY_SOURCE_OPERATION[endpoint.name])
     return response
 
 
-def _links(prefix: str, values: dict[str, str], receipt: str) -> dict[str, Any]:
-    """Returns links to every operation under `prefix` whose path parameters are all in `values`.
-    The three arguments are one entry of `_LINKS`."""
+def _build_links(spec: _LinkSpec) -> dict[str, Any]:
+    """Returns a link to every operation under the prefix for which `spec` has all the path
+    parameters."""
     links: dict[str, Any] = {}
     for endpoint in _ENDPOINTS:
         names = _path_parameter_names(endpoint.path)
-        if endpoint.path.startswith(prefix) and values.keys() >= set(names):
-            link = links[endpoint.name] = {
+        has_all_parameters = all(name in spec.path_parameters for name in names)
+        if endpoint.path.startswith(spec.target_path_prefix) and has_all_parameters:
+            link: dict[str, Any] = {
                 "operationId": endpoint.name,
-                "parameters": {name: values[name] for name in names},
+                "parameters": {name: spec.path_parameters[name] for name in names},
             }
-            if receipt and endpoint.settles:
-                link["requestBody"] = {"receipt_token": receipt}
+            if spec.receipt_token and endpoint.is_settlement:
+                link["requestBody"] = {"receipt_token": spec.receipt_token}
+            links[endpoint.name] = link
     return links

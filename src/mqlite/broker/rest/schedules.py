@@ -22,13 +22,13 @@ from mqlite.types.schedules import Schedule, ScheduleConfig, ScheduleRun
 from mqlite.wire.blockqueue import fields, inputs, notation, outputs
 from mqlite.wire.blockqueue.notation import format_optional_time
 
-# `endpoint` registers a handler with its method, path and required permission. `body` and `data`
-# are the types of the request and the response.
+# `@endpoint(method, path, required_permission, ...)` adds a handler to the HTTP API `/v1`. The
+# docstrings of this module and its handlers are published in the OpenAPI document.
 TABLE: Final[EndpointTable] = EndpointTable()
 endpoint = TABLE.endpoint
 
-_SCHEDULES: Final = "/topics/{topic}/schedules"
-_SCHEDULE: Final = _SCHEDULES + "/{id}"
+_SCHEDULES_PATH: Final = "/topics/{topic}/schedules"
+_SCHEDULE_PATH: Final = _SCHEDULES_PATH + "/{id}"
 _BOOLEANS: Final = {
     **dict.fromkeys(("1", "t", "T", "true", "True", "TRUE"), True),
     **dict.fromkeys(("", "0", "f", "F", "false", "False", "FALSE"), False),
@@ -36,7 +36,7 @@ _BOOLEANS: Final = {
 """The accepted spellings of a boolean query parameter. A missing parameter is false."""
 
 
-def _config(payload: inputs.ScheduleInput) -> ScheduleConfig:
+def _to_schedule_config(payload: inputs.ScheduleInput) -> ScheduleConfig:
     """Converts a request body to a schedule's configuration. Raises InvalidArgument."""
     if len(payload.name.encode()) > fields.MAX_NAME_BYTES:
         raise InvalidArgument(f"name must be at most {fields.MAX_NAME_BYTES} bytes")
@@ -83,7 +83,13 @@ def _schedule_ref(request: RestRequest) -> ScheduleRef:
     return ScheduleRef(request.path_parameters["topic"], id=request.path_parameters["id"])
 
 
-@endpoint("GET", _SCHEDULES, "manage", data=outputs.Schedules, query=PAGING_PARAMETERS)
+@endpoint(
+    "GET",
+    _SCHEDULES_PATH,
+    "manage",
+    response_type=outputs.Schedules,
+    query_parameters=PAGING_PARAMETERS,
+)
 async def list_schedules(request: RestRequest) -> RestReply:
     """List a topic's schedules by name."""
     after, limit = request.cursor_name(), request.page_size()
@@ -97,21 +103,23 @@ async def list_schedules(request: RestRequest) -> RestReply:
 
 @endpoint(
     "POST",
-    _SCHEDULES,
+    _SCHEDULES_PATH,
     "manage",
-    body=inputs.ScheduleInput,
-    data=outputs.Schedule,
+    request_type=inputs.ScheduleInput,
+    response_type=outputs.Schedule,
     statuses=(201, 409),
 )
 async def create_schedule(request: RestRequest, payload: inputs.ScheduleInput) -> RestReply:
     """Create a schedule that publishes a message at the times of a cron expression."""
     create_operation = schedules.create(
-        request.path_parameters["topic"], _config(payload), request.call.core.max_message_bytes
+        request.path_parameters["topic"],
+        _to_schedule_config(payload),
+        request.call.core.max_message_bytes,
     )
     return RestReply(_to_output(request, await request.run(create_operation)), 201)
 
 
-@endpoint("GET", _SCHEDULE, "manage", data=outputs.Schedule)
+@endpoint("GET", _SCHEDULE_PATH, "manage", response_type=outputs.Schedule)
 async def get_schedule(request: RestRequest) -> RestReply:
     """Read a schedule."""
     return RestReply(_to_output(request, await request.run(schedules.get(_schedule_ref(request)))))
@@ -119,52 +127,52 @@ async def get_schedule(request: RestRequest) -> RestReply:
 
 @endpoint(
     "PUT",
-    _SCHEDULE,
+    _SCHEDULE_PATH,
     "manage",
-    body=inputs.ScheduleUpdate,
-    data=outputs.Schedule,
+    request_type=inputs.ScheduleUpdate,
+    response_type=outputs.Schedule,
     statuses=(200, 409),
 )
 async def update_schedule(request: RestRequest, payload: inputs.ScheduleUpdate) -> RestReply:
     """Replace a schedule, if its version is unchanged."""
-    config = _config(payload)
+    config = _to_schedule_config(payload)
     update_operation = schedules.update(
         _schedule_ref(request), config, payload.version, request.call.core.max_message_bytes
     )
     return RestReply(_to_output(request, await request.run(update_operation)))
 
 
-@endpoint("DELETE", _SCHEDULE, "manage", statuses=(204,))
+@endpoint("DELETE", _SCHEDULE_PATH, "manage", statuses=(204,))
 async def delete_schedule(request: RestRequest) -> RestReply:
     """Delete a schedule and its history; the messages that it has published are kept."""
     await request.run(schedules.delete(_schedule_ref(request)))
     return RestReply(status=204)
 
 
-@endpoint("POST", f"{_SCHEDULE}/pause", "manage", data=outputs.PauseState)
+@endpoint("POST", f"{_SCHEDULE_PATH}/pause", "manage", response_type=outputs.PauseState)
 async def pause_schedule(request: RestRequest) -> RestReply:
     """Pause a schedule."""
-    return await _pause(request, True)
+    return await _set_paused(request, paused=True)
 
 
-@endpoint("POST", f"{_SCHEDULE}/resume", "manage", data=outputs.PauseState)
+@endpoint("POST", f"{_SCHEDULE_PATH}/resume", "manage", response_type=outputs.PauseState)
 async def resume_schedule(request: RestRequest) -> RestReply:
     """Resume a schedule; missed times cause one immediate run."""
-    return await _pause(request, False)
+    return await _set_paused(request, paused=False)
 
 
-async def _pause(request: RestRequest, paused: bool) -> RestReply:
+async def _set_paused(request: RestRequest, *, paused: bool) -> RestReply:
     await request.run(schedules.set_paused(_schedule_ref(request), paused))
     return RestReply(outputs.PauseState(paused=paused))
 
 
 @endpoint(
     "POST",
-    f"{_SCHEDULE}/run-now",
+    f"{_SCHEDULE_PATH}/run-now",
     "manage",
-    data=outputs.ScheduleRun,
+    response_type=outputs.ScheduleRun,
     statuses=(202, 409),
-    query=("force",),
+    query_parameters=("force",),
 )
 async def run_schedule(request: RestRequest) -> RestReply:
     """Run a schedule now, even if it is paused, without changing its regular times."""
@@ -175,7 +183,13 @@ async def run_schedule(request: RestRequest) -> RestReply:
     return RestReply(_run_output(run), 202)
 
 
-@endpoint("GET", f"{_SCHEDULE}/runs", "manage", data=outputs.ScheduleRuns, query=PAGING_PARAMETERS)
+@endpoint(
+    "GET",
+    f"{_SCHEDULE_PATH}/runs",
+    "manage",
+    response_type=outputs.ScheduleRuns,
+    query_parameters=PAGING_PARAMETERS,
+)
 async def list_runs(request: RestRequest) -> RestReply:
     """List the runs of a schedule, latest first."""
     cursor_text, limit = request.query_parameter("cursor"), request.page_size()

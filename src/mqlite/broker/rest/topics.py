@@ -25,15 +25,17 @@ from mqlite.types.queues import QueueConfig, TopicInfo
 from mqlite.wire.blockqueue import fields, inputs, notation, outputs
 from mqlite.wire.blockqueue.notation import format_duration, parse_duration_ms
 
-# `endpoint` registers a handler with its method, path and required permission. `body` and `data`
-# are the types of the request and the response. Lists fetch one row more than the limit, to learn
-# whether there is another page.
+# A subscriber, which the engine calls a subscription, has a queue of its own. That queue gets a
+# copy of each message that is published to the topic.
+#
+# `@endpoint(method, path, required_permission, ...)` adds a handler to the HTTP API `/v1`. The
+# docstrings of this module and its handlers are published in the OpenAPI document.
 TABLE: Final[EndpointTable] = EndpointTable()
 endpoint = TABLE.endpoint
 
 _DEFAULT_ATTEMPTS: Final = 3
 _MAX_ATTEMPTS: Final = 2**31 - 1
-_OPTION_SETTINGS: Final = (
+_QUEUE_SETTINGS_FROM_OPTIONS: Final = (
     "lock_duration_ms",
     "max_delivery_count",
     "max_counts",
@@ -46,7 +48,7 @@ _OPTION_SETTINGS: Final = (
 other settings alone, because a client of mqlite's own API may have set them."""
 
 
-def checked_name(name: str, field: str) -> str:
+def _validate_name(name: str, field: str) -> str:
     """Returns the name of a topic or subscriber. Raises InvalidArgument if it is invalid."""
     if (
         len(name.encode()) > fields.MAX_NAME_BYTES
@@ -63,31 +65,32 @@ def checked_name(name: str, field: str) -> str:
 
 def queue_config_from_options(
     options: inputs.SubscriberOptions,
-    field: str = "",
+    prefix: str = "",
     retain_completed_ms: int = DEFAULT_RETAIN_COMPLETED_MS,
 ) -> QueueConfig:
-    """Converts a subscriber's options to the settings of its backing queue. Raises InvalidArgument;
-    `field` is the prefix for option names in the error. An option that is 0 or empty gets its
-    default."""
+    """Converts a subscriber's options to the settings of its backing queue. An option that is 0 or
+    empty gets its default. Raises InvalidArgument, in which each option name starts with
+    `prefix`."""
     policy = options.retry_policy
     if not (policy.multiplier == 0 or 1 <= policy.multiplier < float("inf")):
-        raise InvalidArgument(f"{field}retry_policy.multiplier must be a number of at least 1")
+        raise InvalidArgument(f"{prefix}retry_policy.multiplier must be a number of at least 1")
     if not (policy.disable_jitter or 0 <= policy.jitter <= 1):
-        raise InvalidArgument(f"{field}retry_policy.jitter must be a number from 0 to 1")
-    initial_delay_ms = _whole_ms(policy.initial_delay or "1s", f"{field}retry_policy.initial_delay")
-    max_delay_ms = _whole_ms(policy.max_delay or "1h", f"{field}retry_policy.max_delay")
+        raise InvalidArgument(f"{prefix}retry_policy.jitter must be a number from 0 to 1")
+    initial_delay_ms = _parse_whole_ms(
+        policy.initial_delay or "1s", f"{prefix}retry_policy.initial_delay"
+    )
+    max_delay_ms = _parse_whole_ms(policy.max_delay or "1h", f"{prefix}retry_policy.max_delay")
     if max_delay_ms < initial_delay_ms:
-        raise InvalidArgument(f"{field}retry_policy.max_delay must not be below initial_delay")
+        raise InvalidArgument(f"{prefix}retry_policy.max_delay must not be below initial_delay")
+    max_attempts = options.max_attempts if options.max_attempts > 0 else _DEFAULT_ATTEMPTS
     return QueueConfig(
-        lock_duration_ms=_whole_ms(
+        lock_duration_ms=_parse_whole_ms(
             options.visibility_duration or "5m",
-            f"{field}visibility_duration",
+            f"{prefix}visibility_duration",
             above="0",
             at_most=fields.LONGEST_LEASE,
         ),
-        max_delivery_count=min(options.max_attempts, _MAX_ATTEMPTS)
-        if options.max_attempts > 0
-        else _DEFAULT_ATTEMPTS,
+        max_delivery_count=min(max_attempts, _MAX_ATTEMPTS),
         retry_initial_delay_ms=initial_delay_ms,
         retry_max_delay_ms=max_delay_ms,
         retry_multiplier=policy.multiplier or 2,
@@ -99,7 +102,7 @@ def queue_config_from_options(
     )
 
 
-def _whole_ms(text: str, field: str, *, above: str = "", at_most: str = "") -> int:
+def _parse_whole_ms(text: str, field: str, *, above: str = "", at_most: str = "") -> int:
     """Like `parse_duration_ms`, but rejects a duration below 1 ms instead of rounding it up."""
     value = parse_duration_ms(text, field, above=above, at_most=at_most)
     if value and notation.is_below_one_millisecond(text):
@@ -107,7 +110,7 @@ def _whole_ms(text: str, field: str, *, above: str = "", at_most: str = "") -> i
     return value
 
 
-def _subscribers(
+def _queue_configs_by_subscriber(
     request: RestRequest, payload: Sequence[inputs.Subscriber]
 ) -> dict[str, QueueConfig]:
     """Returns each subscriber's queue settings by name. Raises InvalidArgument, or NameConflict for
@@ -115,9 +118,10 @@ def _subscribers(
     configs: dict[str, QueueConfig] = {}
     duplicate_name = ""
     for index, each in enumerate(payload):
-        name = checked_name(each.name, f"subscribers[{index}].name")
+        name = _validate_name(each.name, f"subscribers[{index}].name")
         # Remember the first duplicate. It is reported only if all subscribers are otherwise valid.
-        duplicate_name = duplicate_name or (name if name in configs else "")
+        if name in configs and not duplicate_name:
+            duplicate_name = name
         configs[name] = queue_config_from_options(
             each.option, f"subscribers[{index}].option.", request.call.retain_completed_ms
         )
@@ -126,20 +130,23 @@ def _subscribers(
     return configs
 
 
-@endpoint("GET", "/topics", "listen", data=outputs.Topics, query=PAGING_PARAMETERS)
+@endpoint(
+    "GET", "/topics", "listen", response_type=outputs.Topics, query_parameters=PAGING_PARAMETERS
+)
 async def list_topics(request: RestRequest) -> RestReply:
     """List topics by name."""
-    after, limit = request.cursor_name(), request.page_size()
-    rows = await request.run(topics.list_topics(after, limit + 1))
+    after_name, limit = request.cursor_name(), request.page_size()
+    # The extra row shows whether there is another page.
+    rows = await request.run(topics.list_topics(after_name, limit + 1))
     page_items, cursor = split_page(
         rows, limit, lambda last: notation.encode_name_cursor(last.name, last.id)
     )
     return RestReply(
-        outputs.Topics(topics=[_topic_output(each) for each in page_items], next_cursor=cursor)
+        outputs.Topics(topics=[_to_topic_output(each) for each in page_items], next_cursor=cursor)
     )
 
 
-def _topic_output(info: TopicInfo) -> outputs.Topic:
+def _to_topic_output(info: TopicInfo) -> outputs.Topic:
     return outputs.Topic(
         id=info.id,
         name=info.name,
@@ -149,28 +156,32 @@ def _topic_output(info: TopicInfo) -> outputs.Topic:
 
 
 @endpoint(
-    "POST", "/topics", "manage", body=inputs.NewTopic, data=outputs.Topic, statuses=(201, 409)
+    "POST",
+    "/topics",
+    "manage",
+    request_type=inputs.NewTopic,
+    response_type=outputs.Topic,
+    statuses=(201, 409),
 )
 async def create_topic(request: RestRequest, payload: inputs.NewTopic) -> RestReply:
     """Create a topic with its first subscribers."""
-    name = checked_name(payload.name, "name")
+    name = _validate_name(payload.name, "name")
     topic = await request.run(
-        topics.create_with_subscribers(name, _subscribers(request, payload.subscribers))
-    )
-    return RestReply(_topic_output(_info(topic)), 201)
-
-
-@endpoint("GET", "/topics/{topic}", "listen", data=outputs.Topic)
-async def get_topic(request: RestRequest) -> RestReply:
-    """Read a topic."""
-    return RestReply(
-        _topic_output(
-            _info(await require_topic(request.call, request.path_parameters["topic"], cached=False))
+        topics.create_with_subscribers(
+            name, _queue_configs_by_subscriber(request, payload.subscribers)
         )
     )
+    return RestReply(_to_topic_output(_to_topic_info(topic)), 201)
 
 
-def _info(topic: Topic) -> TopicInfo:
+@endpoint("GET", "/topics/{topic}", "listen", response_type=outputs.Topic)
+async def get_topic(request: RestRequest) -> RestReply:
+    """Read a topic."""
+    topic = await require_topic(request.call, request.path_parameters["topic"], cached=False)
+    return RestReply(_to_topic_output(_to_topic_info(topic)))
+
+
+def _to_topic_info(topic: Topic) -> TopicInfo:
     return TopicInfo(
         name=topic.name, id=topic.uuid, paused=topic.paused, created_at_ms=topic.created_at
     )
@@ -184,19 +195,19 @@ async def delete_topic(request: RestRequest) -> RestReply:
     return RestReply(status=204)
 
 
-@endpoint("POST", "/topics/{topic}/pause", "manage", data=outputs.PauseState)
+@endpoint("POST", "/topics/{topic}/pause", "manage", response_type=outputs.PauseState)
 async def pause_topic(request: RestRequest) -> RestReply:
     """Stop claims from all subscribers of a topic."""
-    return await _pause_topic(request, True)
+    return await _set_topic_paused(request, paused=True)
 
 
-@endpoint("POST", "/topics/{topic}/resume", "manage", data=outputs.PauseState)
+@endpoint("POST", "/topics/{topic}/resume", "manage", response_type=outputs.PauseState)
 async def resume_topic(request: RestRequest) -> RestReply:
     """Allow claims again."""
-    return await _pause_topic(request, False)
+    return await _set_topic_paused(request, paused=False)
 
 
-async def _pause_topic(request: RestRequest, paused: bool) -> RestReply:
+async def _set_topic_paused(request: RestRequest, *, paused: bool) -> RestReply:
     await request.run(topics.set_topic_paused(request.path_parameters["topic"], paused))
     return RestReply(outputs.PauseState(paused=paused))
 
@@ -205,24 +216,29 @@ async def _pause_topic(request: RestRequest, paused: bool) -> RestReply:
     "GET",
     "/topics/{topic}/subscribers",
     "listen",
-    data=outputs.Subscribers,
-    query=PAGING_PARAMETERS,
+    response_type=outputs.Subscribers,
+    query_parameters=PAGING_PARAMETERS,
 )
 async def list_subscribers(request: RestRequest) -> RestReply:
     """List a topic's subscribers by name, and how many messages each has."""
-    topic, after, limit = request.known_topic, request.cursor_name(), request.page_size()
-    # Each row has a subscriber's name, its queue's id, and its waiting and locked message counts.
-    rows = await request.run(topics.list_subscriptions_of(topic.name, after, limit + 1))
+    topic = request.known_topic
+    after_name, limit = request.cursor_name(), request.page_size()
+    rows = await request.run(topics.list_subscriptions_of(topic.name, after_name, limit + 1))
     page_items, cursor = split_page(
         rows,
         limit,
-        lambda last: notation.encode_name_cursor(last[0], encode_row_uuid("subscription", last[1])),
+        lambda last: notation.encode_name_cursor(
+            last.name, encode_row_uuid("subscription", last.queue_id)
+        ),
     )
     subscribers = [
         outputs.SubscriberStatus(
-            topic_id=topic.uuid, name=name, unpublished_message=waiting, unacked_message=locked
+            topic_id=topic.uuid,
+            name=row.name,
+            unpublished_message=row.waiting_count,
+            unacked_message=row.locked_count,
         )
-        for name, _, waiting, locked in page_items
+        for row in page_items
     ]
     return RestReply(outputs.Subscribers(subscribers=subscribers, next_cursor=cursor))
 
@@ -231,8 +247,8 @@ async def list_subscribers(request: RestRequest) -> RestReply:
     "POST",
     "/topics/{topic}/subscribers",
     "manage",
-    body=inputs.NewSubscribers,
-    data=list[inputs.Subscriber],
+    request_type=inputs.NewSubscribers,
+    response_type=list[inputs.Subscriber],
     statuses=(201, 409),
 )
 async def create_subscribers(request: RestRequest, payload: list[inputs.Subscriber]) -> RestReply:
@@ -240,29 +256,29 @@ async def create_subscribers(request: RestRequest, payload: list[inputs.Subscrib
 
     They get what is published from now on."""
     name = request.path_parameters["topic"]
-    await request.run(topics.add_subscribers(name, _subscribers(request, payload)))
+    await request.run(topics.add_subscribers(name, _queue_configs_by_subscriber(request, payload)))
     return RestReply(payload, 201)
 
 
-@endpoint("GET", SUBSCRIBER_PATH, "listen", data=outputs.SubscriberDetail)
+@endpoint("GET", SUBSCRIBER_PATH, "listen", response_type=outputs.SubscriberDetail)
 async def get_subscriber(request: RestRequest) -> RestReply:
     """Read a subscriber with its options."""
-    queue, waiting, locked = await request.run(
+    queue, waiting_count, locked_count = await request.run(
         topics.get_subscription(*request.topic_and_subscriber)
     )
     return RestReply(
         outputs.SubscriberDetail(
             topic_id=request.known_topic.uuid,
             name=request.path_parameters["subscriber"],
-            unpublished_message=waiting,
-            unacked_message=locked,
+            unpublished_message=waiting_count,
+            unacked_message=locked_count,
             paused=queue.paused,
-            option=_options(queue.config),
+            option=_options_from_queue_config(queue.config),
         )
     )
 
 
-def _options(config: QueueConfig) -> inputs.SubscriberOptions:
+def _options_from_queue_config(config: QueueConfig) -> inputs.SubscriberOptions:
     return inputs.SubscriberOptions(
         max_attempts=config.max_delivery_count,
         visibility_duration=format_duration(config.lock_duration_ms),
@@ -277,7 +293,11 @@ def _options(config: QueueConfig) -> inputs.SubscriberOptions:
 
 
 @endpoint(
-    "PUT", SUBSCRIBER_PATH, "manage", body=inputs.SubscriberOptions, data=outputs.SubscriberDetail
+    "PUT",
+    SUBSCRIBER_PATH,
+    "manage",
+    request_type=inputs.SubscriberOptions,
+    response_type=outputs.SubscriberDetail,
 )
 async def update_subscriber(request: RestRequest, payload: inputs.SubscriberOptions) -> RestReply:
     """Replace the options of a subscriber.
@@ -285,7 +305,7 @@ async def update_subscriber(request: RestRequest, payload: inputs.SubscriberOpti
     Existing claims keep the old ones.
     """
     config = queue_config_from_options(payload)
-    changed = {name: getattr(config, name) for name in _OPTION_SETTINGS}
+    changed = {name: getattr(config, name) for name in _QUEUE_SETTINGS_FROM_OPTIONS}
     await request.run(topics.configure(*request.topic_and_subscriber, changed))
     return await get_subscriber(request)
 
@@ -297,18 +317,18 @@ async def delete_subscriber(request: RestRequest) -> RestReply:
     return RestReply(status=204)
 
 
-@endpoint("POST", f"{SUBSCRIBER_PATH}/pause", "manage", data=outputs.PauseState)
+@endpoint("POST", f"{SUBSCRIBER_PATH}/pause", "manage", response_type=outputs.PauseState)
 async def pause_subscriber(request: RestRequest) -> RestReply:
     """Stop claims from a subscriber."""
-    return await _pause_subscriber(request, True)
+    return await _set_subscriber_paused(request, paused=True)
 
 
-@endpoint("POST", f"{SUBSCRIBER_PATH}/resume", "manage", data=outputs.PauseState)
+@endpoint("POST", f"{SUBSCRIBER_PATH}/resume", "manage", response_type=outputs.PauseState)
 async def resume_subscriber(request: RestRequest) -> RestReply:
     """Allow claims again."""
-    return await _pause_subscriber(request, False)
+    return await _set_subscriber_paused(request, paused=False)
 
 
-async def _pause_subscriber(request: RestRequest, paused: bool) -> RestReply:
+async def _set_subscriber_paused(request: RestRequest, *, paused: bool) -> RestReply:
     await request.run(topics.set_subscription_paused(*request.topic_and_subscriber, paused))
     return RestReply(outputs.PauseState(paused=paused))

@@ -1,11 +1,11 @@
-"""One HTTP connection: parses requests and writes responses.
+"""One HTTP connection: parses its requests and starts them.
 
 This extends uvicorn's protocol class to fix three shortcomings: uvicorn has no limit on header
-size, creates a task for every request, and stops reading while a pipelined request waits.
+size, stops reading while a pipelined request waits, and creates a task for every request. Common
+requests take the fast path (`fast_path.py`) instead, which needs no task.
 
-A cycle is uvicorn's object for one request and its response. A direct request is one that is served
-on the fast path (`fast_path.py`), without a task or a cycle of its own. A header is the whole part
-of a request before its body, and a trailer is the fields that may follow a chunked body.
+A cycle is uvicorn's object for one request and its response. As in HTTP, the header is everything
+before a request's body, and the trailer is the fields that may follow a chunked body.
 """
 
 from __future__ import annotations
@@ -18,15 +18,12 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 import httptools
-from uvicorn.protocols.http.httptools_impl import STATUS_LINE, RequestResponseCycle
+from uvicorn.protocols.http.httptools_impl import RequestResponseCycle
 
-from mqlite.broker.asgi import BUFFERED_BODY_SCOPE_KEY, RESPOND_SCOPE_KEY, Header
-from mqlite.broker.server.connection_limits import (
-    Backpressure,
-    LimitedConnection,
-    signal_disconnect,
-)
+from mqlite.broker.asgi import BUFFERED_BODY_SCOPE_KEY, RESPOND_SCOPE_KEY
+from mqlite.broker.server.connection_limits import Backpressure, LimitedConnection
 from mqlite.broker.server.fast_path import FastPathCall, FastPathHeader
+from mqlite.broker.server.response_writer import ResponseWriter
 
 MAX_HEADER_BYTES: Final = 1024 * 1024
 # Lines are limited as well as bytes, because a short line takes twenty times its size once parsed.
@@ -37,62 +34,56 @@ _PARSE_CHUNK_BYTES: Final = 16 * 1024
 # One header for each kind of request that a worker makes: receive, settle, renew and send.
 _MAX_CACHED_HEADERS: Final = 4
 # uvicorn pauses reading once it has buffered more of a request body than this, until the ASGI
-# `receive` function is called. So only bodies up to this size can bypass `receive`. The same limit
-# decides whether a response's body is sent in one write with its header.
+# `receive` function is called. So only bodies up to this size can bypass `receive`.
 _SMALL_BODY_BYTES: Final = 64 * 1024
-_UPGRADE_HEADERS: Final = (b"upgrade", b"http2-settings")
+_UPGRADE_FIELDS: Final = (b"upgrade", b"http2-settings")
 
 
 class HttpConnection(LimitedConnection):
     """An HTTP/1.1 connection with a fast path. Use it only on the event loop.
 
-    The parser calls the `on_*` methods from `on_message_begin` to `on_message_complete` as it reads
-    a request. These attributes are inherited:
+    The parser calls the methods from `on_message_begin` to `on_message_complete` as it reads a
+    request. These attributes are inherited:
 
     - `cycle`: the newest request. Its `more_body` is true until its body has arrived completely.
     - `running_cycle`: the request that is being handled.
     - `pipeline`: the requests that wait for `running_cycle` to finish, newest first.
-    - `due`: the loop time at which the connection times out, or 0 if it has no deadline.
+    - `deadline`: the loop time at which the connection times out, or 0 for never.
     """
 
     flow: Backpressure
-    start_pending = False
-    """Whether `running_cycle` is set to a request whose task has not been started yet."""
-    fast_path_header: FastPathHeader | None = None
-    """The header of the direct request whose body is being read."""
-    fast_path_cycle: RequestResponseCycle | None = None
-    """The cycle that this connection's direct requests reuse, once it has been created."""
-    received_fast_path_request: tuple[FastPathHeader, RequestResponseCycle, bytearray] | None = None
-    """The header, cycle and body of a direct request that has arrived completely. The request
-    starts once the available data is parsed."""
-    can_skip_parser = False
-    """Whether the parser is between two requests, and the last one had a cached header. Only then
-    may new data be compared with `cached_headers` instead of being parsed."""
-    data_began_between_requests = False
-    """True if the current `data_received` call began between two requests, until the parser finds
-    the start of one. It is used only to compute `data_is_single_request`."""
-    data_is_single_request = False
-    """Whether the data of the current `data_received` call starts with a request, and no second
-    request begins in it. Only then can the header be cut from that data and cached."""
-    response_flushed: asyncio.Future[bool] | None = None
-    """Set while part of a response is still buffered. The future's result is True once the
-    operating system has accepted the rest, and False if the connection is lost."""
+    task_start_pending = False
+    """Whether the task for `running_cycle` has yet to be started."""
     request_began_at = 0.0
     header_bytes = 0
     """The bytes received since the request began or since the last piece of its body. This
     approximates the size of its header or trailer, which `MAX_HEADER_BYTES` limits."""
+    requests_begun_in_data = 0
+    """How many requests have begun in the data that is being parsed."""
+
+    fast_path_header: FastPathHeader | None = None
+    """Set while the body of a fast-path request is being read."""
+    complete_fast_path_request: tuple[FastPathHeader, RequestResponseCycle, bytearray] | None = None
+    """The header, cycle and body of a fast-path request that has arrived completely. It starts once
+    the parser has finished with the available data."""
+    reusable_cycle: RequestResponseCycle | None = None
+    """The cycle that all fast-path requests of this connection use, one after another."""
+    can_skip_parser = False
+    """Whether new data may be compared with `cached_headers` instead of being parsed. That is safe
+    when the previous data was exactly one request with a cached header."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         self.flow = Backpressure(transport)
+        self.response_writer = ResponseWriter(self)
         self.fast_path_body = bytearray()
-        """The body of the direct request that is being read, as far as it has arrived."""
+        """The body of the fast-path request that is being read, as far as it has arrived."""
         self.cached_headers: deque[FastPathHeader] = deque(maxlen=_MAX_CACHED_HEADERS)
-        """The headers of recent direct requests, newest first."""
+        """The headers of recent fast-path requests, newest first."""
         # With a limit of 0, writing stays paused until the operating system has accepted the whole
         # response.
         transport.set_write_buffer_limits(0)
-        self.due = self.loop.time() + self.timeouts.header
+        self.deadline = self.loop.time() + self.timeouts.header
         client_socket = transport.get_extra_info("socket")
         if client_socket is not None:
             # Some responses take two writes, and Nagle's algorithm would delay the second.
@@ -105,40 +96,51 @@ class HttpConnection(LimitedConnection):
             return
         # If the data is exactly one request with a cached header, run it without the parser.
         if self.can_skip_parser and self.cycle.response_complete:
-            for cached in self.cached_headers:
-                body = cached.body_if_header_matches(data)
+            for header in self.cached_headers:
+                body = header.body_if_header_matches(data)
                 if body is not None:
-                    closes_after = self.config.closing_connections or cached.broker.stopping
-                    cycle = self._make_direct_running(cached, not closes_after)
-                    # The last argument is `alone`: if the broker's previous direct request also
-                    # came from this connection, there is probably no other client.
-                    self._run_direct(
-                        cached, cycle, body, cached.broker.last_fast_path_connection_id == id(self)
-                    )
+                    broker = header.broker
+                    must_close = self.config.closing_connections or broker.stopping
+                    cycle = self._prepare_fast_path_cycle(header, keep_alive=not must_close)
+                    # If the broker's previous fast-path request came from this connection too,
+                    # there is probably no other client.
+                    is_only_request = broker.last_fast_path_connection_id == id(self)
+                    self._run_on_fast_path(header, cycle, body, is_only_request=is_only_request)
                     return
+        self._parse_and_start_request(data)
+
+    def _parse_and_start_request(self, data: bytes) -> None:
+        """Parses the data, and then starts the request that is ready to run, if there is one."""
         self.can_skip_parser = False
         reading_body = self.cycle is not None and self.cycle.more_body
-        self.data_began_between_requests, self.data_is_single_request = (
-            not (self.reading_header or reading_body),
-            False,
-        )
+        was_between_requests = not (self.reading_header or reading_body)
+        self.requests_begun_in_data = 0
         try:
-            self._parse(data)
+            self._feed_parser(data)
         except httptools.HttpParserError:
             self._leave_fast_path()
             self.refuse_request(400, "the request is not valid HTTP")
-        # A direct request whose body is still incomplete continues as a normal one.
+        # A fast-path request whose body is still incomplete continues as a normal one.
         self._leave_fast_path()
-        if self.received_fast_path_request is not None:
-            self._begin_direct(data, *self.received_fast_path_request)
-        self._start()
+
+        if self.complete_fast_path_request is not None:
+            header, cycle, body = self.complete_fast_path_request
+            self.complete_fast_path_request = None
+            # The header's raw bytes can be cut from the data only if it holds no other request.
+            is_single_request = was_between_requests and self.requests_begun_in_data == 1
+            if is_single_request and cycle.keep_alive and header.try_cache_raw_header(data, body):
+                self.cached_headers.appendleft(header)
+                self.can_skip_parser = True
+            self._run_on_fast_path(header, cycle, body, is_only_request=False)
+        self._start_pending_task()
+
         self.header_bytes += len(data)
         if self.header_bytes > MAX_HEADER_BYTES:
             self.refuse_request(431, f"a header or trailer is larger than {MAX_HEADER_BYTES} bytes")
 
-    def _parse(self, data: bytes) -> None:
+    def _feed_parser(self, data: bytes) -> None:
         """Feeds the data to the parser. If the pipeline fills up, the rest of the data is held back
-        until `on_response_complete` has made room."""
+        until `on_response_complete` has taken a request from it."""
         offset = 0
         while offset < len(data) and not self.ignoring_input:
             if len(self.pipeline) >= _MAX_PIPELINED:
@@ -147,9 +149,9 @@ class HttpConnection(LimitedConnection):
             try:
                 self.parser.feed_data(data[offset : offset + _PARSE_CHUNK_BYTES])
                 offset += _PARSE_CHUNK_BYTES
-            except httptools.HttpParserUpgrade as offer:
+            except httptools.HttpParserUpgrade as upgrade:
                 self._decline_upgrade()
-                offset += offer.args[0]  # The parser stopped this far into the chunk.
+                offset += upgrade.args[0]  # The parser stopped this far into the chunk.
             if self.headers and len(self.headers) > _MAX_HEADER_LINES:
                 self._leave_fast_path()
                 self.refuse_request(
@@ -164,36 +166,32 @@ class HttpConnection(LimitedConnection):
         if method == b"CONNECT":
             self.refuse_request(400, "CONNECT is not served")
             return
-        other_headers = [header for header in self.headers if header[0] not in _UPGRADE_HEADERS]
-        lines = b"".join(b"%s: %s\r\n" % header for header in other_headers)
+        kept_fields = [(name, value) for name, value in self.headers if name not in _UPGRADE_FIELDS]
+        lines = b"".join(b"%s: %s\r\n" % field for field in kept_fields)
         version = self.parser.get_http_version().encode()
         self.parser = httptools.HttpRequestParser(self)
         self.parser.feed_data(b"%s %s HTTP/%s\r\n%s\r\n" % (method, self.url, version, lines))
 
     def on_message_begin(self) -> None:
         super().on_message_begin()
-        # A second request in the same data finds `data_began_between_requests` false.
-        self.data_is_single_request, self.data_began_between_requests = (
-            self.data_began_between_requests,
-            False,
-        )
+        self.requests_begun_in_data += 1
         self.reading_header = True
         self.header_bytes = 0
         self.request_began_at = self.loop.time()
-        self.due = self.request_began_at + self.timeouts.header
+        self.deadline = self.request_began_at + self.timeouts.header
 
     def on_headers_complete(self) -> None:
         if self.parser.should_upgrade():
             return  # `_decline_upgrade` parses the header again.
         self.reading_header = False
-        self.due = self.request_began_at + self.timeouts.request
-        idle = self.cycle is None or self.cycle.response_complete
+        self.deadline = self.request_began_at + self.timeouts.request
+        no_request_is_running = self.cycle is None or self.cycle.response_complete
         scope: Any = self.scope
         scope["method"] = self.parser.get_method().decode()
         # The fast path keeps the raw URL as the path; `_create_normal_cycle` decodes it.
         scope["path"] = self.url.decode("latin-1")
-        scope[RESPOND_SCOPE_KEY] = self._respond
-        if idle and not self.expect_100_continue:
+        scope[RESPOND_SCOPE_KEY] = self.response_writer.respond
+        if no_request_is_running and not self.expect_100_continue:
             self.fast_path_header = FastPathHeader.for_request(self.config.broker, scope)
         if self.fast_path_header is None:
             self._create_normal_cycle()
@@ -209,7 +207,7 @@ class HttpConnection(LimitedConnection):
         scope["path"] = unquote(url.path.decode("ascii"))
         scope["raw_path"] = url.path
         scope["query_string"] = url.query or b""
-        scope[BUFFERED_BODY_SCOPE_KEY] = self._buffered_body
+        scope[BUFFERED_BODY_SCOPE_KEY] = self._take_buffered_body
         previous_cycle, cycle = self.cycle, self._new_cycle()
         self.cycle = cycle
         if previous_cycle is None or previous_cycle.response_complete:
@@ -242,65 +240,46 @@ class HttpConnection(LimitedConnection):
         if self.fast_path_header is not None:
             header, self.fast_path_header = self.fast_path_header, None
             body, self.fast_path_body = self.fast_path_body, bytearray()
-            self.received_fast_path_request = (
-                header,
-                self._make_direct_running(header, self._stays_open()),
-                body,
-            )
+            cycle = self._prepare_fast_path_cycle(header, keep_alive=self._should_keep_alive())
+            self.complete_fast_path_request = (header, cycle, body)
             return
         super().on_message_complete()
-        responded = self.cycle.response_complete
-        # The request has arrived, so the client has no deadline until it gets the response.
-        self.due = self.loop.time() + self.timeouts.idle if responded else 0.0
+        if self.cycle.response_complete:
+            self.deadline = self.loop.time() + self.timeouts.idle
+        else:
+            self.deadline = 0.0  # The client is now waiting for the server.
 
-    def _make_direct_running(
-        self, header: FastPathHeader, stays_open: bool
+    def _prepare_fast_path_cycle(
+        self, header: FastPathHeader, *, keep_alive: bool
     ) -> RequestResponseCycle:
-        """Makes a direct request the running one, and returns its cycle. The cycle is reused,
+        """Makes a fast-path request the running one, and returns its cycle. The cycle is reused,
         because creating a cycle and a scope would be a tenth of the request's work."""
-        cycle = self.fast_path_cycle
+        cycle = self.reusable_cycle
         if cycle is None:
-            # All direct requests of the connection share this cycle, because only one of them runs
-            # at a time.
-            cycle = self.fast_path_cycle = self._new_cycle()
+            cycle = self.reusable_cycle = self._new_cycle()
             cycle.more_body = False
         cycle.scope = header.scope  # type: ignore[assignment]  # uvicorn has its own Scope type
-        cycle.keep_alive = stays_open
+        cycle.keep_alive = keep_alive
         cycle.response_started = cycle.response_complete = False
         self.cycle = self.running_cycle = cycle
-        self.due = 0.0
+        self.deadline = 0.0
         return cycle
 
-    def _begin_direct(
-        self, data: bytes, header: FastPathHeader, cycle: RequestResponseCycle, body: bytearray
-    ) -> None:
-        """Starts a direct request that has arrived completely in `data`, and caches its header if
-        possible."""
-        self.received_fast_path_request = None
-        # `try_cache_raw_header` saves the header's raw bytes, and returns False if it cannot.
-        if (
-            self.data_is_single_request
-            and cycle.keep_alive
-            and header.try_cache_raw_header(data, body)
-        ):
-            self.cached_headers.appendleft(header)
-            self.can_skip_parser = True
-        self._run_direct(header, cycle, body)
-
-    def _run_direct(
+    def _run_on_fast_path(
         self,
         header: FastPathHeader,
         cycle: RequestResponseCycle,
         body: bytes | bytearray,
-        alone: bool = False,
+        *,
+        is_only_request: bool,
     ) -> None:
-        """Runs a direct request. `alone` tells the store not to wait for other requests to commit
-        together with this one."""
+        """With `is_only_request`, the database does not wait for other requests to commit together
+        with this one."""
         header.broker.last_fast_path_connection_id = id(self)
-        receive: Any = cycle.receive
-        FastPathCall(header, receive, self._start_task).begin(body, alone)
+        asgi_receive: Any = cycle.receive
+        FastPathCall(header, asgi_receive, self._start_task).begin(body, is_only_request)
 
-    def _stays_open(self) -> bool:
+    def _should_keep_alive(self) -> bool:
         """Whether the connection stays open after the response."""
         # Check whether the server is stopping, because `shutdown` was never called on a connection
         # that was accepted during the shutdown.
@@ -319,57 +298,56 @@ class HttpConnection(LimitedConnection):
             default_headers=self.server_state.default_headers,
             message_event=asyncio.Event(),
             expect_100_continue=self.expect_100_continue,
-            keep_alive=self._stays_open(),
+            keep_alive=self._should_keep_alive(),
             on_response=self.on_response_complete,
         )
 
     def _make_running(self, cycle: RequestResponseCycle) -> None:
-        """Makes a request the running one, without starting it. `_start` does that after the
-        available data is parsed, because the request's body may be complete by then."""
+        """Makes a request the running one. `_start_pending_task` starts it only after the available
+        data is parsed, because the request's body may be complete by then."""
         self.running_cycle = cycle
-        self.start_pending = True
+        self.task_start_pending = True
 
-    def _start(self) -> None:
-        """Starts the running request, unless it has started already.
+    def _start_pending_task(self) -> None:
+        """Starts the task of the running request, unless it has started already.
 
-        This always uses a task. If pipelined requests took the fast path, each of them would start
-        the next one recursively.
+        Pipelined requests always get a task. On the fast path, each of them would start the next
+        one recursively.
         """
-        if self.start_pending:
-            self.start_pending = False
+        if self.task_start_pending:
+            self.task_start_pending = False
             self._start_task(self.app)
 
     def _start_task(self, app: Any) -> None:
         """Starts a task in which an ASGI application handles the running request."""
         cycle = self.running_cycle
         assert cycle is not None
-        self.fast_path_cycle = (
-            None  # uvicorn cannot run a cycle twice, so it is no longer reusable.
-        )
+        self.reusable_cycle = None  # uvicorn cannot run a cycle twice.
         task = self.loop.create_task(cycle.run_asgi(app))
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
 
     def on_response_complete(self) -> None:
         """Starts the next pipelined request, or the idle timeout. uvicorn's method starts a timer
-        for that timeout after every request; this one only sets `due`, which the server checks
-        periodically."""
+        for that timeout after every request; this one only sets `deadline`, which the server
+        checks periodically."""
         self.server_state.total_requests += 1
         if self.transport.is_closing():
             return
         self.flow.resume_reading()
         if self.pipeline:
-            self._make_running(self.pipeline.pop()[0])
-            self._start()
+            next_cycle, _app = self.pipeline.pop()
+            self._make_running(next_cycle)
+            self._start_pending_task()
             if self.flow.unparsed and len(self.pipeline) < _MAX_PIPELINED:
                 self.data_received(self.flow.take_unparsed())
-        elif not self.due:  # If a deadline is set, the next request is already being read.
-            self.due = self.loop.time() + self.timeouts.idle
-        self.finish_refusal()
+        elif not self.deadline:  # If a deadline is set, the next request is already being read.
+            self.deadline = self.loop.time() + self.timeouts.idle
+        self.send_pending_error_if_ready()
 
-    def _buffered_body(self) -> bytes | None:
+    def _take_buffered_body(self) -> bytes | None:
         """Returns the running request's body if it is small and complete, and otherwise None. The
-        broker calls this through `scope[BODY]`, which saves it an await of the ASGI `receive`."""
+        broker calls this through the scope, to save an await of the ASGI `receive`."""
         cycle = self.running_cycle
         if (
             cycle is None
@@ -382,78 +360,11 @@ class HttpConnection(LimitedConnection):
         cycle.message_event.clear()
         return body
 
-    def _respond(
-        self, status: int, headers: list[Header], body: bytes
-    ) -> bool | asyncio.Future[bool]:
-        """Sends the response to the running request. Returns whether the operating system has
-        accepted all of it, or a future of that result if the client has to read part of it first.
-        The broker calls this through `scope[RESPOND]`.
-
-        This is faster than uvicorn's two ASGI events, and it skips uvicorn's header validation,
-        because the broker builds these headers itself.
-        """
-        cycle = self.running_cycle
-        if cycle is None or cycle.disconnected:
-            return False
-        if self.transport.is_closing():
-            signal_disconnect(cycle)
-            return False
-        lines = [STATUS_LINE[status], self.config.default_header_lines(self.server_state)]
-        for name, value in headers:
-            lines += (name, b": ", value, b"\r\n")
-        if not cycle.keep_alive:
-            lines.append(b"connection: close\r\n")
-        lines.append(b"\r\n")
-        if cycle.scope["method"] == "HEAD":
-            body = b""
-        if len(body) <= _SMALL_BODY_BYTES:
-            lines.append(body)
-            body = b""
-        cycle.response_started = True
-        cycle.waiting_for_100_continue = False
-        self.transport.write(b"".join(lines))
-        if body:
-            self.transport.write(body)
-        if self.transport.is_closing():  # The write found the connection closed.
-            signal_disconnect(cycle)
-            return False
-        # If part of the response is still buffered, `resume_writing` or `connection_lost` resolves
-        # the future later.
-        if self.flow.write_paused:
-            self.response_flushed = self.loop.create_future()
-            self.response_flushed.add_done_callback(self._abort_if_canceled)
-            return self.response_flushed
-        self._finish_response(cycle)
-        return True
-
-    def _abort_if_canceled(self, delivery: asyncio.Future[bool]) -> None:
-        """Aborts the connection if `delivery` was canceled. The broker then treats the response as
-        lost, so the client must not get it."""
-        if delivery.cancelled():
-            self.transport.abort()
-
     def resume_writing(self) -> None:
         """Called by asyncio when the operating system has accepted all written data."""
         super().resume_writing()
-        delivery, self.response_flushed = self.response_flushed, None
-        if delivery is not None and self.running_cycle is not None:
-            self._finish_response(self.running_cycle)
-            _resolve_delivery(delivery, True)
+        self.response_writer.on_buffer_flushed()
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        delivery, self.response_flushed = self.response_flushed, None
-        if delivery is not None:
-            _resolve_delivery(delivery, False)
-
-    def _finish_response(self, cycle: RequestResponseCycle) -> None:
-        cycle.response_complete = True
-        cycle.message_event.set()
-        if not cycle.keep_alive:
-            self.close_after_response(client_may_be_sending=cycle.more_body)
-        cycle.on_response()
-
-
-def _resolve_delivery(delivery: asyncio.Future[bool], delivered: bool) -> None:
-    if not delivery.done():  # The future is already done if its waiter was canceled.
-        delivery.set_result(delivered)
+        self.response_writer.on_connection_lost()

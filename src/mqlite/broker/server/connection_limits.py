@@ -32,7 +32,8 @@ from mqlite.wire.codec import encode
 from mqlite.wire.responses import ErrorBody
 
 _LINGER_SECONDS: Final = 2.0
-"""A lingering connection is closed once its client has sent nothing for this long."""
+"""After its last response, a connection may linger: it stays open while the client is still
+sending. It closes once the client has sent nothing for this long."""
 _LOGGER: Final = get_logger("mqlite.broker")
 
 
@@ -43,16 +44,18 @@ class BrokerConfig(Config):
     timeouts: Timeouts
     closing_connections = False
     """Whether the server is about to stop, so that each response closes its connection."""
-    _defaults: list[Header] | None = None
-    _default_lines = b""
+    _cached_default_headers: list[Header] | None = None
+    _cached_default_lines = b""
 
     def default_header_lines(self, state: ServerState) -> bytes:
         """Returns the encoded headers that every response has. They are cached until uvicorn
         replaces the list, which it does every second."""
-        if state.default_headers is not self._defaults:
-            self._defaults = state.default_headers
-            self._default_lines = b"".join(b"%s: %s\r\n" % each for each in self._defaults)
-        return self._default_lines
+        if state.default_headers is not self._cached_default_headers:
+            self._cached_default_headers = state.default_headers
+            self._cached_default_lines = b"".join(
+                b"%s: %s\r\n" % each for each in self._cached_default_headers
+            )
+        return self._cached_default_lines
 
 
 class Backpressure(FlowControl):
@@ -83,14 +86,14 @@ class Backpressure(FlowControl):
 class LimitedConnection(HttpToolsProtocol):
     """uvicorn's protocol with deadlines and orderly closing. Use it only on the event loop.
 
-    The server calls `enforce_deadlines` every `Timeouts.sweep` seconds to enforce the deadlines.
+    A deadline has no timer of its own. Instead, the server calls `enforce_deadlines` periodically.
     """
 
     config: BrokerConfig
     running_cycle: RequestResponseCycle | None = None
     """The request being handled. uvicorn's `cycle` is the newest request, which differs when
     requests are pipelined."""
-    due = 0.0
+    deadline = 0.0
     """The loop time at which the connection times out, or 0 if it has no deadline."""
     reading_header = False
     """Whether a request has begun whose header is not complete yet."""
@@ -103,13 +106,13 @@ class LimitedConnection(HttpToolsProtocol):
     lingering = False
     """Whether the last response has been sent, and the connection only waits for the client to stop
     sending."""
-    linger_end = 0.0
+    linger_limit = 0.0
     """The loop time at which lingering ends even if the client is still sending."""
     unsent_bytes = 0
-    """The size of the write buffer at the last `enforce_deadlines`."""
+    """The size of the write buffer when `enforce_deadlines` last ran."""
     last_write_progress_at = 0.0
-    """The time of the last `enforce_deadlines` that found the write buffer smaller than before, or previously
-    empty. The stall timeout counts from this time."""
+    """The loop time at which the client was last seen to be reading, or to have nothing to read.
+    The stall timeout counts from this time."""
 
     def __init__(self, config: BrokerConfig, **state: Any) -> None:
         super().__init__(config, **state)
@@ -131,26 +134,24 @@ class LimitedConnection(HttpToolsProtocol):
 
     def enforce_deadlines(self, now: float) -> None:
         """Ends the connection if a deadline has passed or the client has stopped reading."""
-        if self.due and now >= self.due:
-            self._expire(now)
+        if self.deadline and now >= self.deadline:
+            self._handle_deadline(now)
         # Abort the connection if the client has stopped reading. This check also runs after
         # `transport.close`, which would otherwise wait forever to send the buffered data.
-        previously_unsent, self.unsent_bytes = (
-            self.unsent_bytes,
-            self.transport.get_write_buffer_size(),
-        )
+        previously_unsent = self.unsent_bytes
+        self.unsent_bytes = self.transport.get_write_buffer_size()
         if not previously_unsent or self.unsent_bytes < previously_unsent:
             self.last_write_progress_at = now
         elif now - self.last_write_progress_at >= self.timeouts.stall:
             self.transport.abort()
 
-    def _expire(self, now: float) -> None:
+    def _handle_deadline(self, now: float) -> None:
         """Handles a deadline that has passed, according to what the connection was waiting for."""
         if self.lingering:
             self.transport.close()
         elif self.pipeline:
             # The client is not at fault: its request is waiting for an earlier response.
-            self.due = now + self.timeouts.request
+            self.deadline = now + self.timeouts.request
         elif self.reading_header:
             self.refuse_request(408, "the request header did not arrive in time")
         elif self.cycle is None or self.cycle.response_complete:
@@ -164,14 +165,14 @@ class LimitedConnection(HttpToolsProtocol):
         if self.ignoring_input:  # The same data can violate two limits.
             return
         self.ignoring_input = True
-        self.due = 0.0
-        self.pending_error_response = self._error_response(status, message)
+        self.deadline = 0.0
+        self.pending_error_response = self._encode_error_response(status, message)
         cycle = self.cycle
-        if cycle is not None and not self.reading_header and cycle.more_body:
-            self._drop_unread(cycle)
-        self.finish_refusal()
+        if cycle is not None and not self.reading_header and cycle.more_body:  # Within a body.
+            self._discard_incomplete_request(cycle)
+        self.send_pending_error_if_ready()
 
-    def _drop_unread(self, cycle: RequestResponseCycle) -> None:
+    def _discard_incomplete_request(self, cycle: RequestResponseCycle) -> None:
         """Discards the newest request, whose body will never be complete."""
         # `pipeline` holds (cycle, application) pairs, newest first.
         if self.pipeline and self.pipeline[0][0] is cycle:
@@ -181,13 +182,11 @@ class LimitedConnection(HttpToolsProtocol):
         else:
             signal_disconnect(cycle)
 
-    def finish_refusal(self) -> None:
+    def send_pending_error_if_ready(self) -> None:
         """Sends the pending error response, if there is one and no other response is in
         progress."""
-        running_cycle = self.running_cycle
-        if running_cycle is not None and not (
-            running_cycle.response_complete or running_cycle.disconnected
-        ):
+        cycle = self.running_cycle
+        if cycle is not None and not cycle.response_complete and not cycle.disconnected:
             return
         if self.pending_error_response is not None and not self.transport.is_closing():
             self.transport.write(self.pending_error_response)
@@ -197,9 +196,9 @@ class LimitedConnection(HttpToolsProtocol):
     def close_after_response(self, *, client_may_be_sending: bool) -> None:
         """Closes the connection.
 
-        `client_may_be_sending` means that the client may still be sending. Closing the socket then would reset the
-        connection, and the client might lose the response. So the connection lingers instead: it
-        discards input until the client closes it or a deadline passes.
+        If the client may still be sending, closing the socket would reset the connection, and the
+        client might lose the response. So the connection lingers instead: it discards input until
+        the client closes it or a deadline passes.
         """
         if (
             not client_may_be_sending
@@ -209,7 +208,7 @@ class LimitedConnection(HttpToolsProtocol):
             self.transport.close()
             return
         self.ignoring_input = self.lingering = True
-        self.linger_end = self.loop.time() + self.timeouts.request
+        self.linger_limit = self.loop.time() + self.timeouts.request
         self.extend_linger()
         self.transport.write_eof()
         self.flow.resume_reading()
@@ -217,9 +216,9 @@ class LimitedConnection(HttpToolsProtocol):
     def extend_linger(self) -> None:
         """Extends the deadline of a lingering connection whose client is still sending."""
         if self.lingering:
-            self.due = min(self.loop.time() + _LINGER_SECONDS, self.linger_end)
+            self.deadline = min(self.loop.time() + _LINGER_SECONDS, self.linger_limit)
 
-    def _error_response(self, status: int, message: str) -> bytes:
+    def _encode_error_response(self, status: int, message: str) -> bytes:
         body = encode(ErrorBody(InvalidArgument.code, message))
         headers = (
             JSON_CONTENT_TYPE,

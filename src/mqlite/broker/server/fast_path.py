@@ -1,12 +1,11 @@
-"""The fast path: serves requests with callbacks, without an asyncio task. The code calls such
-requests direct.
+"""The fast path: serves common requests with callbacks, without an asyncio task.
 
-A request to send, settle (such as complete) or receive messages usually needs only one result from
-the store, so a callback suffices. That saves 12 of a send's 70 microseconds of processor time with
-64 connections. A request that turns out to need a task continues in one.
+A request to send, receive or settle (such as complete) messages usually needs only one result from
+the database, so a callback suffices. That saves about a sixth of a send's CPU time. A request that
+turns out to need a task continues in one.
 
-A client's requests of one kind have identical headers, except for Content-Length. So the header is
-parsed once and then matched as bytes, which saves another 15 microseconds.
+A client's requests of one kind have identical headers, except for Content-Length. So
+`FastPathHeader` keeps a parsed header and recognizes it by its bytes, which saves another fifth.
 """
 
 from __future__ import annotations
@@ -22,6 +21,7 @@ from mqlite.broker.app import LOGGER, Broker
 from mqlite.broker.asgi import Receive, Scope, Send
 from mqlite.broker.auth import GrantedPermissions, verify_key
 from mqlite.broker.budget import BudgetFull
+from mqlite.broker.request_body import accept_complete_body
 from mqlite.broker.routes import FastPathRoute, HttpResponse
 from mqlite.engine.admin.keys import TokenLookup
 
@@ -36,39 +36,43 @@ _MAX_CACHED_HEADER_BYTES: Final = 8 * 1024
 
 
 class FastPathHeader:
-    """The parsed header of a request that can take the fast path, with its route and credential."""
+    """The request line and header fields of a request that can take the fast path, once parsed."""
 
-    __slots__ = ("_after_length", "_before_length", "_rights", "broker", "path", "route", "scope")
+    __slots__ = ("_auth_result", "_raw_prefix", "_raw_suffix", "broker", "path", "route", "scope")
 
     def __init__(self, broker: Broker, route: FastPathRoute, scope: Scope) -> None:
         self.broker = broker
         self.route = route
         self.scope = scope
         self.path: str = scope["path"]
-        self._rights: GrantedPermissions | bytes | None = None
-        """The cached result of `rights_or_key_digest`."""
-        self._before_length = self._after_length = b""
+        self._auth_result: GrantedPermissions | bytes | None = None
+        """The cached result of `permissions_or_key_digest`."""
+        self._raw_prefix = b""
+        """The header's bytes before the Content-Length value, once they are cached."""
+        self._raw_suffix = b""
+        """The header's bytes after that value, including the empty line that ends the header."""
 
     @classmethod
     def for_request(cls, broker: Broker, scope: Scope) -> FastPathHeader | None:
         """Returns the header of a request, or None if its route does not support the fast path."""
         method, path = scope["method"], scope["path"]
-        # At this point `path` is still the raw URL with its query, so it is also the raw target.
-        route = broker.contract_of(path).find_route(method, path, path)
+        # The connection has not decoded `path` or removed its query, so it is also the raw target.
+        route = broker.api_for_path(path).find_route(method, path, target=path)
         if isinstance(route, FastPathRoute) and route.method == method:
             return cls(broker, route, scope)
         return None
 
-    def rights_or_key_digest(self) -> GrantedPermissions | bytes:
-        """Returns the request's rights, or the digest of an access key that must be looked up in
-        the database. The result depends only on the header, so it is cached."""
-        if self._rights is None:
-            self._rights = self.broker.auth.rights_or_key_digest(self.path, self.scope["headers"])
-        return self._rights
+    def permissions_or_key_digest(self) -> GrantedPermissions | bytes:
+        """Returns the request's permissions, or the digest of an access key that must be looked up
+        in the database. The result depends only on the header, so it is cached."""
+        if self._auth_result is None:
+            header_fields = self.scope["headers"]
+            self._auth_result = self.broker.auth.rights_or_key_digest(self.path, header_fields)
+        return self._auth_result
 
     def try_cache_raw_header(self, request: bytes, body: bytes | bytearray) -> bool:
-        """Remembers the raw header of `request`, as the two parts before and after the
-        Content-Length value, so that `body_if_header_matches` can recognize later requests with the same header.
+        """Remembers the header's bytes from the raw `request`, so that `body_if_header_matches` can
+        recognize later requests with the same header.
 
         Returns False if the header is too large, or if `request` is not exactly one request with
         this body.
@@ -83,136 +87,142 @@ class FastPathHeader:
             or header_end + len(body) != len(request)
         ):
             return False
-        self._before_length, self._after_length = (
-            request[: length_match.start(1)],
-            request[length_match.end(1) : header_end],
-        )
+        self._raw_prefix = request[: length_match.start(1)]
+        self._raw_suffix = request[length_match.end(1) : header_end]
         return True
 
     def body_if_header_matches(self, data: bytes) -> bytes | None:
         """Returns the body if `data` is exactly one request with the cached header, apart from
         Content-Length. Otherwise returns None."""
-        prefix, suffix = self._before_length, self._after_length
+        # A matching request consists of: prefix, Content-Length digits, suffix, body.
+        prefix, suffix = self._raw_prefix, self._raw_suffix
         if not data.startswith(prefix):
             return None
-        length_start = len(prefix)
-        length_end = data.find(b"\r", length_start, length_start + _MAX_LENGTH_DIGITS + 1)
-        body_start = length_end + len(suffix)
-        length = data[length_start:length_end]
-        if not (length_end > 0 and data.startswith(suffix, length_end) and length.isdigit()):
+        digits_start = len(prefix)
+        digits_end = data.find(b"\r", digits_start, digits_start + _MAX_LENGTH_DIGITS + 1)
+        body_start = digits_end + len(suffix)
+        digits = data[digits_start:digits_end]
+        if not (digits_end > 0 and data.startswith(suffix, digits_end) and digits.isdigit()):
             return None
-        return data[body_start:] if int(length) == len(data) - body_start else None
+        return data[body_start:] if int(digits) == len(data) - body_start else None
 
 
 class FastPathCall:
     """Runs one completely received request on the fast path. Use it only on the event loop.
 
-    The store treats this object as a future, and reports the outcome by calling `set_result` or
-    `set_exception`. The request's state is in `_call`, a `ServerCall`, as it is for any request.
+    The store (the database layer) treats this object as a future: it calls `done`, `set_result` and
+    `set_exception`.
     """
 
-    __slots__ = ("_broker", "_call", "_done", "_header", "_request", "_route", "_start")
+    __slots__ = ("_broker", "_call", "_header", "_is_done", "_request", "_route", "_start_task")
 
-    def __init__(self, header: FastPathHeader, receive: Receive, start: StartTask) -> None:
+    def __init__(
+        self, header: FastPathHeader, asgi_receive: Receive, start_task: StartTask
+    ) -> None:
         self._header = header
-        self._broker = broker = header.broker
-        self._route = route = header.route
-        self._call = broker.new_call(route, header.path, header.scope, receive, time.perf_counter())
-        self._start = start
-        self._done = False
+        self._broker = header.broker
+        self._route = header.route
+        self._call = header.broker.new_call(
+            header.route, header.path, header.scope, asgi_receive, time.perf_counter()
+        )
+        """The `ServerCall` that holds the request's state, as it does outside the fast path."""
+        self._start_task = start_task
+        self._is_done = False
 
-    def begin(self, body: bytes | bytearray, alone: bool) -> None:
+    def begin(self, body: bytes | bytearray, is_only_request: bool) -> None:
         """Authenticates and submits the request. The response may be sent before this returns, so
         the connection must have finished parsing its data.
 
-        `alone` means that no concurrent request is expected, so the store need not wait to commit
-        several requests together.
+        `is_only_request` means that no concurrent request is expected, so the store need not wait
+        to commit several requests together.
         """
-        self._call.is_only_request = alone
+        self._call.is_only_request = is_only_request
         try:
-            rights = self._header.rights_or_key_digest()
-            if isinstance(rights, bytes):
-                lookup = self._broker.keys.submit(rights)
+            permissions_or_digest = self._header.permissions_or_key_digest()
+            if isinstance(permissions_or_digest, bytes):
+                lookup = self._broker.key_verifier.submit(permissions_or_digest)
                 lookup.add_done_callback(partial(self._on_key_lookup, body))
             else:
-                self._submit(body, rights)
-        except Exception as problem:
-            self.set_exception(problem)
+                self._admit_and_submit(body, permissions_or_digest)
+        except Exception as error:
+            self.set_exception(error)
 
     def _on_key_lookup(
         self, body: bytes | bytearray, lookup_future: asyncio.Future[TokenLookup]
     ) -> None:
         """Continues `begin` once the access key has been looked up in the database."""
         try:
-            rights, self._call.key_id = verify_key(lookup_future.result())
-            self._submit(body, rights)
-        except BaseException as problem:
-            self.set_exception(problem)
+            permissions, self._call.key_id = verify_key(lookup_future.result())
+            self._admit_and_submit(body, permissions)
+        except BaseException as error:
+            self.set_exception(error)
 
-    def _submit(self, body: bytes | bytearray, rights: GrantedPermissions) -> None:
+    def _admit_and_submit(self, body: bytes | bytearray, permissions: GrantedPermissions) -> None:
+        """Checks the permission and the broker's limits, decodes the body, and submits the request
+        to the store."""
         call, broker = self._call, self._broker
-        call.permissions, call.authenticated_at_s = rights, time.perf_counter()
-        share = broker.admit_request(call, self._route)
-        self._request = self._route.decode_body(
-            call.accept_complete_body(body, share, broker.limits.request_bytes)
-        )
+        call.permissions = permissions
+        call.authenticated_at_s = time.perf_counter()
+        budget_share = broker.admit_request(call, self._route)
+        accept_complete_body(call, body, budget_share, broker.limits.request_bytes)
+        self._request = self._route.decode_body(body)
         if not self._route.try_submit(call, self._request, self):
             self._continue_in_task()
 
     def _continue_in_task(self) -> None:
-        self._done = True
-        self._start(
+        self._is_done = True
+        self._start_task(
             partial(self._broker.finish_fast_path_request, self._call, self._route, self._request)
         )
 
     def done(self) -> bool:
         """Whether this call no longer waits for the store, because it has responded or moved to a
         task."""
-        return self._done
+        return self._is_done
 
     def set_result(self, result: Any, /) -> None:
         try:
             response = self._route.to_response(self._call, self._request, result)
             if response is not None:
                 self._broker.move_budget_to_response(response, self._call)
-        except Exception as problem:
-            self.set_exception(problem)
+        except Exception as error:
+            self.set_exception(error)
         else:
             if response is None:
                 self._continue_in_task()
-            elif self._call.undo_if_undelivered is None:
+            elif self._call.undo_if_undelivered is None:  # The request has leased no messages.
                 self._send_response(response)
             else:
-                # The response carries leased messages, which `undo_if_undelivered` releases if the client is gone.
-                # So let the event loop check the socket for a disconnect before responding.
-                #
-                # With `alone`, this code may run inside the socket's read callback. One `call_soon`
-                # would then respond before the loop handles the socket again, so it takes two.
-                soon = asyncio.get_running_loop().call_soon
+                # If the client has disconnected, its leased messages must be released. So let the
+                # event loop check the socket before the response is sent.
+                call_soon = asyncio.get_running_loop().call_soon
                 if self._call.is_only_request:
-                    soon(soon, partial(self._send_response, response))
+                    # This may be running inside the socket's read callback. The loop's next check
+                    # then comes only after the first `call_soon`, so wait one more iteration.
+                    call_soon(call_soon, partial(self._send_response, response))
                 else:
-                    soon(self._send_response, response)
+                    call_soon(self._send_response, response)
 
     def set_exception(self, error: BaseException, /) -> None:
         if isinstance(error, BudgetFull):  # No memory for the response; a task can wait and retry.
             self._continue_in_task()
         else:
-            self._send_response(self._broker.error_response(error, self._call))
+            self._send_response(self._broker.handle_error(error, self._call))
 
     def _send_response(self, response: HttpResponse) -> None:
-        self._done = True
+        self._is_done = True
         try:
             delivered = self._broker.send_via_builtin_server(response, self._call.scope)
             if isinstance(delivered, bool):
                 self._call.release_all_budget(delivered=delivered)
-            else:
-                delivered.add_done_callback(self._on_delivery)
+            else:  # The client has yet to read part of the response.
+                delivered.add_done_callback(self._on_response_flushed)
             self._broker.record_finished_request(response, self._call)
         except Exception:
             # The store reports a batch of results in a loop. Do not raise, so that the other
             # requests of that batch still get their responses.
             LOGGER.exception("could not send or log the response")
 
-    def _on_delivery(self, delivered: asyncio.Future[bool]) -> None:
-        self._call.release_all_budget(delivered=not delivered.cancelled() and delivered.result())
+    def _on_response_flushed(self, flushed: asyncio.Future[bool]) -> None:
+        delivered = not flushed.cancelled() and flushed.result()
+        self._call.release_all_budget(delivered=delivered)

@@ -1,4 +1,4 @@
-"""Starts and stops uvicorn, with the graceful shutdown that a broker needs."""
+"""Binds the listening socket, and starts and stops uvicorn with a graceful shutdown."""
 
 from __future__ import annotations
 
@@ -44,18 +44,18 @@ class BrokerServer(uvicorn.Server):
     config: BrokerConfig
 
     def __init__(
-        self, broker: Broker, timeouts: Timeouts, ready: Callable[[], None] | None = None
+        self, broker: Broker, timeouts: Timeouts, on_ready: Callable[[], None] | None = None
     ) -> None:
         self.broker = broker
         self._timeouts = timeouts
-        self._ready = ready
-        self._sweeper: asyncio.Task[None] | None = None
+        self._on_ready = on_ready
+        self._deadline_task: asyncio.Task[None] | None = None
         """The task that checks the connections for timeouts."""
         self._signal: signal.Signals | None = None
         """The first signal that arrived, if any."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stop = asyncio.Event()
-        super().__init__(_config(broker, timeouts))
+        super().__init__(_build_config(broker, timeouts))
 
     def stop(self) -> None:
         """Begin the shutdown now, without waiting for the next tick. Safe from any thread."""
@@ -76,13 +76,13 @@ class BrokerServer(uvicorn.Server):
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup(sockets=sockets)
-        self._sweeper = asyncio.create_task(self._sweep())
+        self._deadline_task = asyncio.create_task(self._enforce_deadlines_periodically())
         LOGGER.info("broker started on %s", ", ".join(map(format_listener_address, sockets or ())))
-        if self._ready is not None:
-            self._ready()
+        if self._on_ready is not None:
+            self._on_ready()
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-        LOGGER.info("broker stopping: %s", self._reason())
+        LOGGER.info("broker stopping: %s", self._stop_reason())
         if self._signal is not None:
             await self._wind_down_connections()
         self.broker.drain()
@@ -92,8 +92,8 @@ class BrokerServer(uvicorn.Server):
             if self.server_state.connections or self.server_state.tasks:
                 await super().shutdown(sockets=sockets)
         finally:
-            if self._sweeper is not None:
-                self._sweeper.cancel()
+            if self._deadline_task is not None:
+                self._deadline_task.cancel()
             # Abort the remaining connections, so that uvicorn does not report their canceled
             # requests to clients as application errors.
             self._abort_all()
@@ -123,7 +123,7 @@ class BrokerServer(uvicorn.Server):
                 return
             await asyncio.sleep(_CHECK_INTERVAL_S)
 
-    def _reason(self) -> str:
+    def _stop_reason(self) -> str:
         if self._signal is not None:
             return self._signal.name
         return "the queue is closed" if self.broker.closed else "requested by the program"
@@ -138,8 +138,7 @@ class BrokerServer(uvicorn.Server):
         """Returns whether the server should stop."""
         return await super().on_tick(counter) or self.broker.closed
 
-    async def _sweep(self) -> None:
-        """Periodically checks every connection for timeouts."""
+    async def _enforce_deadlines_periodically(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(self._timeouts.sweep)
@@ -155,7 +154,7 @@ class BrokerServer(uvicorn.Server):
             connection.transport.abort()
 
 
-def _config(broker: Broker, timeouts: Timeouts) -> BrokerConfig:
+def _build_config(broker: Broker, timeouts: Timeouts) -> BrokerConfig:
     config = BrokerConfig(
         broker,
         http=HttpConnection,
@@ -179,7 +178,7 @@ def bind(addr: str) -> socket.socket:
     Raises InvalidArgument for a malformed address, and OSError with the address and the reason if
     it cannot be bound.
     """
-    host, port = _parse(addr)
+    host, port = _parse_address(addr)
     try:
         if not host and socket.has_dualstack_ipv6():
             return socket.create_server(
@@ -187,12 +186,12 @@ def bind(addr: str) -> socket.socket:
             )
         family, target = _resolve(host, port)
         return socket.create_server(target, family=family, backlog=_BACKLOG)
-    except OSError as problem:
-        reason = problem.strerror or str(problem)
-        raise OSError(problem.errno, f"cannot listen on {addr}: {reason}") from None
+    except OSError as error:
+        reason = error.strerror or str(error)
+        raise OSError(error.errno, f"cannot listen on {addr}: {reason}") from None
 
 
-def _parse(addr: str) -> tuple[str, int]:
+def _parse_address(addr: str) -> tuple[str, int]:
     host, separator, port = addr.rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
