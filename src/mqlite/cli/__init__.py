@@ -15,20 +15,20 @@ from typing import Final, NamedTuple
 import mqlite
 from mqlite.cli import streams
 
-OK: Final = 0
+EXIT_OK: Final = 0
 EXIT_FAILED: Final = 1
-USAGE_ERROR: Final = 2
-TERMINATED: Final = 143
+EXIT_USAGE_ERROR: Final = 2
+EXIT_TERMINATED: Final = 143
 """The shell's convention for SIGTERM: 128 plus the signal number."""
 
 
 class CommandEntry(NamedTuple):
-    """A command in the usage text. `target` is the command's `module.name` within `mqlite.cli`; the
-    module is imported only when the command runs. `target` is empty for `version` and `help`, which
-    this module handles itself."""
+    """A command, as `mqlite help` lists it."""
 
     name: str
     target: str
+    """The command's `module.attribute` within `mqlite.cli`, which is imported only when it runs. It
+    is empty for `version` and `help`, which this module handles itself."""
     summary: str
 
 
@@ -163,7 +163,7 @@ COMMAND_GROUPS: Final[dict[str, tuple[CommandEntry, ...]]] = {
     ),
     "Operation": (
         CommandEntry("serve", "serve.serve", "run a broker on the database"),
-        CommandEntry("worker", "worker.worker", "run the tasks or handlers of a module"),
+        CommandEntry("worker", "worker.command.worker", "run the tasks or handlers of a module"),
         CommandEntry("demo", "demo.demo", "fill an empty database with the queues of a small shop"),
         CommandEntry("mcp", "mcp.mcp", "offer a broker's operations as tools to an AI agent"),
         CommandEntry("status", "maintenance.status", "describe the store"),
@@ -246,7 +246,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         # Set that variable under its intended name too.
         os.environ.setdefault(name[1:], os.environ[name])
     failure: streams.CommandError | None = None
-    code = OK
+    code = EXIT_OK
     with SigtermAsInterrupt() as sigterm:
         try:
             code = _dispatch(list(sys.argv[1:] if argv is None else argv))
@@ -265,26 +265,26 @@ def main(argv: Sequence[str] | None = None) -> int:
         # the garbage collections at exit, which take a tenth of a short command's time. A worker
         # does not skip them, because the application's objects may need finalizing.
         gc.freeze()
-    return TERMINATED if sigterm.received else code
+    return EXIT_TERMINATED if sigterm.received else code
 
 
 def _dispatch(args: list[str]) -> int:
     if not args:
         streams.print_error("no command given")
         streams.write(usage())
-        return USAGE_ERROR
+        return EXIT_USAGE_ERROR
     name, *rest = args
     if name in _VERSION_AND_HELP_WORDS:
         return _version_or_help(_VERSION_AND_HELP_WORDS[name], rest)
     if rest and f"{name} {rest[0]}" in COMMANDS:
-        name, *rest = f"{name} {rest[0]}", *rest[1:]
+        name = f"{name} {rest.pop(0)}"  # A two-word command, such as `jobs list`.
     if name not in COMMANDS:
         subcommands = _subcommands(name)
         if not subcommands:
             return _report_unknown_command(name)
         if rest and _VERSION_AND_HELP_WORDS.get(rest[0]) == "help":
             streams.print_note(_usage_of(name))
-            return OK
+            return EXIT_OK
         words = "|".join(each.removeprefix(f"{name} ") for each in subcommands)
         return _report_failure(f"usage: mqlite {name} {words} [flags]")
     module, _, attribute = COMMANDS[name].target.rpartition(".")
@@ -301,7 +301,7 @@ def _version_or_help(name: str, rest: list[str]) -> int:
         suggestion = f"; try 'mqlite {rest[0]} -h'" if name == "help" and is_command else ""
         return _report_failure(f"usage: mqlite {name}; got {rest[0]!r}{suggestion}")
     streams.write(f"mqlite {mqlite.__version__}\n" if name == "version" else usage())
-    return OK
+    return EXIT_OK
 
 
 def _report_failure(message: str, detail: str = "") -> int:
@@ -312,7 +312,8 @@ def _report_failure(message: str, detail: str = "") -> int:
 def _report_unknown_command(name: str) -> int:
     if name.startswith("-"):
         streams.print_error(f"the command comes before its flags, got {name!r}")
-    elif name == "http":  # BlockQueue's command for starting its server.
+    elif name == "http":
+        # This command starts BlockQueue, a Go queue server that mqlite can replace.
         streams.print_error(
             "unknown command 'http'; use 'mqlite serve --config FILE' to run a broker"
         )
@@ -321,7 +322,7 @@ def _report_unknown_command(name: str) -> int:
             f"unknown command {name!r}{streams.format_did_you_mean(name, COMMANDS)}"
         )
     streams.print_note("'mqlite help' lists the commands")
-    return USAGE_ERROR
+    return EXIT_USAGE_ERROR
 
 
 def _subcommands(name: str) -> list[str]:
@@ -331,11 +332,11 @@ def _subcommands(name: str) -> list[str]:
 
 def _usage_of(name: str) -> str:
     lines = [f"Usage: mqlite {name} <command> [flags]", ""]
-    lines.extend(_summary(COMMANDS[full_name]) for full_name in _subcommands(name))
+    lines.extend(_summary_line(COMMANDS[full_name]) for full_name in _subcommands(name))
     return "\n".join([*lines, "", f"'mqlite {name} <command> -h' lists the flags of a command."])
 
 
-def _summary(entry: CommandEntry) -> str:
+def _summary_line(entry: CommandEntry) -> str:
     return f"  {entry.name:<20} {entry.summary}"
 
 
@@ -344,6 +345,6 @@ def usage() -> str:
     lines = [_INTRODUCTION]
     for title, entries in COMMAND_GROUPS.items():
         lines.append(f"{title}:")
-        lines.extend(map(_summary, entries))
+        lines.extend(map(_summary_line, entries))
         lines.append("")
     return "\n".join(lines)

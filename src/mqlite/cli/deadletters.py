@@ -11,19 +11,16 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from mqlite.cli import streams
-from mqlite.cli.command import (
+from mqlite.cli.command import session_command
+from mqlite.cli.connect import CommandSession
+from mqlite.cli.output import ProgressLine, format_value
+from mqlite.cli.parsing.parameter_types import (
     DURATION,
     POSITIVE_INTEGER,
     Integer,
-    combine_parameters,
-    flag,
-    option,
-    positional,
-    session_command,
+    parse_seq_numbers,
 )
-from mqlite.cli.connect import CommandContext
-from mqlite.cli.output import ProgressLine, format_value
-from mqlite.cli.receive import parse_seq_numbers
+from mqlite.cli.parsing.parameters import combine_parameters, flag, option, positional
 from mqlite.cli.streams import CommandError
 from mqlite.durations import format_rfc3339, parse_duration
 from mqlite.errors import MqliteError, NotFound
@@ -34,8 +31,8 @@ MESSAGES_PER_CHUNK: Final = 1000
 _MAX_LISTED_IDS: Final = 10
 _HOW_TO_RESTORE: Final = "'mqlite jobs retry <id>' restores one, and the jobs after it"
 
-_SELECTION_OPTIONS: Final = combine_parameters(
-    option("--seq", "numbers", metavar="n,n", help="only these sequence numbers"),
+_selection_options: Final = combine_parameters(
+    option("--seq", "seq_text", metavar="n,n", help="only these sequence numbers"),
     flag("--dry-run", help="only count them"),
 )
 
@@ -45,23 +42,22 @@ _SELECTION_OPTIONS: Final = combine_parameters(
 @option("--to", "target", default="", metavar="queue", help="move them to this queue instead")
 @option("--max", "limit", type=Integer(0), default=0, help="at most this many (0: all)")
 @option("--older-than", type=DURATION, default="0", help="only those sent longer ago (0: any age)")
-@_SELECTION_OPTIONS
+@_selection_options
 def redrive(
-    session: CommandContext,
+    session: CommandSession,
     queue: str,
     target: str,
     limit: int,
     older_than: str,
-    numbers: str | None,
+    seq_text: str | None,
     dry_run: bool | None,
 ) -> None:
     _check_age(older_than)
-    seq_numbers = None if numbers is None else parse_seq_numbers(numbers)
-    # The dependents of redriven jobs that stay canceled. The dict serves as an ordered set.
-    still_canceled_ids: dict[str, None] = {}
+    seq_numbers = None if seq_text is None else parse_seq_numbers(seq_text)
+    still_canceled_ids: dict[str, None] = {}  # The dict serves as an ordered set.
     with session.connect() as mq, _hint_if_job_id(mq, queue):
 
-        def move(count: int, dry_run: bool = False) -> MoveResult:
+        def redrive_up_to(count: int, dry_run: bool = False) -> MoveResult:
             result = mq.redrive(
                 queue,
                 seq_numbers,
@@ -74,16 +70,13 @@ def redrive(
             return result
 
         if dry_run:
-            facts = {"would_move": move(limit, dry_run=True).count}
+            fields = {"would_move": redrive_up_to(limit, dry_run=True).count}
         else:
-            facts = {
-                "moved": process_in_chunks(
-                    "redriving", move, limit=_effective_limit(mq, queue, limit)
-                )
-            }
+            limit = _effective_limit(mq, queue, limit)
+            fields = {"moved": process_in_chunks("redriving", redrive_up_to, limit=limit)}
     session.out.print_confirmation(
         action="redrive",
-        **facts,
+        **fields,
         **dependent_job_fields(session, still_canceled=[*still_canceled_ids]),
     )
     print_still_canceled_note([*still_canceled_ids])
@@ -102,15 +95,19 @@ def _hint_if_job_id(mq: MQ, queue: str) -> Iterator[None]:
         raise
 
 
-def dependent_job_fields(session: CommandContext, **ids: Sequence[str]) -> dict[str, Any]:
-    """Returns the output fields for dependent jobs: lists of ids for JSON, and counts for text.
-    Empty lists are omitted."""
+def dependent_job_fields(session: CommandSession, **ids_by_field: Sequence[str]) -> dict[str, Any]:
+    """Returns an output field for each non-empty list of job ids: the ids themselves for JSON, and
+    their number for text."""
     return {
-        name: [*each] if session.out.is_json else len(each) for name, each in ids.items() if each
+        field: [*ids] if session.out.is_json else len(ids)
+        for field, ids in ids_by_field.items()
+        if ids
     }
 
 
 def print_still_canceled_note(ids: Sequence[str], advice: str = _HOW_TO_RESTORE) -> None:
+    """Tells the user which jobs stay canceled. When a job fails, the jobs that depend on it are
+    canceled, and running the failed job again does not always restore them."""
     if ids:
         more = ", and more" if len(ids) > _MAX_LISTED_IDS else ""
         names = ", ".join(map(format_value, ids[:_MAX_LISTED_IDS]))
@@ -125,35 +122,35 @@ def print_still_canceled_note(ids: Sequence[str], advice: str = _HOW_TO_RESTORE)
 @option("--max", "limit", type=Integer(0), help="at most this many")
 @option("--older-than", type=DURATION, help="only those sent longer ago, 1ms or more")
 @flag("--all", "everything", help="delete the whole dead-letter queue")
-@_SELECTION_OPTIONS
+@_selection_options
 def purge_dlq(
-    session: CommandContext,
+    session: CommandSession,
     queue: str,
     limit: int | None,
     older_than: str | None,
     everything: bool | None,
-    numbers: str | None,
+    seq_text: str | None,
     dry_run: bool | None,
 ) -> None:
-    seq_numbers = None if numbers is None else parse_seq_numbers(numbers)
+    seq_numbers = None if seq_text is None else parse_seq_numbers(seq_text)
     if everything and (limit is not None or older_than is not None or seq_numbers is not None):
         raise CommandError("--all deletes everything; it cannot be combined with a bound")
     age = older_than or "0"
     _check_age(age)
-    bounded = everything or limit or parse_duration(age) or seq_numbers is not None
-    if not bounded and not dry_run:
+    has_selection = everything or limit or parse_duration(age) or seq_numbers is not None
+    if not has_selection and not dry_run:
         raise CommandError("give a bound (--max, --older-than), sequence numbers (--seq), or --all")
     with session.connect() as mq:
 
-        def delete(count: int, dry_run: bool = False) -> MoveResult:
+        def purge_up_to(count: int, dry_run: bool = False) -> MoveResult:
             return mq.purge(queue, seq_numbers, max_messages=count, older_than=age, dry_run=dry_run)
 
         if dry_run:
-            session.out.print_confirmation(
-                action="purge-dlq", would_purge=delete(limit or 0, dry_run=True).count
-            )
+            would_purge = purge_up_to(limit or 0, dry_run=True).count
+            session.out.print_confirmation(action="purge-dlq", would_purge=would_purge)
             return
-        purged = process_in_chunks("purging", delete, limit=_effective_limit(mq, queue, limit or 0))
+        limit = _effective_limit(mq, queue, limit or 0)
+        purged = process_in_chunks("purging", purge_up_to, limit=limit)
     session.out.print_confirmation(action="purge-dlq", purged=purged)
 
 
@@ -162,27 +159,27 @@ def purge_dlq(
 )
 @positional("queue", "<queue>")
 @positional("seq", "<seq>", type=POSITIVE_INTEGER)
-def failures(session: CommandContext, queue: str, seq: int) -> None:
+def failures(session: CommandSession, queue: str, seq: int) -> None:
     with session.connect() as mq:
         message_failures = mq.failures(queue, seq)
     if session.out.is_json or not message_failures:
-        session.out.print_rows(message_failures, _failure_line, empty_text="(no failures)")
+        session.out.print_rows(message_failures, _format_failure, empty_text="(no failures)")
         return
     for failure in message_failures:
-        session.out.print_line(_failure_line(failure))
+        session.out.print_line(_format_failure(failure))
         session.out.print_indented(failure.traceback)
 
 
-def _failure_line(failure: Failure) -> str:
+def _format_failure(failure: Failure) -> str:
     return (
         f"at={format_rfc3339(failure.failed_at_ms)} failures={failure.failure_count}"
         f" deliveries={failure.delivery_count} error={format_value(failure.error)}"
     )
 
 
-def process_in_chunks(verb: str, move: Callable[[int], MoveResult], *, limit: int) -> int:
-    """Calls `move` with the size of each chunk, until `limit` messages are done or none are left.
-    Returns the number of messages done. `verb` labels the progress line.
+def process_in_chunks(verb: str, process: Callable[[int], MoveResult], *, limit: int) -> int:
+    """Calls `process` to redrive or purge one chunk of a given size, until `limit` messages are
+    done or none are left. Returns how many are done. `verb` labels the progress line.
 
     Without the limit the loop might never end, because a redriven message can become a dead letter
     again while the loop runs.
@@ -191,12 +188,12 @@ def process_in_chunks(verb: str, move: Callable[[int], MoveResult], *, limit: in
     with ProgressLine() as progress:
         while total < limit:
             requested = min(MESSAGES_PER_CHUNK, limit - total)
-            result = move(requested)
+            result = process(requested)
             total += result.count
             progress.show(f"{verb} {total:,} of {limit:,}")
-            # A short chunk means that none are left, unless the call stopped early (not
-            # `complete`).
-            if result.count == 0 or (result.complete and result.count < requested):
+            # A short chunk means that no messages are left, unless the call stopped early.
+            stopped_early = not result.complete
+            if result.count == 0 or (result.count < requested and not stopped_early):
                 break
     return total
 

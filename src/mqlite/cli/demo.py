@@ -12,8 +12,9 @@ from typing import Any, Final
 
 import mqlite
 from mqlite.cli import streams
-from mqlite.cli.command import flag, session_command
-from mqlite.cli.connect import CommandContext, embedded_handle
+from mqlite.cli.command import session_command
+from mqlite.cli.connect import CommandSession, embedded_handle
+from mqlite.cli.parsing.parameters import flag
 from mqlite.cli.streams import CommandError
 from mqlite.clock import ManualClock
 from mqlite.errors import DatabaseLocked
@@ -55,13 +56,13 @@ _CUSTOMERS: Final = ("ada", "ben", "chiara", "dmitri", "elif", "fatou", "goran",
     " a small shop.",
 )
 @flag("--live", help="keep generating traffic until Ctrl-C")
-def demo(session: CommandContext, live: bool | None) -> None:
+def demo(session: CommandSession, live: bool | None) -> None:
     # Simulating history needs a manual clock, which is impossible through a broker or while another
     # process has the file open. In those cases, run 12 rounds at the current time instead.
-    if session.broker_address.endpoint or not _fill_with_history():
+    if session.uses_broker or not _fill_with_history():
         with session.connect() as mq:
             if _is_empty(mq):
-                fill(mq, 12, lambda: None)
+                fill(mq, rounds=12, pass_time=lambda: None)
     session.out.print_confirmation(action="demo", queues=len(_QUEUES) + len(_SUBSCRIPTIONS))
     if live:
         with session.connect() as mq:
@@ -111,10 +112,10 @@ def fill(mq: MQ, rounds: int, pass_time: Callable[[], None]) -> None:
     mq.pause_schedule("newsletter")
     shop = _Shop(mq)
     for _ in range(rounds):
-        shop.sell(3)
-        shop.work(8)
+        shop.sell(orders=3)
+        shop.work(limit=8)
         pass_time()
-    shop.sell(12)
+    shop.sell(orders=12)
     _enqueue_jobs(mq)
     for image in range(24):
         mq.send(
@@ -177,8 +178,8 @@ def _generate_traffic(mq: MQ) -> None:
     shop = _Shop(mq)
     streams.print_note("a few orders a second; Ctrl-C ends it")
     while True:
-        shop.sell(2)
-        shop.work(4)
+        shop.sell(orders=2)
+        shop.work(limit=4)
         time.sleep(0.5)
 
 

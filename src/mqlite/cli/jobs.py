@@ -1,8 +1,8 @@
-"""The `mqlite jobs` commands.
+"""The `mqlite jobs` commands, which enqueue, inspect and control jobs.
 
-A *workflow* is a set of jobs that depend on each other, and a job's `step` is its stage in that
-workflow. *Saved steps* are unrelated to those stages: they are the results and waits that one
-resumable job has stored.
+A workflow is a set of jobs that depend on each other. It runs in stages, and `Job.step` is the
+number of a job's stage. `SavedSteps` is something else: the progress that one resumable job has
+stored.
 """
 
 from __future__ import annotations
@@ -17,20 +17,17 @@ import msgspec
 import mqlite
 from mqlite.cli import streams
 from mqlite.cli.activity.steps import SavedSteps, get_awaited_signal_name
-from mqlite.cli.command import (
-    DURATION,
-    POSITIVE_INTEGER,
-    Integer,
-    OneOf,
-    flag,
-    option,
-    positional,
-    session_command,
-)
-from mqlite.cli.connect import CommandContext
+from mqlite.cli.command import session_command
+from mqlite.cli.connect import CommandSession
 from mqlite.cli.deadletters import print_still_canceled_note
-from mqlite.cli.messages import content_options, read_body, read_fields
 from mqlite.cli.output import format_fields, format_value
+from mqlite.cli.parsing.message_options import (
+    message_fields_from_options,
+    message_options,
+    read_body,
+)
+from mqlite.cli.parsing.parameter_types import DURATION, POSITIVE_INTEGER, Integer, OneOf
+from mqlite.cli.parsing.parameters import flag, option, positional
 from mqlite.cli.streams import CommandError
 from mqlite.cli.times import format_time, parse_future_time
 from mqlite.errors import PermissionDenied
@@ -45,10 +42,11 @@ from mqlite.types.jobs import (
     Limit,
 )
 
-_ID: Final = positional("job_id", "<id>")
-_LIMIT_VALUE: Final = Integer(1, MAX_CONCURRENCY_OR_RATE)
+_job_id_argument: Final = positional("job_id", "<id>")
+_CONCURRENCY_OR_RATE: Final = Integer(1, MAX_CONCURRENCY_OR_RATE)
 _MAX_ARGUMENT_CHARS: Final = 80
-_MAX_JOBS_PER_STEP: Final = 10
+_MAX_JOBS_SHOWN: Final = 10
+"""How many jobs `jobs show` prints in each of its lists."""
 _DISPLAY_RANKS: Final = {"failed": -3, "running": -2, "canceled": -1, "completed": 1}
 """Decides which jobs are shown when a list of jobs must be cut: those whose state has the lowest
 rank. States that are not listed have rank 0."""
@@ -59,7 +57,7 @@ rank. States that are not listed have rank 0."""
     help="Enqueue a job and print its id. The body is given as for send.",
 )
 @positional("queue", "<queue>")
-@positional("words", "<body>...", nargs=-1, required=False)
+@positional("body_words", "<body>...", nargs=-1, required=False)
 @option("--id", default="", help="job id; an existing id enqueues nothing (default: a UUID)")
 @option("--at", metavar="time", help="not before this RFC 3339 time, or duration from now")
 @option("--after", multiple=True, metavar="id", help="a job to be completed first; may be repeated")
@@ -69,43 +67,54 @@ rank. States that are not listed have rank 0."""
 @option(
     "--limit-key", default="", metavar="key", help="the key that --concurrency and --rate apply to"
 )
-@option("--concurrency", type=_LIMIT_VALUE, help="maximum concurrent jobs with the key")
-@option("--rate", type=_LIMIT_VALUE, help="maximum attempts with the key in each --per")
+@option("--concurrency", type=_CONCURRENCY_OR_RATE, help="maximum concurrent jobs with the key")
+@option("--rate", type=_CONCURRENCY_OR_RATE, help="maximum attempts with the key in each --per")
 @option("--per", type=DURATION, help="the period of --rate (default: 1m)")
 @option("--ttl", type=DURATION, help="time to live, from when it is due and not blocked")
 @option("--retain", type=DURATION, help="keep the finished job this long (default: 1d)")
 @flag("--drop-arguments", help="do not show the body with the job, or keep it afterwards")
-@content_options
+@message_options
 def enqueue(
-    session: CommandContext, queue: str, words: tuple[str, ...], at: str | None, **flags: Any
+    session: CommandSession,
+    queue: str,
+    body_words: tuple[str, ...],
+    at: str | None,
+    **option_values: Any,
 ) -> None:
-    fields = read_fields(flags)
-    fields |= {name: flags[name] for name in ("id", "after", "unique", "ttl", "retain")}
-    fields |= {name: flags[name] for name in ("debounce", "max_debounce")}
-    fields["keep_arguments"] = not flags["drop_arguments"]
+    fields = message_fields_from_options(option_values)
+    fields |= {name: option_values[name] for name in ("id", "after", "unique", "ttl", "retain")}
+    fields |= {name: option_values[name] for name in ("debounce", "max_debounce")}
+    fields["keep_arguments"] = not option_values["drop_arguments"]
     due = None if at is None else parse_future_time(at, "--at", time.time_ns() // 1_000_000)
-    limit, body = _read_limit(flags), read_body(words, flags)
+    limit = _limit_from_options(option_values)
+    body = read_body(body_words, option_values)
     with session.connect() as mq:
         job = mq.enqueue(queue, body, at=due, limit=limit, **fields)
     _print_outcome(session, "jobs-enqueue", job)
 
 
-def _read_limit(flags: dict[str, Any]) -> Limit | None:
-    bounds = {name: flags[name] for name in ("concurrency", "rate", "per") if flags[name]}
+def _limit_from_options(option_values: dict[str, Any]) -> Limit | None:
+    bounds = {
+        name: option_values[name] for name in ("concurrency", "rate", "per") if option_values[name]
+    }
     if "per" in bounds and "rate" not in bounds:
         raise CommandError("--per is the period of --rate, which is missing")
-    if bool(bounds) != bool(flags["limit_key"]):
+    if bool(bounds) != bool(option_values["limit_key"]):
         raise CommandError("a limit needs --limit-key, and --concurrency, --rate or both")
-    return mqlite.limit(flags["limit_key"], **bounds) if bounds else None
+    return mqlite.limit(option_values["limit_key"], **bounds) if bounds else None
 
 
-def _print_outcome(session: CommandContext, action: str, job: Job) -> None:
+def _print_outcome(session: CommandSession, action: str, job: Job) -> None:
     if session.out.is_json:
         session.out.print_json(job)
     else:
-        dependent_ids = {"restored": job.restored, "still_canceled": job.still_canceled}
-        details = format_fields({name: str(len(ids) or "") for name, ids in dependent_ids.items()})
-        details += format_fields({"duplicate": "true" if job.duplicate else "", "error": job.error})
+        fields = {
+            "restored": str(len(job.restored)) if job.restored else "",
+            "still_canceled": str(len(job.still_canceled)) if job.still_canceled else "",
+            "duplicate": "true" if job.duplicate else "",
+            "error": job.error,
+        }
+        details = format_fields(fields)  # This leaves out the empty fields.
         session.out.print_ok(
             f"action={action} id={format_value(job.id)} state={job.state}{details}"
         )
@@ -126,7 +135,7 @@ def _print_outcome(session: CommandContext, action: str, job: Job) -> None:
 )
 @option("--limit", type=Integer(1, MAX_JOBS_PER_PAGE), default=20, help="at most this many")
 def list_jobs(
-    session: CommandContext,
+    session: CommandSession,
     queue: str,
     state: JobState | None,
     workflow: str,
@@ -137,38 +146,50 @@ def list_jobs(
     limit: int,
 ) -> None:
     with session.connect() as mq:
-        filters: Any = {"state": state, "workflow": workflow, "before_seq": before or 0}
+        filters: Any = {"state": state, "workflow": workflow}
         search: Any = {"task": task, "error": error, "arguments": arguments}
-        # Only `find_jobs` can search by task, error or arguments. One of its pages may have fewer
-        # matches than requested, so it is called until there are enough or no jobs are left.
-        searching = any(search.values())
-        jobs = [] if searching else mq.list_jobs(queue, **filters, limit=limit)
-        while searching and len(jobs) < limit:
-            page = mq.find_jobs(queue, **search, **filters, limit=limit - len(jobs))
-            jobs += page.jobs
-            if not page.next_before_seq:
-                break
-            filters["before_seq"] = page.next_before_seq
+        if any(search.values()):  # `mq.list_jobs` cannot search by these.
+            jobs = _search_jobs(mq, queue, search | filters, before_seq=before or 0, limit=limit)
+        else:
+            jobs = mq.list_jobs(queue, **filters, before_seq=before or 0, limit=limit)
         session.out.print_rows(
             jobs,
-            lambda job: _job_line(job, get_awaited_signal_name(mq, job)),
+            lambda job: _format_job(job, get_awaited_signal_name(mq, job)),
             empty_text="(no jobs)",
         )
     if len(jobs) == limit:
         streams.print_note(f"there may be more: --before {jobs[-1].seq_number}")
 
 
-def _job_line(job: Job, signal_name: str = "") -> str:
-    values = {"queue": job.queue, "subject": job.subject, "awaits-signal": signal_name}
-    values |= {**_status_fields(job), "error": job.error}
-    return f"{job.state:<9} {format_value(job.id)}{format_fields(values)}{_arguments_text(job, _MAX_ARGUMENT_CHARS, ' arguments=')}"
+def _search_jobs(
+    mq: MQ, queue: str, criteria: dict[str, Any], *, before_seq: int, limit: int
+) -> list[Job]:
+    """Returns up to `limit` matching jobs. One page of `find_jobs` may have fewer matches than
+    requested, so this reads pages until it has enough or no jobs are left."""
+    jobs: list[Job] = []
+    while len(jobs) < limit:
+        page = mq.find_jobs(queue, **criteria, before_seq=before_seq, limit=limit - len(jobs))
+        jobs += page.jobs
+        if not page.next_before_seq:
+            break
+        before_seq = page.next_before_seq
+    return jobs
 
 
-def _arguments_text(job: Job, max_chars: int | None = None, prefix: str = "") -> str:
-    """Returns `prefix` and the job's arguments, with "…" if they were cut; empty if it has none."""
+def _format_job(job: Job, awaited_signal: str = "") -> str:
+    """Formats a job as one line."""
+    fields = {"queue": job.queue, "subject": job.subject, "awaits-signal": awaited_signal}
+    fields |= {**_status_fields(job), "error": job.error}
+    line = f"{job.state:<9} {format_value(job.id)}{format_fields(fields)}"
+    arguments = _format_arguments(job, max_chars=_MAX_ARGUMENT_CHARS)
+    return f"{line} arguments={arguments}" if arguments else line
+
+
+def _format_arguments(job: Job, max_chars: int | None = None) -> str:
+    """Returns the job's arguments, followed by "…" if they are incomplete."""
     text = job.arguments[:max_chars]
-    text += "…" if job.arguments_cut or text != job.arguments else ""
-    return text and prefix + text
+    is_truncated = job.arguments_cut or text != job.arguments
+    return text + "…" if is_truncated else text
 
 
 def _status_fields(job: Job) -> dict[str, str]:
@@ -188,44 +209,50 @@ def _status_fields(job: Job) -> dict[str, str]:
     "jobs show",
     help="Show a job's arguments, state, result or error, saved steps, children and workflow.",
 )
-@_ID
-def show(session: CommandContext, job_id: str) -> None:
+@_job_id_argument
+def show(session: CommandSession, job_id: str) -> None:
     with session.connect() as mq:
         job = mq.get_job(job_id)
         try:
-            workflow, saved = _workflow(mq, job), SavedSteps.read(mq, job)
-        except PermissionDenied:  # A `send` key may read a job by its id, but not list jobs.
-            workflow, saved = [job], SavedSteps()
+            workflow = _list_workflow(mq, job)
+            saved_steps = SavedSteps.read(mq, job)
+        except PermissionDenied:  # A key with only the permission `send` may not list jobs.
+            workflow = [job]
+            saved_steps = SavedSteps()
             streams.print_note(
-                "its arguments, its steps and other jobs of its workflow are shown only with the permission listen"
+                "its arguments, its steps and other jobs of its workflow are shown only with the"
+                " permission listen"
             )
     if session.out.is_json:
         session.out.print_json(
-            msgspec.to_builtins(job) | msgspec.to_builtins(saved) | {"workflow": workflow}
+            msgspec.to_builtins(job) | msgspec.to_builtins(saved_steps) | {"workflow": workflow}
         )
         return
-    for name, value in (_detail_fields(job) | {"waiting": saved.describe_wait()}).items():
-        for number, line in enumerate(value.splitlines()):
-            session.out.print_line(f"{'' if number else name:<12} {line}")
-    for line in saved.format_lines(lambda children: _job_lines(children, job)):
+    fields = _detail_fields(job) | {"waiting": saved_steps.describe_wait()}
+    for name, value in fields.items():
+        for index, line in enumerate(value.splitlines()):
+            label = name if index == 0 else ""
+            session.out.print_line(f"{label:<12} {line}")
+    for line in saved_steps.format_lines(lambda children: _format_job_list(children, job)):
         session.out.print_line(line)
     if len(workflow) > 1:
-        for line in _workflow_lines(workflow, job):
+        for line in _format_workflow(workflow, job):
             session.out.print_line(line)
 
 
-def _workflow(mq: MQ, job: Job) -> list[Job]:
-    """Returns all jobs of a job's workflow, sorted by step and then by age."""
+def _list_workflow(mq: MQ, job: Job) -> list[Job]:
+    """Returns all jobs of a job's workflow, sorted by stage and then by age."""
     jobs: list[Job] = []
     while True:
         before = jobs[-1].seq_number if jobs else 0
-        jobs += (page := mq.list_jobs(workflow=job, before_seq=before, limit=MAX_JOBS_PER_PAGE))
+        page = mq.list_jobs(workflow=job, before_seq=before, limit=MAX_JOBS_PER_PAGE)
+        jobs += page
         if len(page) < MAX_JOBS_PER_PAGE:
             return sorted(jobs, key=lambda each: (each.step, each.seq_number))
 
 
 def _detail_fields(job: Job) -> dict[str, str]:
-    after = job.after[:_MAX_JOBS_PER_STEP]
+    after = job.after[:_MAX_JOBS_SHOWN]
     if omitted_count := len(job.after) - len(after):
         after.append(f"and {omitted_count} more")
     return {
@@ -234,7 +261,7 @@ def _detail_fields(job: Job) -> dict[str, str]:
         "queue": job.queue,
         "seq": str(job.seq_number),
         "subject": job.subject,
-        "arguments": _arguments_text(job),
+        "arguments": _format_arguments(job),
         "enqueued": format_time(job.enqueued_at_ms),
         "finished": format_time(job.finished_at_ms) if job.finished else "",
         "after": "\n".join(after),
@@ -244,26 +271,29 @@ def _detail_fields(job: Job) -> dict[str, str]:
     }
 
 
-def _workflow_lines(workflow: list[Job], selected: Job) -> Iterator[str]:
-    steps: dict[int, list[Job]] = defaultdict(list)
+def _format_workflow(workflow: list[Job], selected: Job) -> Iterator[str]:
+    """Yields a heading and the jobs for each stage of the workflow."""
+    jobs_by_stage: dict[int, list[Job]] = defaultdict(list)
     for job in workflow:
-        steps[job.step].append(job)
-    for step, jobs in steps.items():
+        jobs_by_stage[job.step].append(job)
+    for stage, jobs in jobs_by_stage.items():
         states = Counter(job.state for job in jobs)
         yield ""
-        yield f"step {step + 1}: " + ", ".join(f"{n} {state}" for state, n in states.items())
-        yield from _job_lines(jobs, selected)
+        yield f"step {stage + 1}: " + ", ".join(f"{n} {state}" for state, n in states.items())
+        yield from _format_job_list(jobs, selected)
 
 
-def _job_lines(jobs: list[Job], selected: Job) -> Iterator[str]:
+def _format_job_list(jobs: list[Job], selected: Job) -> Iterator[str]:
     """Yields a line for each job. A long list is cut, keeping the `selected` job and the jobs most
     likely to block it."""
-    if omitted_count := max(len(jobs) - _MAX_JOBS_PER_STEP, 0):
+    omitted_count = max(len(jobs) - _MAX_JOBS_SHOWN, 0)
+    if omitted_count:
         jobs = sorted(
             jobs, key=lambda job: (job.id != selected.id, _DISPLAY_RANKS.get(job.state, 0))
         )
-    for job in jobs[:_MAX_JOBS_PER_STEP]:
-        yield f"{'*' if job.id == selected.id else ' '} {_job_line(job)}"
+    for job in jobs[:_MAX_JOBS_SHOWN]:
+        marker = "*" if job.id == selected.id else " "
+        yield f"{marker} {_format_job(job)}"
     if omitted_count:
         yield f"  and {omitted_count} more"
 
@@ -272,9 +302,9 @@ def _job_lines(jobs: list[Job], selected: Job) -> Iterator[str]:
     "jobs wait",
     help="Wait for a job, and print its result as JSON. Fails if the job fails or is canceled.",
 )
-@_ID
+@_job_id_argument
 @option("--timeout", type=DURATION, help="stop waiting; the job continues (default: never)")
-def wait(session: CommandContext, job_id: str, timeout: str | None) -> None:
+def wait(session: CommandSession, job_id: str, timeout: str | None) -> None:
     with session.connect() as mq:
         session.out.print_json(mq.wait_job(job_id, timeout=timeout))
 
@@ -284,10 +314,10 @@ def wait(session: CommandContext, job_id: str, timeout: str | None) -> None:
     help="Send a job the signal that it waits for, or will wait for. The value is JSON, or else a"
     " text. Fails if the job has completed.",
 )
-@_ID
+@_job_id_argument
 @positional("name", "<name>")
 @positional("value", "[<value>]", required=False)
-def signal(session: CommandContext, job_id: str, name: str, value: str | None) -> None:
+def signal(session: CommandSession, job_id: str, name: str, value: str | None) -> None:
     decoded = None if value is None else parse_json_or_text(value, "the value")
     with session.connect() as mq:
         job = mq.signal_job(job_id, name, decoded)
@@ -305,8 +335,8 @@ def signal(session: CommandContext, job_id: str, name: str, value: str | None) -
     "jobs retry",
     help="Retry a failed job, and restore the dependents that its failure has canceled.",
 )
-@_ID
-def retry(session: CommandContext, job_id: str) -> None:
+@_job_id_argument
+def retry(session: CommandSession, job_id: str) -> None:
     with session.connect() as mq:
         job = mq.retry_job(job_id)
     _print_outcome(session, "jobs-retry", job)
@@ -318,9 +348,9 @@ def retry(session: CommandContext, job_id: str) -> None:
     help="Cancel a job, even a running one, and its dependents. Fails if it has already"
     " completed or failed.",
 )
-@_ID
+@_job_id_argument
 @option("--reason", default="", help="reason; stored as the job's error")
-def cancel(session: CommandContext, job_id: str, reason: str) -> None:
+def cancel(session: CommandSession, job_id: str, reason: str) -> None:
     with session.connect() as mq:
         job = mq.cancel_job(job_id, reason)
     if job.state != "canceled":

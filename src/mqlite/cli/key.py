@@ -9,9 +9,11 @@ from datetime import datetime
 from typing import Final, cast
 
 from mqlite.cli import streams
-from mqlite.cli.command import Integer, OneOf, option, session_command
-from mqlite.cli.connect import CommandContext
+from mqlite.cli.command import session_command
+from mqlite.cli.connect import CommandSession
 from mqlite.cli.output import Output, format_value
+from mqlite.cli.parsing.parameter_types import Integer, OneOf
+from mqlite.cli.parsing.parameters import option
 from mqlite.cli.streams import CommandError
 from mqlite.cli.times import parse_future_time
 from mqlite.errors import MqliteError, OutcomeUnknown
@@ -27,7 +29,7 @@ from mqlite.types.keys import (
 )
 from mqlite.types.times import from_epoch_ms
 
-_LAST_MS: Final = 253_402_300_799_999
+_MAX_DATETIME_MS: Final = 253_402_300_799_999
 """The end of the year 9999, the last time that `datetime` can represent."""
 
 
@@ -39,9 +41,11 @@ _LAST_MS: Final = 253_402_300_799_999
 @option("--permissions", required=True, metavar="list", help="send, listen, send,listen, or manage")
 @option("--id", "id_", metavar="id", help="its public id (default: a new one)")
 @option("--expires", metavar="time", help="RFC 3339 time, or a duration from now (default: never)")
-@option("--expires-at-ms", type=Integer(0, _LAST_MS), help="the same in epoch ms (0: never)")
+@option(
+    "--expires-at-ms", type=Integer(0, _MAX_DATETIME_MS), help="the same in epoch ms (0: never)"
+)
 def create(
-    session: CommandContext,
+    session: CommandSession,
     name: str,
     permissions: str,
     id_: str | None,
@@ -57,7 +61,7 @@ def create(
     # The engine validates the permissions, so unknown ones are passed on unchanged.
     permission_names = cast("list[Permission]", [word.strip() for word in permissions.split(",")])
     expiry = _expiry(expires, expires_at_ms)
-    with session.connect() as mq, _naming_key_id(id_):
+    with session.connect() as mq, _add_key_id_to_errors(id_):
         created = mq.create_key(id_, name=name, permissions=permission_names, expires_at=expiry)
     try:
         _show_created(session.out, created)
@@ -76,7 +80,7 @@ def _expiry(expires: str | None, expires_at_ms: int | None) -> datetime | None:
 
 
 @contextmanager
-def _naming_key_id(id_: str) -> Iterator[None]:
+def _add_key_id_to_errors(id_: str) -> Iterator[None]:
     """After some errors, it is unknown whether the key was created. This reports the key's id with
     such an error, so that the user can look the key up.
 
@@ -120,7 +124,7 @@ def _show_created(out: Output, created: CreatedKey) -> None:
 @option(
     "--sort", type=OneOf(*KEY_SORTS), default="id_asc", help="id_asc, or newest first: created_desc"
 )
-def list_keys(session: CommandContext, after_id: str, limit: int, sort: KeySort | None) -> None:
+def list_keys(session: CommandSession, after_id: str, limit: int, sort: KeySort | None) -> None:
     sort = sort or "id_asc"
     with session.connect() as mq:
         page = mq.list_keys(after_id=after_id, limit=limit, sort=sort)
@@ -144,7 +148,7 @@ def _key_line(key: AccessKey) -> str:
 
 @session_command("key revoke", help="Revoke an access key permanently.")
 @option("--id", "id_", required=True, metavar="id", help="its public id")
-def revoke(session: CommandContext, id_: str) -> None:
+def revoke(session: CommandSession, id_: str) -> None:
     with session.connect() as mq:
         mq.revoke_key(id_)
     session.out.print_confirmation(action="key-revoke", id=id_)

@@ -36,14 +36,16 @@ class JsonFormatter(logging.Formatter):
             *(name for name in fields if name not in _STANDARD_ATTRIBUTES),
         ]
         extra = {
-            _json_safe(str(name)): _json_safe(fields[name]) for name in names if name in fields
+            _to_encodable(str(name)): _to_encodable(fields[name])
+            for name in names
+            if name in fields
         }
         return _json_line(
-            record.created, record.levelno, _json_safe(message), logger=record.name, **extra
+            record.created, record.levelno, _to_encodable(message), logger=record.name, **extra
         )
 
 
-def _json_safe(value: Any) -> Any:
+def _to_encodable(value: Any) -> Any:
     """Converts a value to one that JSON can encode, because the application can attach anything to
     a record."""
     if value is None or type(value) in (int, bool, float):
@@ -76,7 +78,7 @@ def _json_line(seconds: float, level: int, message: str, /, **extra_fields: Any)
 def configure_logging(
     *, stdout: bool = False, level: str = "info", log_format: str = "text"
 ) -> None:
-    """Set up logging for the process. `log_format` is text or json."""
+    """Sets up logging for the process. `log_format` is "text" or "json"."""
     stream = sys.stdout if stdout else sys.stderr
     handler = logging.StreamHandler(stream)
     handler.setFormatter(

@@ -5,32 +5,29 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 import msgspec
 
 import mqlite
 from mqlite.cli import streams
-from mqlite.cli.command import (
-    OneOf,
-    command,
-    flag,
-    has_location_option,
-    option,
-    positional,
-    session_command,
-    with_location_options,
-)
-from mqlite.cli.connect import CommandContext, database_from_env, embedded_handle, read_env_var
+from mqlite.cli.command import command, has_location_option, session_command, with_location_options
+from mqlite.cli.connect import CommandSession, embedded_handle
+from mqlite.cli.environment import database_from_env, read_env_var
 from mqlite.cli.output import OUTPUT_FORMATS, Output, ProgressLine, format_value
-from mqlite.cli.settings import CONFIG_OPTION, load_configuration
+from mqlite.cli.parsing.parameter_types import OneOf
+from mqlite.cli.parsing.parameters import flag, option, positional
+from mqlite.cli.settings import config_option, load_configuration
 from mqlite.cli.streams import CommandError
 from mqlite.stores.urls import is_server_url
 from mqlite.wire.responses import BrokerStatus
 
+if TYPE_CHECKING:
+    from mqlite.stores.copying import CopyResult
+
 _MIB: Final = 1024 * 1024
-_SYNCHRONOUS: Final[dict[str | int, str]] = {0: "OFF", 1: "NORMAL", 2: "FULL", 3: "EXTRA"}
+_SYNCHRONOUS_NAMES: Final[dict[str | int, str]] = {0: "OFF", 1: "NORMAL", 2: "FULL", 3: "EXTRA"}
 """The names of the values of SQLite's `PRAGMA synchronous`."""
 _DOCS_HINT: Final = "see 'The database fails' in docs/operations.md"
 _LOCAL_ONLY_ERROR: Final = (
@@ -39,14 +36,14 @@ _LOCAL_ONLY_ERROR: Final = (
 
 
 @session_command("status", help="Show the database's location, size and contents.")
-def status(session: CommandContext) -> None:
+def status(session: CommandSession) -> None:
     report = _read_status(session)
     if session.out.is_json:
         session.out.print_json(report)
     else:
-        for label, value in _status_fields(report, broker=bool(session.broker_address.endpoint)):
+        for label, value in _status_fields(report, from_broker=session.uses_broker):
             session.out.print_line(f"{label + ':':<15}{value}")
-    if not _responds(report):
+    if not _database_responds(report):
         raise CommandError(
             f"the database {report.location} does not respond to a read; {_DOCS_HINT}"
         )
@@ -57,19 +54,20 @@ def status(session: CommandContext) -> None:
     help="Reclaim free space in the database of MQLITE_DB.",
 )
 @flag("--full", help="rewrite the whole file, which locks it meanwhile")
-def vacuum(session: CommandContext, full: bool | None) -> None:
-    if session.broker_address.endpoint:
+def vacuum(session: CommandSession, full: bool | None) -> None:
+    if session.uses_broker:
         raise CommandError(_LOCAL_ONLY_ERROR.format("vacuum"))
     with embedded_handle() as mq, ProgressLine() as progress:
         store_status = mq.status()
-        progress.show(f"vacuuming {_mib(store_status.db_size_bytes)}")
+        progress.show(f"vacuuming {_format_mib(store_status.db_size_bytes)}")
         mq.vacuum(full=bool(full))
         after = mq.status().db_size_bytes
     if not store_status.remote:
         # Measure a local file again after closing, which merges the write-ahead log into it.
         after = _size_on_disk(store_status.location)
     before = store_status.db_size_bytes
-    freed, grew = max(before - after, 0), max(after - before, 0)
+    freed = max(before - after, 0)
+    grew = max(after - before, 0)
     if session.out.is_json:
         session.out.print_json(
             {
@@ -81,9 +79,9 @@ def vacuum(session: CommandContext, full: bool | None) -> None:
             }
         )
         return
-    change = f"grew by {_mib(grew)}" if grew else f"freed {_mib(freed)}"
+    change = f"grew by {_format_mib(grew)}" if grew else f"freed {_format_mib(freed)}"
     kind = "full" if full else "incremental"
-    session.out.print_ok(f"{kind} vacuum {_mib(before)} -> {_mib(after)} ({change})")
+    session.out.print_ok(f"{kind} vacuum {_format_mib(before)} -> {_format_mib(after)} ({change})")
 
 
 @session_command(
@@ -91,9 +89,9 @@ def vacuum(session: CommandContext, full: bool | None) -> None:
     help="Create or upgrade the schema in the database of MQLITE_DB. Opening a queue does the"
     " same.",
 )
-@CONFIG_OPTION
-def migrate(session: CommandContext, config: str | None) -> None:
-    if session.broker_address.endpoint:
+@config_option
+def migrate(session: CommandSession, config: str | None) -> None:
+    if session.uses_broker:
         raise CommandError(_LOCAL_ONLY_ERROR.format("migrate"))
     from mqlite.stores.factory import open_store
 
@@ -104,7 +102,8 @@ def migrate(session: CommandContext, config: str | None) -> None:
         load_configuration(config).applied_to_environment(),
         closing(open_store(database_from_env(), share=has_location_option())) as store,
     ):
-        location, applied = str(store.location), [each.label for each in store.applied_migrations]
+        location = str(store.location)
+        applied = [migration.label for migration in store.applied_migrations]
     if session.out.is_json:
         session.out.print_json({"action": "migrate", "database": location, "applied": applied})
     else:
@@ -121,8 +120,8 @@ def migrate(session: CommandContext, config: str | None) -> None:
 )
 @flag("--verify", help="check an existing snapshot's checksum and integrity")
 @positional("file", "<file>")
-def backup(session: CommandContext, file: str, verify: bool | None) -> None:
-    if session.broker_address.endpoint and not verify:
+def backup(session: CommandSession, file: str, verify: bool | None) -> None:
+    if session.uses_broker and not verify:
         raise CommandError(
             "backup reads the local database file, not through an endpoint; a broker may be"
             " serving it: give --endpoint= and MQLITE_DB"
@@ -166,43 +165,49 @@ def backup(session: CommandContext, file: str, verify: bool | None) -> None:
 @positional("target", "<to>", required=False)
 @option("--output", type=OneOf(*OUTPUT_FORMATS), default="text", help="text or json")
 def copy(source: str | None, target: str | None, output: str) -> None:
-    from mqlite.stores.factory import copy_database as copy_queue
+    from mqlite.stores.factory import copy_database
 
+    source, target = _resolve_copy_locations(source, target)
+    with ProgressLine() as progress:
+        result = copy_database(source, target, progress.show)
+    _print_copy_result(Output(output), result)
+
+
+def _resolve_copy_locations(first: str | None, second: str | None) -> tuple[str, str]:
+    """Returns the source and the target of `copy`, given its two optional arguments."""
     if has_location_option():
-        # `--app` or `--db` names the source. So the only argument, which click has put in `source`,
-        # is really the target.
-        if source is None or target is not None:
+        # `--app` or `--db` names the source, so the only argument is the target.
+        if first is None or second is not None:
             raise CommandError("with --app or --db, give only <to>")
         if read_env_var("MQLITE_ENDPOINT"):
             raise CommandError("the application of --app uses a broker; give its database as --db")
-        source, target = database_from_env(), source
-    if source is None or target is None:
-        count = "0 arguments" if source is None else "1 argument"
+        return database_from_env(), first
+    if first is None or second is None:
+        count = "0 arguments" if first is None else "1 argument"
         raise copy.usage_error(click.get_current_context(), f"got {count}")
-    with ProgressLine() as progress:
-        copy_result = copy_queue(source, target, progress.show)
-    rows = {name.removeprefix("mqlite_"): count for name, count in copy_result.rows.items()}
-    out = Output(output)
-    left_behind_tables = copy_result.left_behind
+    return first, second
+
+
+def _print_copy_result(out: Output, result: CopyResult) -> None:
+    row_counts = {table.removeprefix("mqlite_"): count for table, count in result.rows.items()}
+    uncopied_tables = result.left_behind  # Tables that do not belong to mqlite.
     if out.is_json:
-        copied = {
+        fields: dict[str, object] = {
             "action": "copy",
-            "from": copy_result.source,
-            "to": copy_result.target,
-            "rows": rows,
+            "from": result.source,
+            "to": result.target,
+            "rows": row_counts,
         }
-        out.print_json(copied | ({"left_behind": left_behind_tables} if left_behind_tables else {}))
+        if uncopied_tables:
+            fields["left_behind"] = uncopied_tables
+        out.print_json(fields)
         return
-    row_counts_text = ", ".join(f"{name} {count}" for name, count in rows.items() if count)
-    verdict = "every row of the queue is equal" if left_behind_tables else "every row is equal"
-    not_copied_text = (
-        f"; not copied: {', '.join(map(format_value, left_behind_tables))}"
-        if left_behind_tables
-        else ""
-    )
-    out.print_ok(
-        f"{copy_result.source} -> {copy_result.target}: {verdict} ({row_counts_text or 'there is none'}){not_copied_text}"
-    )
+    counts_text = ", ".join(f"{table} {count}" for table, count in row_counts.items() if count)
+    verdict = "every row of the queue is equal" if uncopied_tables else "every row is equal"
+    text = f"{result.source} -> {result.target}: {verdict} ({counts_text or 'there is none'})"
+    if uncopied_tables:
+        text += f"; not copied: {', '.join(map(format_value, uncopied_tables))}"
+    out.print_ok(text)
 
 
 @session_command(
@@ -211,36 +216,37 @@ def copy(source: str | None, target: str | None, output: str) -> None:
     " --repair it only reads, and is safe while a broker runs.",
 )
 @flag("--repair", help="fix what can be fixed without data loss; stop the broker first")
-def doctor(session: CommandContext, repair: bool | None) -> None:
-    if session.broker_address.endpoint:
+def doctor(session: CommandSession, repair: bool | None) -> None:
+    if session.uses_broker:
         raise CommandError(_LOCAL_ONLY_ERROR.format("doctor"))
     from mqlite.stores.factory import find_integrity_problems, open_store
 
-    mended: list[str] = []
+    repaired: list[str] = []
     with ProgressLine() as progress:
         progress.show("examining the database")
         problems = find_integrity_problems(database_from_env())
         if repair and problems:
-            # Open only the store, because opening a handle would start maintenance.
+            # Open only the store, because opening an `MQ` would start background maintenance.
             with closing(open_store(database_from_env())) as store:
                 store.repair()
-            before, problems = problems, find_integrity_problems(database_from_env())
-            mended = [problem for problem in before if problem not in problems]
+            problems_before = problems
+            problems = find_integrity_problems(database_from_env())
+            repaired = [problem for problem in problems_before if problem not in problems]
     if session.out.is_json:
-        session.out.print_json({"problems": problems} | ({"mended": mended} if repair else {}))
+        session.out.print_json({"problems": problems} | ({"mended": repaired} if repair else {}))
     else:
-        for problem in mended:
+        for problem in repaired:
             session.out.print_ok(f"mended: {problem}")
         if not problems:
-            session.out.print_ok("no problems found" if not mended else "no problems left")
+            session.out.print_ok("no problems found" if not repaired else "no problems left")
     if problems:
         advice = _DOCS_HINT if repair else "run 'mqlite doctor --repair' to fix what can be fixed"
         raise CommandError(f"{'; '.join(problems)}; {advice}")
 
 
-def _read_status(session: CommandContext) -> BrokerStatus:
+def _read_status(session: CommandSession) -> BrokerStatus:
     """Returns the broker's status, or the database's status converted to the same type."""
-    if session.broker_address.endpoint:
+    if session.uses_broker:
         with closing(session.open_client()) as client:
             report = client.status()
             assert isinstance(report, BrokerStatus)
@@ -253,12 +259,12 @@ def _read_status(session: CommandContext) -> BrokerStatus:
     return BrokerStatus(**fields, version=mqlite.__version__, uptime_ms=0, auth=False)
 
 
-def _responds(report: BrokerStatus) -> bool:
+def _database_responds(report: BrokerStatus) -> bool:
     """Whether the database responded to a read. If it did not, `ping_ms` is -1."""
     return report.ping_ms >= 0
 
 
-def _status_fields(report: BrokerStatus, *, broker: bool) -> Iterator[tuple[str, str]]:
+def _status_fields(report: BrokerStatus, *, from_broker: bool) -> Iterator[tuple[str, str]]:
     """Yields the labels and values of the status text. It omits values that an older broker does
     not report, and the counts if the database does not respond."""
     if report.version:
@@ -266,17 +272,18 @@ def _status_fields(report: BrokerStatus, *, broker: bool) -> Iterator[tuple[str,
     yield "backend", report.backend
     yield "location", report.location
     yield "schema", report.schema_version
-    yield "ping", f"{report.ping_ms}ms" if _responds(report) else "failed"
+    yield "ping", f"{report.ping_ms}ms" if _database_responds(report) else "failed"
     if not report.remote and report.db_size_bytes:
-        yield "size", _mib(report.db_size_bytes)
+        yield "size", _format_mib(report.db_size_bytes)
     if report.pragmas.get("journal_mode") == "wal":
-        yield "log", _mib(report.wal_size_bytes)
-    if (level := report.pragmas.get("synchronous")) is not None:
-        yield "synchronous", _SYNCHRONOUS.get(level, str(level))
-    if _responds(report):
+        yield "log", _format_mib(report.wal_size_bytes)
+    level = report.pragmas.get("synchronous")
+    if level is not None:
+        yield "synchronous", _SYNCHRONOUS_NAMES.get(level, str(level))
+    if _database_responds(report):
         yield "queues", str(report.queues)
         yield "subscriptions", str(report.subscriptions)
-    if broker:
+    if from_broker:
         yield "uptime", f"{report.uptime_ms // 1000}s"
         yield "auth", "on" if report.auth else "off"
     for warning in report.warnings:
@@ -288,5 +295,5 @@ def _size_on_disk(location: str) -> int:
     return sum(file.stat().st_size for file in files if file.exists())
 
 
-def _mib(size: int) -> str:
+def _format_mib(size: int) -> str:
     return f"{size / _MIB:.2f} MiB"

@@ -8,7 +8,8 @@ from contextlib import ExitStack
 
 from mqlite import cli
 from mqlite.cli.command import command, has_location_option, with_location_options
-from mqlite.cli.connect import open_existing_database, read_env_var, validate_optional_token
+from mqlite.cli.connect import open_existing_database, validate_optional_token
+from mqlite.cli.environment import read_env_var
 from mqlite.cli.streams import CommandError
 from mqlite.runtime.links import install_hint
 from mqlite.types.keys import generate_token
@@ -40,23 +41,25 @@ def mcp() -> None:
     with ExitStack() as stack:
         # `--app` or `--db` has selected a database, which no broker serves yet.
         if has_location_option() and not read_env_var("MQLITE_ENDPOINT"):
-            endpoint, token = _own_broker(stack)
+            endpoint, token = _start_local_broker(stack)
         else:
             endpoint = validate_endpoint_setting(read_env_var("MQLITE_ENDPOINT") or "")
             token = validate_optional_token(read_env_var("MQLITE_TOKEN") or "", "MQLITE_TOKEN")
-        broker = BrokerClient(ClientConfig(endpoint, token, {}))
+        broker = BrokerClient(ClientConfig(endpoint, token, options={}))
         # The thread that reads standard input cannot be interrupted, so let a signal end the
         # process.
-        for number in (signal.SIGINT, signal.SIGTERM):
-            signal.signal(number, signal.SIG_DFL)
+        for signal_number in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(signal_number, signal.SIG_DFL)
         serve(broker)
 
 
-def _own_broker(stack: ExitStack) -> tuple[str, str]:
+def _start_local_broker(stack: ExitStack) -> tuple[str, str]:
     """Starts a broker on the loopback interface, because the tools use HTTP. Returns its URL and
     token."""
-    mq, token = stack.enter_context(open_existing_database()), generate_token()
+    mq = stack.enter_context(open_existing_database())
+    token = generate_token()
     try:
-        return stack.enter_context(mq.serving(tokens=[token])), token
+        url = stack.enter_context(mq.serving(tokens=[token]))
     except ImportError as error:
         raise CommandError(str(error)) from None
+    return url, token

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from mqlite.cli.command import session_command
-from mqlite.cli.connect import CommandContext
+from mqlite.cli.connect import CommandSession
 from mqlite.cli.output import format_age, format_value
 from mqlite.durations import format_rfc3339
 from mqlite.observation.schema import Observation, QueueGauges, StorageOperation
@@ -20,11 +20,11 @@ _TOP_QUEUES: Final = 5
 
 @session_command(
     "observe",
-    help="Summarize queue contents and activity. Into a pipe or file, or with --output json, it prints"
-    " every measurement as JSON; there, queues is null if collection.state is unavailable.",
+    help="Summarize queue contents and activity. Into a pipe or file, or with --output json, it"
+    " prints every measurement as JSON; there, queues is null if collection.state is unavailable.",
     piped_format="json",
 )
-def observe(session: CommandContext) -> None:
+def observe(session: CommandSession) -> None:
     with session.connect() as mq:
         observation = mq.observe()
     if session.out.is_json:
@@ -36,8 +36,8 @@ def observe(session: CommandContext) -> None:
 
 def _summary(observation: Observation) -> Iterator[tuple[str, str]]:
     """Yields the label and the text of each line of the summary."""
-    since = format_age(observation.sampled_at_ms - observation.started_at_ms)
-    yield "observed", f"{format_rfc3339(observation.sampled_at_ms)}, {since} after the start"
+    uptime = format_age(observation.sampled_at_ms - observation.started_at_ms)
+    yield "observed", f"{format_rfc3339(observation.sampled_at_ms)}, {uptime} after the start"
     if observation.queues is None:
         yield "queues", f"unknown: they cannot be read ({observation.collection.error_code})"
     else:

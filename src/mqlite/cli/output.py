@@ -16,32 +16,32 @@ from mqlite.types.messages import Hold, MessageData, PeekedMessage
 T = TypeVar("T")
 
 OUTPUT_FORMATS: Final = ("text", "json")
+CLEAR_LINE: Final = "\r\x1b[K"
+"""Erases the terminal's current line."""
 
 _COMPARED_CHARS: Final = 1000
-"""`format_peeked_message` treats a message's dead-letter description and its last error as the same if this
-many leading characters match."""
+"""How many leading characters of two error texts must match for them to count as the same."""
 
-_PEEK_ONLY: Final = ("state", "visible_at_ms", "expires_at_ms")
+_PEEK_ONLY_FIELDS: Final = ("state", "visible_at_ms", "expires_at_ms")
 
 
 class Output:
     """Prints results in one of `OUTPUT_FORMATS`."""
 
-    def __init__(self, form: str) -> None:
-        self.is_json = form == "json"
+    def __init__(self, output_format: str) -> None:
+        self.is_json = output_format == "json"
 
-    def print_confirmation(self, **facts: str | int | list[int]) -> None:
+    def print_confirmation(self, **fields: str | int | list[int]) -> None:
         """Confirms a change, as `ok: key=value ...` or as a JSON object with the same keys."""
         if self.is_json:
-            self.print_json(facts)
+            self.print_json(fields)
         else:
-            pairs = " ".join(f"{key}={format_value(value)}" for key, value in facts.items())
+            pairs = " ".join(f"{key}={format_value(value)}" for key, value in fields.items())
             self.print_ok(pairs)
 
     def print_ok(self, text: str) -> None:
-        streams.write(
-            f"{streams.colored('ok:', streams.GREEN, sys.stdout)} {escape_to_one_line(text)}\n"
-        )
+        label = streams.colorize("ok:", streams.GREEN, sys.stdout)
+        streams.write(f"{label} {escape_to_one_line(text)}\n")
 
     def print_line(self, text: str) -> None:
         """Prints the text as one line, with control characters escaped."""
@@ -53,19 +53,21 @@ class Output:
             self.print_line(f"    {line}")
 
     def print_json(self, value: Any) -> None:
-        streams.write(_pretty(value) + "\n")
+        streams.write(_pretty_json(value) + "\n")
 
-    def print_rows(self, values: Iterable[T], line: Callable[[T], str], empty_text: str) -> None:
+    def print_rows(
+        self, values: Iterable[T], format_row: Callable[[T], str], empty_text: str
+    ) -> None:
         """Prints the values as they arrive, as a JSON array or with one line each. In text form,
         `empty_text` is printed if there are no values."""
         separator = "[\n  "
         empty = True
         for value in values:
             if self.is_json:
-                streams.write(separator + _pretty(value).replace("\n", "\n  "))
+                streams.write(separator + _pretty_json(value).replace("\n", "\n  "))
                 separator = ",\n  "
             else:
-                self.print_line(line(value))
+                self.print_line(format_row(value))
             empty = False
         if self.is_json:
             streams.write("[]\n" if empty else "\n]\n")
@@ -88,13 +90,13 @@ class ProgressLine:
 
     def show(self, text: str) -> None:
         if self._enabled:
-            print(f"\r\x1b[K{escape_to_one_line(text)}", end="", file=sys.stderr, flush=True)
+            print(CLEAR_LINE + escape_to_one_line(text), end="", file=sys.stderr, flush=True)
 
 
 def without_peek_fields(message: MessageData, *, include_lock_token: bool) -> MessageData:
     """Returns a copy of a received message without the fields that only `peek` shows. The copy
     includes the lock token only if `include_lock_token` is true."""
-    hidden = _PEEK_ONLY if include_lock_token else (*_PEEK_ONLY, "lock_token")
+    hidden = _PEEK_ONLY_FIELDS if include_lock_token else (*_PEEK_ONLY_FIELDS, "lock_token")
     fields = (name for name in MessageData.__struct_fields__ if name not in hidden)
     return MessageData(**{name: getattr(message, name) for name in fields})
 
@@ -120,17 +122,18 @@ def format_peeked_message(message: PeekedMessage) -> str:
         "reason": message.dead_letter_reason,
         "detail": message.dead_letter_description,
     }
-    # Show the last error only if it differs from the dead letter's description.
+    # Show the last error only if it starts differently from the dead letter's description.
     if message.last_error[:_COMPARED_CHARS] != message.dead_letter_description[:_COMPARED_CHARS]:
         failure_fields["error"] = message.last_error
+    hold = _format_hold(message.hold, message.state)
     return (
-        f"seq={message.seq_number} state={message.state}{_hold_text(message.hold, message.state)}"
+        f"seq={message.seq_number} state={message.state}{hold}"
         f" deliveries={message.delivery_count}{format_fields({'job': message.job_id})}"
         f" body={quote_bytes(message.body)}{format_fields(failure_fields)}"
     )
 
 
-def _hold_text(hold: Hold | None, state: str) -> str:
+def _format_hold(hold: Hold | None, state: str) -> str:
     """Describes what keeps a message from being delivered, unless its state already explains
     that."""
     if hold is None or hold.reason == "ready":
@@ -167,7 +170,11 @@ def format_measured_duration(ms: int | None) -> str:
     """Formats a measured duration, or returns an empty string for None."""
     if ms is None:
         return ""
-    return f"{ms}ms" if ms < 1000 else f"{ms / 1000:.1f}s" if ms < 120_000 else format_age(ms)
+    if ms < 1000:
+        return f"{ms}ms"
+    if ms < 120_000:
+        return f"{ms / 1000:.1f}s"
+    return format_age(ms)
 
 
 def quote_bytes(body: bytes) -> str:
@@ -176,5 +183,5 @@ def quote_bytes(body: bytes) -> str:
     return quote(body.decode(errors="surrogateescape"))
 
 
-def _pretty(value: Any) -> str:
+def _pretty_json(value: Any) -> str:
     return safe_json(msgspec.json.format(msgspec.json.encode(value), indent=2))

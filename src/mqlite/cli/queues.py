@@ -6,89 +6,42 @@ import sys
 import time
 from typing import Any, Final, get_args
 
-import click
-from msgspec.structs import asdict, fields
+from msgspec.structs import asdict
 
 from mqlite.cli import streams
-from mqlite.cli.command import (
-    DURATION,
-    ClampedInteger,
-    CommandFunction,
-    DurationText,
-    OneOf,
-    command_from_method,
-    flag,
-    option,
-    positional,
-    session_command,
+from mqlite.cli.command import command_from_method, session_command
+from mqlite.cli.connect import CommandSession
+from mqlite.cli.output import Output, format_age, format_value, quote_bytes
+from mqlite.cli.parsing.message_options import (
+    file_and_metadata_options,
+    message_fields_from_options,
+    read_body,
 )
-from mqlite.cli.connect import CommandContext
-from mqlite.cli.messages import file_and_metadata_options, read_body, read_fields
-from mqlite.cli.output import format_age, format_value, quote_bytes
+from mqlite.cli.parsing.parameter_types import DURATION, OneOf
+from mqlite.cli.parsing.parameters import flag, option, positional
+from mqlite.cli.queue_settings import (
+    names_to_reset,
+    settings_from_config,
+    settings_from_options,
+    with_setting_options,
+)
 from mqlite.cli.streams import command_error_from_refusal
-from mqlite.durations import parse_duration
 from mqlite.errors import PermissionDenied
 from mqlite.queue import MQ
 from mqlite.types.messages import OutMessage
 from mqlite.types.queues import (
-    PYTHON_ONLY_SETTINGS,
     FilterTest,
-    QueueConfig,
     QueueKind,
     QueueOverview,
     SubscriptionInfo,
 )
 from mqlite.wire.responses import flatten_queue_info
 
-_UNBOUNDED = "-1"
-_ZERO_MEANS_DEFAULT: Final = ("lock_duration", "max_delivery_count")
-"""The settings for which 0 selects the default."""
-_QUEUE: Final = positional("queue", "<queue>")
+_queue_argument: Final = positional("queue", "<queue>")
+_discard_messages_flag: Final = flag("--discard-messages", help="delete its messages too")
 _COUNT_COLUMNS: Final = ("active", "locked", "scheduled", "deferred", "dead_lettered", "retrying")
 _CLEAR_SCREEN: Final = "\x1b[H\x1b[J"
 _REFRESH_S: Final = 2
-
-
-class _DeadLetterAge(DurationText):
-    """A duration, or -1 for no limit."""
-
-    def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        return value if value == _UNBOUNDED else super().convert(value, param, ctx)
-
-
-_FLAG_NAMES: Final = {
-    "lock_duration": "--lock",
-    "max_delivery_count": "--max-delivery",
-    "default_ttl": "--ttl",
-    "dedup_window": "--dedup",
-    "ordering_mode": "--ordering",
-}
-"""The settings whose flag is not derived from their name."""
-
-
-def _setting_options(body: CommandFunction) -> CommandFunction:
-    """Declares an option for each setting of `QueueConfig`."""
-    for field in reversed(fields(QueueConfig)):  # Decorators apply from last to first.
-        # Each field is annotated with its type and its help text.
-        value_type, help = get_args(field.type)
-        setting = field.name.removesuffix("_ms")
-        name = _FLAG_NAMES.get(setting, "--" + setting.replace("_", "-"))
-        if value_type is bool:
-            flag(name, help=help)(body)
-        else:
-            option(name, setting, type=_option_type(field.name, value_type), help=help)(body)
-    return body
-
-
-def _option_type(name: str, kind: Any) -> Any:
-    """Returns the click type for the field `name` of `QueueConfig`, whose Python type is `kind`.
-    The dead-letter limits (`dlq_*`) also accept -1, which means no limit."""
-    is_dlq_limit = name.startswith("dlq_")
-    if name.endswith("_ms"):
-        return _DeadLetterAge() if is_dlq_limit else DURATION
-    if kind is int:
-        return ClampedInteger(-1 if is_dlq_limit else 0)
-    return kind if kind is float else OneOf(*get_args(kind))
 
 
 @session_command(
@@ -97,58 +50,30 @@ def _option_type(name: str, kind: Any) -> Any:
 )
 @positional("name", "<name>")
 @option("--kind", type=OneOf(*get_args(QueueKind)), help="queue or subscription")
-@_setting_options
-def create_queue(session: CommandContext, name: str, kind: QueueKind | None, **flags: Any) -> None:
-    settings = {setting: value for setting, value in flags.items() if value is not None}
-    # A negative limit means no limit, which `create_queue` takes as None.
-    for setting in ("dlq_max_age", "dlq_max_count", "dlq_max_bytes"):
-        if str(settings.get(setting)).startswith("-"):
-            settings[setting] = None
-    for setting in ("lock_duration", "default_ttl", "dedup_window"):
-        # Treat a negative duration as 0, as the Go version of mqlite does.
-        if settings.get(setting, "").startswith("-"):
-            settings[setting] = "0s"
-    reset_settings = [each for each in _ZERO_MEANS_DEFAULT if _is_zero(settings.get(each))]
+@with_setting_options
+def create_queue(
+    session: CommandSession, name: str, kind: QueueKind | None, **option_values: Any
+) -> None:
+    settings = settings_from_options(option_values)
+    reset_names = names_to_reset(settings)
     with session.connect() as mq:
+        # `mq.create_queue` resets omitted settings to their defaults. So pass the current values
+        # of an existing queue too, and omit only the settings that the user wants to reset.
         existing = next((queue for queue in mq.list_queues() if queue.name == name), None)
         if existing is not None:
-            settings = _current_settings(existing.config) | settings
-        # `mq.create_queue` resets an omitted setting to its default, so omit those given as 0.
-        for setting in reset_settings:
+            settings = settings_from_config(existing.config) | settings
+        for setting in reset_names:
             del settings[setting]
         mq.create_queue(name, kind=kind or "queue", **settings)
     session.out.print_confirmation(action="create-queue", queue=name)
 
 
-_DISCARD: Final = flag("--discard-messages", help="delete its messages too")
-
-
-def _is_zero(value: str | int | None) -> bool:
-    return parse_duration(value) == 0 if isinstance(value, str) else value == 0
-
-
-def _current_settings(config: QueueConfig) -> dict[str, Any]:
-    """Converts a queue's current settings to arguments of `mq.create_queue`, which resets omitted
-    settings to their defaults. That method keeps the values of omitted `PYTHON_ONLY_SETTINGS`, so
-    those are left out here."""
-    settings: dict[str, Any] = {}
-    for name, value in asdict(config).items():
-        if name in PYTHON_ONLY_SETTINGS:
-            continue
-        setting = name.removesuffix("_ms")
-        if name.startswith("dlq_") and value == -1:  # No limit.
-            settings[setting] = None
-        else:
-            settings[setting] = f"{value}ms" if name.endswith("_ms") else value
-    return settings
-
-
 @session_command("delete-queue", help="Delete a queue that holds no messages in any state.")
 @positional("name", "<name>")
 @option("--generation", help="only this generation (see 'list --output json')")
-@_DISCARD
+@_discard_messages_flag
 def delete_queue(
-    session: CommandContext, name: str, generation: str | None, discard_messages: bool | None
+    session: CommandSession, name: str, generation: str | None, discard_messages: bool | None
 ) -> None:
     with session.connect() as mq:
         mq.delete_queue(name, generation=generation, discard_messages=bool(discard_messages))
@@ -156,10 +81,13 @@ def delete_queue(
 
 
 pause = command_from_method(
-    "pause", MQ.pause_queue, _QUEUE, "Stop deliveries from a queue; it still accepts messages."
+    "pause",
+    MQ.pause_queue,
+    _queue_argument,
+    "Stop deliveries from a queue; it still accepts messages.",
 )
 resume = command_from_method(
-    "resume", MQ.resume_queue, _QUEUE, "Resume deliveries from a paused queue."
+    "resume", MQ.resume_queue, _queue_argument, "Resume deliveries from a paused queue."
 )
 
 
@@ -169,44 +97,54 @@ resume = command_from_method(
     " active or locked message.",
 )
 @flag("--watch", help="refresh the table every two seconds until Ctrl-C")
-def list_queues(session: CommandContext, watch: bool | None) -> None:
+def list_queues(session: CommandSession, watch: bool | None) -> None:
     with session.connect() as mq:
         if session.out.is_json:
             if watch:
                 streams.print_note("--watch has no effect with --output json")
-            counts = {each.queue: asdict(each) for each in mq.list_stats()}
-            try:
-                rows = [
-                    flatten_queue_info(queue) | counts.get(queue.name, {})
-                    for queue in mq.list_queues()
-                ]
-            except PermissionDenied:  # A monitor token may read counts, but not settings.
-                rows = [{"name": name} | each for name, each in counts.items()]
-                streams.print_note("settings are shown only with the permission manage")
-            # The counts repeat the queue's name as "queue", but each row already has it as "name".
-            for each in rows:
-                each.pop("queue", None)
-            session.out.print_rows(rows, str, empty_text="")
+            session.out.print_rows(_read_json_rows(mq), str, empty_text="")
+        else:
+            _print_table(mq, session.out, watch=bool(watch))
+
+
+def _read_json_rows(mq: MQ) -> list[dict[str, Any]]:
+    """Returns each queue's settings and message counts, merged into one object."""
+    counts_by_queue = {stats.queue: asdict(stats) for stats in mq.list_stats()}
+    try:
+        rows = [
+            flatten_queue_info(queue) | counts_by_queue.get(queue.name, {})
+            for queue in mq.list_queues()
+        ]
+    except PermissionDenied:  # A monitor token may read counts, but not settings.
+        rows = [{"name": name} | counts for name, counts in counts_by_queue.items()]
+        streams.print_note("settings are shown only with the permission manage")
+    # The counts repeat the queue's name as "queue", but each row already has it as "name".
+    for row in rows:
+        row.pop("queue", None)
+    return rows
+
+
+def _print_table(mq: MQ, out: Output, *, watch: bool) -> None:
+    """Prints the table of queues. With `watch`, refreshes it until the user interrupts."""
+    while True:
+        lines = _format_table(mq.list_stats())
+        if watch and sys.stdout.isatty():
+            streams.write(_CLEAR_SCREEN)
+        out.print_rows(lines, str, empty_text="(no queues)")
+        if not watch:
             return
-        while True:
-            table = _table(mq.list_stats())
-            if watch and sys.stdout.isatty():
-                streams.write(_CLEAR_SCREEN)
-            session.out.print_rows(table, str, empty_text="(no queues)")
-            if not watch:
-                return
-            streams.flush()
-            time.sleep(_REFRESH_S)
+        streams.flush()
+        time.sleep(_REFRESH_S)
 
 
-def _table(queues: list[QueueOverview]) -> list[str]:
+def _format_table(queues: list[QueueOverview]) -> list[str]:
     """Returns a header line and one line for each queue, or no lines if there are no queues."""
     rows = [
         (
             format_value(queue.queue),
             *(f"{getattr(queue, column):,}" for column in _COUNT_COLUMNS),
             format_age(queue.oldest_message_age_ms) if queue.active or queue.locked else "-",
-            _remarks(queue),
+            _format_remarks(queue),
         )
         for queue in queues
     ]
@@ -216,27 +154,34 @@ def _table(queues: list[QueueOverview]) -> list[str]:
         "queue",
         *(column.replace("_lettered", "") for column in _COUNT_COLUMNS),
         "oldest",
-        "",
+        "",  # The remarks have no title.
     )
     widths = [max(map(len, column)) for column in zip(titles, *rows, strict=True)]
-    return [_row(row, widths) for row in (titles, *rows)]
+    return [_format_row(row, widths) for row in (titles, *rows)]
 
 
-def _row(row: tuple[str, ...], widths: list[int]) -> str:
+def _format_row(row: tuple[str, ...], widths: list[int]) -> str:
+    """Aligns the queue's name to the left, and the numbers to the right."""
     name, *numbers, remarks = row
-    cells = (f"{cell:>{width}}" for cell, width in zip(numbers, widths[1:], strict=False))
-    return "  ".join([f"{name:<{widths[0]}}", *cells, remarks]).rstrip()
+    name_width, *number_widths, _ = widths
+    cells = (cell.rjust(width) for cell, width in zip(numbers, number_widths, strict=True))
+    return "  ".join([name.ljust(name_width), *cells, remarks]).rstrip()
 
 
-def _remarks(queue: QueueOverview) -> str:
-    paused = "paused" if queue.paused else "topic paused" if queue.topic_paused else ""
-    topic_text = f"of {format_value(queue.topic)}" if queue.topic else ""
-    return ", ".join(filter(None, (paused, topic_text)))
+def _format_remarks(queue: QueueOverview) -> str:
+    remarks = []
+    if queue.paused:
+        remarks.append("paused")
+    elif queue.topic_paused:
+        remarks.append("topic paused")
+    if queue.topic:  # The queue belongs to a subscription.
+        remarks.append(f"of {format_value(queue.topic)}")
+    return ", ".join(remarks)
 
 
 @session_command("metrics", help="Count the messages of a queue by state.")
-@_QUEUE
-def metrics(session: CommandContext, queue: str) -> None:
+@_queue_argument
+def metrics(session: CommandSession, queue: str) -> None:
     with session.connect() as mq:
         stats = mq.stats(queue)
     if session.out.is_json:
@@ -259,7 +204,7 @@ def metrics(session: CommandContext, queue: str) -> None:
 @positional("topic", "<topic>")
 @positional("name", "<name>")
 @option("--expr", default="", help="filter expression; empty matches every message")
-def subscribe(session: CommandContext, topic: str, name: str, expr: str) -> None:
+def subscribe(session: CommandSession, topic: str, name: str, expr: str) -> None:
     with session.connect() as mq:
         mq.subscribe(topic, name, expr=expr if expr.strip() else "")
     session.out.print_confirmation(action="subscribe", subscription=name, topic=topic)
@@ -268,9 +213,9 @@ def subscribe(session: CommandContext, topic: str, name: str, expr: str) -> None
 @session_command("unsubscribe", help="Delete a subscription and its queue, which must be empty.")
 @positional("topic", "<topic>")
 @positional("name", "<name>")
-@_DISCARD
+@_discard_messages_flag
 def unsubscribe(
-    session: CommandContext, topic: str, name: str, discard_messages: bool | None
+    session: CommandSession, topic: str, name: str, discard_messages: bool | None
 ) -> None:
     with session.connect() as mq:
         mq.unsubscribe(topic, name, discard_messages=bool(discard_messages))
@@ -278,16 +223,16 @@ def unsubscribe(
 
 
 @session_command("list-subscriptions", help="List subscriptions with topic and filter.")
-def list_subscriptions(session: CommandContext) -> None:
+def list_subscriptions(session: CommandSession) -> None:
     with session.connect() as mq:
         subscriptions = mq.list_subscriptions()
     session.out.print_rows(subscriptions, _subscription_line, empty_text="(no subscriptions)")
 
 
 def _subscription_line(info: SubscriptionInfo) -> str:
-    expr = (
-        info.expr if info.expr.isprintable() else quote_bytes(info.expr.encode())
-    ) or "(match all)"
+    expr = info.expr or "(match all)"
+    if not expr.isprintable():
+        expr = quote_bytes(expr.encode())
     return f"{format_value(info.name):<20} topic={format_value(info.topic):<20} filter={expr}"
 
 
@@ -301,30 +246,30 @@ def _subscription_line(info: SubscriptionInfo) -> str:
 @file_and_metadata_options
 @option("--message-id", help="message id")
 @option("--delay", type=DURATION, help="the message is scheduled this far ahead")
-def test_filter(session: CommandContext, expr: str, **flags: Any) -> None:
-    sample = _sample_message(flags)
+def test_filter(session: CommandSession, expr: str, **option_values: Any) -> None:
+    sample = _sample_message(option_values)
     with session.connect_stateless() as mq:
-        result = mq.test_filter(expr, sample, visible_at=flags["delay"])
+        result = mq.test_filter(expr, sample, visible_at=option_values["delay"])
     if session.out.is_json:
         session.out.print_json(result)
     if result.error:
         raise command_error_from_refusal(result.error)
     if not session.out.is_json:
-        session.out.print_ok(_verdict(result))
+        session.out.print_ok(_format_filter_result(result))
 
 
-def _sample_message(flags: dict[str, Any]) -> OutMessage | None:
+def _sample_message(option_values: dict[str, Any]) -> OutMessage | None:
     """Returns the sample message that the command line describes, or None if it has no body and no
-    message flags."""
-    if all(value in (None, ()) for value in flags.values()):
+    message option_values."""
+    if all(value in (None, ()) for value in option_values.values()):
         return None
-    words = () if flags["body"] is None else (flags["body"],)
-    has_body = bool(words) or flags["file"] is not None
-    body = read_body(words, flags) if has_body else b""
-    return OutMessage(body=body, **read_fields(flags))
+    body_words = () if option_values["body"] is None else (option_values["body"],)
+    has_body = bool(body_words) or option_values["file"] is not None
+    body = read_body(body_words, option_values) if has_body else b""
+    return OutMessage(body=body, **message_fields_from_options(option_values))
 
 
-def _verdict(result: FilterTest) -> str:
+def _format_filter_result(result: FilterTest) -> str:
     if not result.ran:
         return "valid, no sample"
     return "valid, matched" if result.matched else "valid, not matched"

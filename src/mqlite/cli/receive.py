@@ -1,28 +1,26 @@
-"""Commands that receive messages, and that settle (complete, abandon and so on) or renew a message
-received earlier. A lease outlives the command that took it, so a later command can settle the
-message."""
+"""Commands that receive messages, and that settle them afterwards (complete, abandon and so on).
+
+Receiving a message locks it for a limited time, called its lease. The lease outlives the command,
+so a later command can settle the message or renew the lease by giving its lock token.
+"""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from typing import Final
 
 from mqlite.api.messages import Message
 from mqlite.cli import streams
-from mqlite.cli.command import (
+from mqlite.cli.command import command_from_method, session_command
+from mqlite.cli.connect import CommandSession
+from mqlite.cli.output import Output, format_received_message, without_peek_fields
+from mqlite.cli.parsing.parameter_types import (
     DURATION,
     POSITIVE_INTEGER,
     ClampedInteger,
-    combine_parameters,
-    command_from_method,
-    flag,
-    option,
-    positional,
-    session_command,
+    parse_seq_numbers,
 )
-from mqlite.cli.connect import CommandContext
-from mqlite.cli.output import Output, format_received_message, without_peek_fields
+from mqlite.cli.parsing.parameters import combine_parameters, flag, option, positional
 from mqlite.cli.streams import CommandError
 from mqlite.durations import parse_duration
 from mqlite.errors import Unsupported
@@ -49,7 +47,7 @@ from mqlite.types.limits import MAX_RECEIVE_BATCH, MAX_WAIT_MS
 @flag("--delete", help="receive and delete: at most once, no lock")
 @option("--attempt-id", default="", help="a retry under the same id gets the same batch")
 def receive(
-    session: CommandContext,
+    session: CommandSession,
     queue: str,
     limit: int,
     wait: str,
@@ -78,7 +76,7 @@ def receive(
         if complete_after_printing and messages:
             _print_and_complete(mq, queue, messages, session.out)
         else:
-            _print(messages, session.out, lock_token=bool(no_ack))
+            _print_messages(messages, session.out, show_lock_token=bool(no_ack))
 
 
 @session_command(
@@ -86,28 +84,17 @@ def receive(
     help="Lock deferred messages by sequence number and print the tokens to settle them with.",
 )
 @positional("queue", "<queue>")
-@option("--seq", "numbers", required=True, metavar="n,n", help="sequence numbers")
-def receive_deferred(session: CommandContext, queue: str, numbers: str) -> None:
-    seqs = parse_seq_numbers(numbers)
+@option("--seq", "seq_text", required=True, metavar="n,n", help="sequence numbers")
+def receive_deferred(session: CommandSession, queue: str, seq_text: str) -> None:
+    seqs = parse_seq_numbers(seq_text)
     with session.connect() as mq:
-        _print(mq.receive_deferred(queue, seqs), session.out, lock_token=True)
-
-
-def parse_seq_numbers(text: str) -> list[int]:
-    """Parses comma-separated positive integers, skipping empty items."""
-    pieces = [piece.strip() for piece in text.split(",") if piece.strip()]
-    for piece in pieces:
-        if not re.fullmatch("[0-9]{1,19}", piece) or int(piece) == 0:
-            raise CommandError(f"--seq takes positive sequence numbers, got {piece!r}")
-    if not pieces:
-        raise CommandError("--seq needs sequence numbers, such as 42,57")
-    return [int(piece) for piece in pieces]
+        _print_messages(mq.receive_deferred(queue, seqs), session.out, show_lock_token=True)
 
 
 def _print_and_complete(mq: MQ, queue: str, messages: list[Message], out: Output) -> None:
     # `keeping` renews the leases, in case printing blocks for a long time.
     with mq.keeping(messages, on_error=_warn_renewal_failed):
-        _print(messages, out, lock_token=False)
+        _print_messages(messages, out, show_lock_token=False)
         results = mq.complete_batch(queue, messages)
     lost = [str(result.seq_number) for result in results if not result.ok]
     if lost:
@@ -123,26 +110,27 @@ def _warn_renewal_failed(error: BaseException, _: object) -> None:
         streams.warn(f"leases could not be renewed, retrying: {error}")
 
 
-def _print(messages: Sequence[Message], out: Output, *, lock_token: bool) -> None:
+def _print_messages(messages: Sequence[Message], out: Output, *, show_lock_token: bool) -> None:
     """Prints the messages and flushes the output, so that a write error is noticed before they are
     completed."""
-    views = (without_peek_fields(message, include_lock_token=lock_token) for message in messages)
+    views = (
+        without_peek_fields(message, include_lock_token=show_lock_token) for message in messages
+    )
     out.print_rows(views, format_received_message, empty_text="(no messages)")
     streams.flush()
 
 
-_LEASE_ARGUMENTS: Final = combine_parameters(
+_locked_message_arguments: Final = combine_parameters(
     positional("queue", "<queue>"),
     positional("seq", "<seq>", type=POSITIVE_INTEGER),
     positional("lock_token", "<lock-token>"),
 )
-"""The positional arguments that identify a locked message."""
 
 
 @session_command("complete", help="Complete a locked message, which removes it.")
-@_LEASE_ARGUMENTS
+@_locked_message_arguments
 @option("--result", default="null", metavar="json", help="the result of its job, if it is one")
-def complete(session: CommandContext, queue: str, seq: int, lock_token: str, result: str) -> None:
+def complete(session: CommandSession, queue: str, seq: int, lock_token: str, result: str) -> None:
     value = parse_json(result, "--result")
     with session.connect() as mq:
         mq.complete(queue, seq, lock_token, result=value)
@@ -152,19 +140,19 @@ def complete(session: CommandContext, queue: str, seq: int, lock_token: str, res
 release = command_from_method(
     "release",
     MQ.release,
-    _LEASE_ARGUMENTS,
+    _locked_message_arguments,
     "Unlock a message immediately, without counting the delivery.",
 )
 defer = command_from_method(
     "defer",
     MQ.defer,
-    _LEASE_ARGUMENTS,
+    _locked_message_arguments,
     "Set a locked message aside; receive-deferred gets it back.",
 )
 renew = command_from_method(
     "renew",
     MQ.renew,
-    _LEASE_ARGUMENTS,
+    _locked_message_arguments,
     "Extend the lease of a locked message by the lock duration.",
 )
 
@@ -176,12 +164,12 @@ renew = command_from_method(
         "decides when."
     ),
 )
-@_LEASE_ARGUMENTS
+@_locked_message_arguments
 @option("--delay", type=DURATION, default="0", help="redeliver after this long")
 @flag("--snooze", help="count no failure")
 @option("--error", default="", help="error text, shown by 'mqlite failures'")
 def abandon(
-    session: CommandContext,
+    session: CommandSession,
     queue: str,
     seq: int,
     lock_token: str,
@@ -190,21 +178,28 @@ def abandon(
     error: str,
 ) -> None:
     with session.connect() as mq:
-        mq.abandon(queue, seq, lock_token, delay=_delay(delay), snooze=bool(snooze), error=error)
+        mq.abandon(
+            queue,
+            seq,
+            lock_token,
+            delay=_non_negative_delay(delay),
+            snooze=bool(snooze),
+            error=error,
+        )
     session.out.print_confirmation(action="abandon", queue=queue, seq=seq)
 
 
-def _delay(delay: str) -> str:
+def _non_negative_delay(delay: str) -> str:
     """Treats a negative delay as zero, as existing scripts expect."""
     return "0" if parse_duration(delay) < 0 else delay
 
 
 @session_command("reject", help="Dead-letter a locked message.")
-@_LEASE_ARGUMENTS
+@_locked_message_arguments
 @option("--reason", default="", help="short reason (default AppRequested)")
 @option("--detail", default="", help="longer description")
 def reject(
-    session: CommandContext, queue: str, seq: int, lock_token: str, reason: str, detail: str
+    session: CommandSession, queue: str, seq: int, lock_token: str, reason: str, detail: str
 ) -> None:
     with session.connect() as mq:
         mq.reject(queue, seq, lock_token, reason=reason, description=detail)

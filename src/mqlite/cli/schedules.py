@@ -7,19 +7,16 @@ from datetime import datetime
 from typing import Any, Final, get_args
 
 from mqlite.cli import streams
-from mqlite.cli.command import (
-    DURATION,
-    Integer,
-    OneOf,
-    combine_parameters,
-    flag,
-    option,
-    positional,
-    session_command,
-)
-from mqlite.cli.connect import CommandContext
-from mqlite.cli.messages import content_options, read_body, read_fields
+from mqlite.cli.command import session_command
+from mqlite.cli.connect import CommandSession
 from mqlite.cli.output import format_fields, format_value
+from mqlite.cli.parsing.message_options import (
+    message_fields_from_options,
+    message_options,
+    read_body,
+)
+from mqlite.cli.parsing.parameter_types import DURATION, Integer, OneOf
+from mqlite.cli.parsing.parameters import combine_parameters, flag, option, positional
 from mqlite.cli.times import format_time
 from mqlite.errors import MqliteError
 from mqlite.queue import MQ
@@ -36,17 +33,17 @@ from mqlite.types.schedules import (
     ScheduleSettings,
 )
 
-_NAME: Final = positional("name", "<name>")
-_QUEUE: Final = option(
+_name_argument: Final = positional("name", "<name>")
+_queue_option: Final = option(
     "--queue", default="", help="its queue or topic, if several have a schedule of that name"
 )
-_TIMEZONE: Final = option(
+_timezone_option: Final = option(
     "--timezone", default="UTC", metavar="zone", help="such as Europe/Berlin (default: UTC)"
 )
-_BODY: Final = positional("words", "[body]...", nargs=-1, required=False)
-_SETTING_OPTIONS: Final = combine_parameters(
+_body_argument: Final = positional("body_words", "[body]...", nargs=-1, required=False)
+_setting_options: Final = combine_parameters(
     option("--cron", required=True, help="minute, hour, day of month, month, day of week"),
-    _TIMEZONE,
+    _timezone_option,
     option(
         "--misfire",
         type=OneOf(*get_args(MisfirePolicy)),
@@ -58,19 +55,22 @@ _SETTING_OPTIONS: Final = combine_parameters(
         type=OneOf(*get_args(OverlapPolicy)),
         help="overlapping runs: skip (default), allow or queue",
     ),
-    content_options,
+    message_options,
 )
 
 
-def _read_settings(words: tuple[str, ...], flags: dict[str, Any]) -> ScheduleSettings:
-    body = read_body(words, flags) if words or flags["file"] is not None else b""
+def _settings_from_options(
+    body_words: tuple[str, ...], option_values: dict[str, Any]
+) -> ScheduleSettings:
+    has_body = bool(body_words) or option_values["file"] is not None
+    body = read_body(body_words, option_values) if has_body else b""
     return {
-        "timezone": flags["timezone"],
+        "timezone": option_values["timezone"],
         "body": body,
-        "misfire_policy": flags["misfire"] or "fire_once",
-        "misfire_grace": flags["misfire_grace"] or 0,
-        "overlap_policy": flags["overlap"] or "skip",
-        **read_fields(flags),  # type: ignore[typeddict-item]
+        "misfire_policy": option_values["misfire"] or "fire_once",
+        "misfire_grace": option_values["misfire_grace"] or 0,
+        "overlap_policy": option_values["overlap"] or "skip",
+        **message_fields_from_options(option_values),  # type: ignore[typeddict-item]
     }
 
 
@@ -79,14 +79,19 @@ def _read_settings(words: tuple[str, ...], flags: dict[str, Any]) -> ScheduleSet
     help="Send a message to a queue or topic at the times of a cron expression, such as"
     " '0 3 * * *'. Without a body the message is empty.",
 )
-@_NAME
-@_BODY
+@_name_argument
+@_body_argument
 @option("--queue", required=True, help="the queue or topic")
-@_SETTING_OPTIONS
+@_setting_options
 def create(
-    session: CommandContext, name: str, words: tuple[str, ...], queue: str, cron: str, **flags: Any
+    session: CommandSession,
+    name: str,
+    body_words: tuple[str, ...],
+    queue: str,
+    cron: str,
+    **option_values: Any,
 ) -> None:
-    settings = _read_settings(words, flags)
+    settings = _settings_from_options(body_words, option_values)
     with session.connect() as mq:
         schedule = mq.create_schedule(name, queue=queue, cron=cron, **settings)
     session.out.print_confirmation(
@@ -101,21 +106,21 @@ def create(
     "schedules update",
     help="Replace a schedule's settings; omitted ones return to their defaults.",
 )
-@_NAME
-@_BODY
-@_QUEUE
+@_name_argument
+@_body_argument
+@_queue_option
 @option("--version", type=Integer(1), help="only if this is still its version")
-@_SETTING_OPTIONS
+@_setting_options
 def update(
-    session: CommandContext,
+    session: CommandSession,
     name: str,
-    words: tuple[str, ...],
+    body_words: tuple[str, ...],
     queue: str,
     version: int | None,
     cron: str,
-    **flags: Any,
+    **option_values: Any,
 ) -> None:
-    settings = _read_settings(words, flags)
+    settings = _settings_from_options(body_words, option_values)
     with session.connect() as mq:
         schedule = mq.update_schedule(name, queue=queue, cron=cron, version=version, **settings)
     session.out.print_confirmation(
@@ -128,22 +133,22 @@ def update(
 
 @session_command("schedules next", help="Show the next times of a cron expression.")
 @positional("cron", "<cron>")
-@_TIMEZONE
+@_timezone_option
 @option("--limit", type=Integer(1, MAX_NEXT_RUNS), default=DEFAULT_NEXT_RUNS, help="how many times")
-def next_runs(session: CommandContext, cron: str, timezone: str, limit: int) -> None:
+def next_runs(session: CommandSession, cron: str, timezone: str, limit: int) -> None:
     with session.connect_stateless() as mq:
         times = mq.next_runs(cron, timezone=timezone, limit=limit)
-    session.out.print_rows(times, _time_line, empty_text="(never)")
+    session.out.print_rows(times, _format_datetime, empty_text="(never)")
 
 
-def _time_line(at: datetime) -> str:
+def _format_datetime(at: datetime) -> str:
     return format_time(int(at.timestamp() * 1000))
 
 
 @session_command("schedules list", help="List schedules with the time of their next run.")
-def list_schedules(session: CommandContext) -> None:
+def list_schedules(session: CommandSession) -> None:
     with session.connect() as mq:
-        session.out.print_rows(_all_schedules(mq), _schedule_line, empty_text="(no schedules)")
+        session.out.print_rows(_all_schedules(mq), _format_schedule, empty_text="(no schedules)")
 
 
 def _all_schedules(mq: MQ) -> Iterator[Schedule]:
@@ -155,7 +160,7 @@ def _all_schedules(mq: MQ) -> Iterator[Schedule]:
         last = page[-1]
 
 
-def _schedule_line(schedule: Schedule) -> str:
+def _format_schedule(schedule: Schedule) -> str:
     return (
         f"{format_value(schedule.name):<20} queue={format_value(schedule.queue):<20}"
         f" next={format_time(schedule.next_run_at_ms)} cron={format_value(schedule.cron)}"
@@ -164,18 +169,18 @@ def _schedule_line(schedule: Schedule) -> str:
 
 
 @session_command("schedules delete", help="Delete a schedule; messages that it has sent stay.")
-@_NAME
-@_QUEUE
-def delete(session: CommandContext, name: str, queue: str) -> None:
+@_name_argument
+@_queue_option
+def delete(session: CommandSession, name: str, queue: str) -> None:
     with session.connect() as mq:
         mq.delete_schedule(name, queue=queue)
     session.out.print_confirmation(action="schedules-delete", schedule=name)
 
 
 @session_command("schedules pause", help="Pause a schedule.")
-@_NAME
-@_QUEUE
-def pause(session: CommandContext, name: str, queue: str) -> None:
+@_name_argument
+@_queue_option
+def pause(session: CommandSession, name: str, queue: str) -> None:
     with session.connect() as mq:
         mq.pause_schedule(name, queue=queue)
     session.out.print_confirmation(action="schedules-pause", schedule=name)
@@ -185,19 +190,19 @@ def pause(session: CommandContext, name: str, queue: str) -> None:
     "schedules resume",
     help="Resume a paused schedule. Its misfire policy applies to the times it missed.",
 )
-@_NAME
-@_QUEUE
-def resume(session: CommandContext, name: str, queue: str) -> None:
+@_name_argument
+@_queue_option
+def resume(session: CommandSession, name: str, queue: str) -> None:
     with session.connect() as mq:
         mq.resume_schedule(name, queue=queue)
     session.out.print_confirmation(action="schedules-resume", schedule=name)
 
 
 @session_command("schedules run", help="Run a schedule now, without changing its regular times.")
-@_NAME
-@_QUEUE
+@_name_argument
+@_queue_option
 @flag("--force", help="even if the previous run is unfinished")
-def run(session: CommandContext, name: str, queue: str, force: bool | None) -> None:
+def run(session: CommandSession, name: str, queue: str, force: bool | None) -> None:
     with session.connect() as mq:
         schedule_run = mq.run_schedule(name, queue=queue, force=bool(force))
         # Text output labels the id as "job" if it is one. JSON output always uses "message-id".
@@ -206,7 +211,7 @@ def run(session: CommandContext, name: str, queue: str, force: bool | None) -> N
             and schedule_run.message_id
             and _is_job(mq, schedule_run.message_id)
         )
-    facts = {
+    fields = {
         "job" if is_job else "message-id": schedule_run.message_id,
         "error": schedule_run.error,
     }
@@ -214,7 +219,7 @@ def run(session: CommandContext, name: str, queue: str, force: bool | None) -> N
         action="schedules-run",
         schedule=name,
         status=schedule_run.status,
-        **{key: value for key, value in facts.items() if value},
+        **{key: value for key, value in fields.items() if value},
     )
 
 
@@ -228,19 +233,19 @@ def _is_job(mq: MQ, message_id: str) -> bool:
 
 
 @session_command("schedules runs", help="List a schedule's latest runs, newest first.")
-@_NAME
-@_QUEUE
+@_name_argument
+@_queue_option
 @option("--limit", type=Integer(1, MAX_LISTED_RUNS), default=20, help="at most this many")
 @option("--before", type=Integer(1, MAX_INT64), metavar="ms", help="continue below this epoch time")
-def runs(session: CommandContext, name: str, queue: str, limit: int, before: int | None) -> None:
+def runs(session: CommandSession, name: str, queue: str, limit: int, before: int | None) -> None:
     with session.connect() as mq:
         schedule_runs = mq.schedule_runs(name, queue=queue, before_ms=before or 0, limit=limit)
-    session.out.print_rows(schedule_runs, _run_line, empty_text="(no runs)")
+    session.out.print_rows(schedule_runs, _format_run, empty_text="(no runs)")
     if len(schedule_runs) == limit:
         streams.print_note(f"there may be more: --before {schedule_runs[-1].scheduled_for_ms}")
 
 
-def _run_line(run: ScheduleRun) -> str:
+def _format_run(run: ScheduleRun) -> str:
     finished = format_time(run.finished_at_ms) if run.finished_at_ms else ""
     details = format_fields(
         {"finished": finished, "message-id": run.message_id, "error": run.error}

@@ -14,9 +14,17 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 import mqlite
-from mqlite.cli import connect, streams
-from mqlite.cli.command import command, flag, has_location_option, option, with_location_options
-from mqlite.cli.settings import CONFIG_OPTION, load_configuration
+from mqlite.cli import streams
+from mqlite.cli.command import command, has_location_option, with_location_options
+from mqlite.cli.connect import embedded_handle
+from mqlite.cli.environment import (
+    database_from_env,
+    dlq_limits_from_env,
+    read_bool_env,
+    read_env_var,
+)
+from mqlite.cli.parsing.parameters import flag, option
+from mqlite.cli.settings import config_option, load_configuration
 from mqlite.cli.streams import CommandError
 from mqlite.errors import InvalidArgument
 from mqlite.requests.checks import validate_bearer_token
@@ -30,16 +38,14 @@ if TYPE_CHECKING:
 
 DEFAULT_ADDR: Final = ":6754"
 
-_OFF: Final = ("off", "false", "0", "no")
-_ON: Final = ("on", "true", "1", "yes")
-
 
 class Auth(NamedTuple):
-    """The tokens to accept, or "off". `generated_token` is the token that was generated for this run, if
-    any."""
+    """The broker's authentication. The repr hides the tokens."""
 
     tokens: list[str] | Literal["off"]
+    """The bearer tokens to accept, or "off" to accept every client."""
     generated_token: str = ""
+    """The token that was generated for this run because none was configured."""
 
     def __repr__(self) -> str:
         return f"Auth({'off' if self.tokens == 'off' else len(self.tokens)})"
@@ -47,7 +53,7 @@ class Auth(NamedTuple):
 
 @command("serve", help="Run a broker on the database of MQLITE_DB until it is stopped.")
 @with_location_options
-@CONFIG_OPTION
+@config_option
 @option("--addr", help="address to listen on (or MQLITE_ADDR; default :6754)")
 @flag("--insecure-allow-remote", help="without auth, accept connections from other machines")
 @option(
@@ -71,58 +77,56 @@ def serve(
     diagnostic_log: str | None,
 ) -> None:
     # `--app` sets MQLITE_ENDPOINT if the application uses a broker. `serve` needs a database.
-    if has_location_option() and connect.read_env_var("MQLITE_ENDPOINT"):
+    if has_location_option() and read_env_var("MQLITE_ENDPOINT"):
         raise CommandError("the application of --app uses a broker; give its database as --db")
-    settings = load_configuration(config)
-    with settings.applied_to_environment():
-        address = choose_listen_address(addr, connect.read_env_var("MQLITE_ADDR"))
-        auth = parse_auth_tokens(connect.read_env_var("MQLITE_TOKENS"))
+    config_file = load_configuration(config)
+    with config_file.applied_to_environment():
+        address = choose_listen_address(addr, read_env_var("MQLITE_ADDR"))
+        auth = parse_auth_tokens(read_env_var("MQLITE_TOKENS"))
         if auth.tokens == "off" and not (insecure_allow_remote or is_loopback(address)):
             raise CommandError(
                 f"refusing to serve on {address} with MQLITE_TOKENS=off: other machines could reach"
-                f" it. Use --addr 127.0.0.1:{_port(address)}, or --insecure-allow-remote"
+                f" it. Use --addr 127.0.0.1:{_port_of(address)}, or --insecure-allow-remote"
             )
         from mqlite.broker.crossorigin import parse_cors_setting
         from mqlite.broker.serve import ServeOptions
 
         options = ServeOptions(
-            monitor_tokens=parse_monitor_tokens(
-                connect.read_env_var("MQLITE_MONITOR_TOKENS"), auth
-            ),
+            monitor_tokens=parse_monitor_tokens(read_env_var("MQLITE_MONITOR_TOKENS"), auth),
             metrics=choose_metrics_setting(metrics, auth),
             ui=read_bool_env("MQLITE_UI", default=True),
-            cors=parse_cors_setting(connect.read_env_var("MQLITE_CORS"), auth=auth.tokens != "off"),
-            allowed_hosts=parse_allowed_hosts(
-                allowed_hosts, connect.read_env_var("MQLITE_ALLOWED_HOSTS")
-            ),
+            cors=parse_cors_setting(read_env_var("MQLITE_CORS"), auth=auth.tokens != "off"),
+            allowed_hosts=parse_allowed_hosts(allowed_hosts, read_env_var("MQLITE_ALLOWED_HOSTS")),
             insecure_allow_remote=bool(insecure_allow_remote),
-            **settings.serve_options,
+            **config_file.serve_options,
         )
-        settings.configure_logging()
+        config_file.configure_logging()
         with ExitStack() as stack:
             _stop_on_hang_up(stack)
             _open_diagnostic_log(stack, diagnostic_log)
             mq = stack.enter_context(
-                connect.embedded_handle(**(connect.dlq_limits_from_env() | settings.open_options))
+                embedded_handle(**(dlq_limits_from_env() | config_file.open_options))
             )
-            _run(mq, address, auth, options, settings.path)
+            _run_broker(mq, address, auth, options, config_file.path)
         logging.getLogger("mqlite.broker").info("database closed")
 
 
-def _run(mq: Embedded, address: str, auth: Auth, options: ServeOptions, config_path: str) -> None:
+def _run_broker(
+    mq: Embedded, address: str, auth: Auth, options: ServeOptions, config_path: str
+) -> None:
     from mqlite.broker.serve import serve as serve_broker
 
     status = mq.status()
-    mode = "off" if auth.tokens == "off" else "bearer tokens"
+    auth_mode = "off" if auth.tokens == "off" else "bearer tokens"
 
     def ready(url: str) -> None:
         streams.print_note(f"mqlite {mqlite.__version__}, {status.backend} {status.location}")
-        streams.print_note(f"auth: {mode}, CORS: {options['cors'] or 'off'}")
+        streams.print_note(f"auth: {auth_mode}, CORS: {options['cors'] or 'off'}")
         for warning in status.warnings:
             streams.warn(warning)
         if options["ui"]:
             streams.print_note(f"console: {url}/ui/")
-        _announce(url, auth, config_path)
+        _print_ready(url, auth, config_path)
 
     try:
         serve_broker(mq, address, tokens=auth.tokens, ready=ready, **options)
@@ -132,7 +136,7 @@ def _run(mq: Embedded, address: str, auth: Auth, options: ServeOptions, config_p
         raise CommandError(listen_error_message(address, error)) from None
 
 
-def _announce(url: str, auth: Auth, config_path: str) -> None:
+def _print_ready(url: str, auth: Auth, config_path: str) -> None:
     """Prints that the broker is ready. If its token was generated, also prints commands to try;
     this is the only place that prints that token."""
     streams.print_note(f"ready: {url}")
@@ -140,17 +144,18 @@ def _announce(url: str, auth: Auth, config_path: str) -> None:
         streams.print_note(
             "\nIn another terminal:\n\n"
             f"  export MQLITE_ENDPOINT={url} MQLITE_TOKEN={auth.generated_token}\n"
-            f"  {_program()} create-queue jobs && {_program()} send jobs hello\n"
-            f"  {_program()} receive jobs\n"
+            f"  {_shell_command()} create-queue jobs && {_shell_command()} send jobs hello\n"
+            f"  {_shell_command()} receive jobs\n"
         )
     if auth.generated_token and config_path:
+        # The configuration file suggests that this broker replaces BlockQueue, a Go queue server.
         streams.print_note(
             "BlockQueue clients send no token, and are refused. To accept all local clients, "
             f"set http.tokens to off in {config_path}\n"
         )
 
 
-def _program() -> str:
+def _shell_command() -> str:
     """Returns the command that runs this program from another shell."""
     path = os.path.abspath(sys.argv[0])
     if os.path.basename(path) == "__main__.py":
@@ -158,10 +163,10 @@ def _program() -> str:
     return "mqlite" if shutil.which("mqlite") == path else shlex.quote(path)
 
 
-def choose_listen_address(flag: str | None, setting: str | None) -> str:
-    """Returns the address from `--addr` (`flag`), MQLITE_ADDR (`setting`) or the default, in that
-    order. A blank value is an error."""
-    for name, value in (("--addr", flag), ("MQLITE_ADDR", setting)):
+def choose_listen_address(option_value: str | None, env_value: str | None) -> str:
+    """Returns the address from `--addr`, MQLITE_ADDR or the default, in that order. A blank value
+    is an error."""
+    for name, value in (("--addr", option_value), ("MQLITE_ADDR", env_value)):
         if value is not None:
             if not value.strip():
                 raise CommandError(f"{name} is blank; give an address such as 127.0.0.1:6754")
@@ -169,15 +174,15 @@ def choose_listen_address(flag: str | None, setting: str | None) -> str:
     return DEFAULT_ADDR
 
 
-def parse_auth_tokens(setting: str | None) -> Auth:
+def parse_auth_tokens(env_value: str | None) -> Auth:
     """Parses MQLITE_TOKENS: a comma-separated list, or `off` to disable authentication. If it is
     unset or blank, generates a token."""
-    value = (setting or "").strip()
+    value = (env_value or "").strip()
     if not value:
-        if setting is not None:
+        if env_value is not None:
             streams.warn("MQLITE_TOKENS is set, but empty: generating a token for this run")
         token = generate_token()
-        return Auth([token], token)
+        return Auth([token], generated_token=token)
     if value.lower() == "off":
         return Auth("off")
     tokens = _split_tokens(value)
@@ -188,12 +193,12 @@ def parse_auth_tokens(setting: str | None) -> Auth:
     return Auth([validate_bearer_token(token, "MQLITE_TOKENS") for token in tokens])
 
 
-def parse_monitor_tokens(setting: str | None, auth: Auth) -> list[str]:
-    """Parses MQLITE_MONITOR_TOKENS, a comma-separated list. Unset, blank or `off` means no
-    tokens."""
-    if not _is_set(setting):
+def parse_monitor_tokens(env_value: str | None, auth: Auth) -> list[str]:
+    """Parses MQLITE_MONITOR_TOKENS, a comma-separated list of tokens for monitoring tools. Unset,
+    blank or `off` means no tokens."""
+    if not _is_enabled(env_value):
         return []
-    tokens = _split_tokens(setting or "")
+    tokens = _split_tokens(env_value or "")
     if not tokens:
         raise CommandError("MQLITE_MONITOR_TOKENS holds no token; unset it or set it to off")
     if auth.tokens == "off":
@@ -208,12 +213,12 @@ def _split_tokens(text: str) -> list[str]:
     return [token for token in map(strip_quotes_and_whitespace, text.split(",")) if token]
 
 
-def parse_allowed_hosts(flag: str | None, setting: str | None) -> list[str]:
-    """Returns the comma-separated host names from `--allowed-hosts` (`flag`), or else from
-    MQLITE_ALLOWED_HOSTS (`setting`)."""
+def parse_allowed_hosts(option_value: str | None, env_value: str | None) -> list[str]:
+    """Returns the comma-separated host names from `--allowed-hosts`, or else from
+    MQLITE_ALLOWED_HOSTS."""
     from mqlite.broker.crossorigin import normalize_allowed_host
 
-    text = (setting if flag is None else flag) or ""
+    text = (env_value if option_value is None else option_value) or ""
     return [normalize_allowed_host(piece) for piece in text.split(",") if piece.strip()]
 
 
@@ -229,40 +234,33 @@ def is_loopback(address: str) -> bool:
         return False
 
 
-def _port(address: str) -> str:
+def _port_of(address: str) -> str:
     """Returns the port of `address`, or the default port if it has none."""
     port = address.rpartition(":")[2]
     return port if port.isdigit() else DEFAULT_ADDR.removeprefix(":")
 
 
-def choose_metrics_setting(flag: bool | None, auth: Auth) -> MetricsSetting:
+def choose_metrics_setting(option_value: bool | None, auth: Auth) -> MetricsSetting:
     """Returns whether to serve /metrics, from `--metrics` or else MQLITE_METRICS. A broker without
     authentication serves metrics only if MQLITE_METRICS is `anonymous`."""
-    if flag is not False and (connect.read_env_var("MQLITE_METRICS") or "").lower() == "anonymous":
+    wants_anonymous = (read_env_var("MQLITE_METRICS") or "").lower() == "anonymous"
+    if wants_anonymous and option_value is not False:  # `--metrics=false` overrides the variable.
         if auth.tokens != "off":
             raise CommandError(
                 "MQLITE_METRICS is anonymous, but MQLITE_TOKENS is not off; set it to true, and"
                 " scrape with a monitor token"
             )
         return "anonymous"
-    enabled = read_bool_env("MQLITE_METRICS", default=False) if flag is None else flag
+    enabled = (
+        read_bool_env("MQLITE_METRICS", default=False) if option_value is None else option_value
+    )
     if enabled and auth.tokens == "off":
-        name = "MQLITE_METRICS" if flag is None else "--metrics"
+        name = "MQLITE_METRICS" if option_value is None else "--metrics"
         raise CommandError(
             f"{name} needs authentication, but MQLITE_TOKENS is off; to serve metrics to every"
             " caller, set MQLITE_METRICS to anonymous"
         )
     return enabled
-
-
-def read_bool_env(name: str, *, default: bool) -> bool:
-    """Parses a boolean environment variable. Returns `default` if it is unset or blank."""
-    value = connect.read_env_var(name)
-    if not value:
-        return default
-    if value.lower() not in (*_ON, *_OFF):
-        raise CommandError(f"{name} must be on, true, 1, off, false or 0, got {value!r}")
-    return value.lower() in _ON
 
 
 def _stop_on_hang_up(stack: ExitStack) -> None:
@@ -274,26 +272,26 @@ def _stop_on_hang_up(stack: ExitStack) -> None:
         stack.callback(signal.signal, number, signal.SIG_DFL)
 
 
-def _open_diagnostic_log(stack: ExitStack, flag_value: str | None) -> None:
+def _open_diagnostic_log(stack: ExitStack, option_value: str | None) -> None:
     """Opens the log file that `--diagnostic-log` or else MQLITE_DIAGNOSTIC_LOG names, and keeps it
     open until `stack` is closed. A blank value or `off` disables the log."""
-    path = connect.read_env_var("MQLITE_DIAGNOSTIC_LOG") if flag_value is None else flag_value
-    if not _is_set(path):
+    path = read_env_var("MQLITE_DIAGNOSTIC_LOG") if option_value is None else option_value
+    if not _is_enabled(path):
         return
     from mqlite.diagnostics import diagnostic_log
 
     logger = logging.getLogger("mqlite")
     log_context = diagnostic_log(
-        os.path.expanduser((path or "").strip()), logger, database=connect.database_from_env()
+        os.path.expanduser((path or "").strip()), logger, database=database_from_env()
     )
     try:
         stack.enter_context(log_context)
     except InvalidArgument as problem:
-        name = "MQLITE_DIAGNOSTIC_LOG" if flag_value is None else "--diagnostic-log"
+        name = "MQLITE_DIAGNOSTIC_LOG" if option_value is None else "--diagnostic-log"
         raise CommandError(f"{name}: {problem}") from None
 
 
-def _is_set(value: str | None) -> bool:
+def _is_enabled(value: str | None) -> bool:
     """Whether a value is given, and is neither blank nor `off`."""
     return (value or "").strip().lower() not in ("", "off")
 

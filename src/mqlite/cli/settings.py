@@ -1,4 +1,5 @@
-"""Maps a configuration file to this broker's environment variables and options.
+"""Applies a configuration file to the broker: some keys become environment variables, and others
+become options for opening the database, for serving and for logging.
 
 The file has the format of BlockQueue, a Go queue server that mqlite can replace.
 """
@@ -13,8 +14,9 @@ from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import quote, unquote
 
-from mqlite.cli.command import option
-from mqlite.cli.configuration import Configuration, PgsqlSection, read_configuration
+from mqlite.cli.config.schema import Configuration, PgsqlSection
+from mqlite.cli.configuration import read_configuration
+from mqlite.cli.parsing.parameters import option
 from mqlite.cli.streams import CommandError
 from mqlite.errors import MqliteError
 from mqlite.runtime.text_input import strip_quotes_and_whitespace
@@ -24,7 +26,7 @@ if TYPE_CHECKING:
     from mqlite.embedded.core import OpenOptions
 
 LOGGER: Final = logging.getLogger("mqlite.broker")
-CONFIG_OPTION: Final = option(
+config_option: Final = option(
     "--config", metavar="path", help="configuration file in BlockQueue's format"
 )
 
@@ -49,14 +51,18 @@ _REQUIRED_KEYS: Final = {
     "pgsql": ["host", "username", "name"],
 }
 _MAX_CONNECTIONS: Final = 1000
-_NEVER_OVERRIDDEN: Final = ("MQLITE_ADDR", "MQLITE_TOKENS")
-"""The file replaces other variables that are set but blank, but not these. Otherwise, if
-MQLITE_TOKENS were left blank by mistake, the file could turn authentication off."""
+
+
+class _FileSetting(NamedTuple):
+    """The value that the file gives to an environment variable."""
+
+    key: str
+    """The key in the file, for error messages."""
+    value: str
 
 
 class LoadedConfiguration(NamedTuple):
-    """A parsed configuration and its path. Without a file, `parsed` is None and the defaults of
-    `mqlite serve` apply."""
+    """A configuration file. Without `--config`, `parsed` is None and the defaults apply."""
 
     path: str = ""
     parsed: Configuration | None = None
@@ -70,59 +76,55 @@ class LoadedConfiguration(NamedTuple):
         """
         from_file = {
             name: setting
-            for name, setting in self._variables().items()
-            if not os.environ.get(name, "").strip()
-            and not (name in _NEVER_OVERRIDDEN and name in os.environ)
+            for name, setting in self._settings_by_variable().items()
+            if _file_may_set(name)
         }
-        os.environ.update({name: value for name, (_, value) in from_file.items()})
+        os.environ.update({name: setting.value for name, setting in from_file.items()})
         try:
             yield
         except (CommandError, MqliteError) as error:
             text = str(error)
-            for name, (key, _) in from_file.items():
-                text = text.replace(name, key)
+            for name, setting in from_file.items():
+                text = text.replace(name, setting.key)
             raise CommandError(text) from None
         finally:
             for name in from_file:
                 del os.environ[name]
 
-    def _variables(self) -> dict[str, tuple[str, str]]:
-        """Maps the name of each environment variable to a pair: the file's key, for error messages,
-        and the value that the variable gets."""
-        if self.parsed is None:
+    def _settings_by_variable(self) -> dict[str, _FileSetting]:
+        config = self.parsed
+        if config is None:
             return {}
-        http, retention = self.parsed.http, self.parsed.maintenance
-        section = self.parsed.database_section_name
-        credential = ""
+        http = config.http
+        section = config.database_section_name
+        auth_token = ""
         if section == "sqlite":
-            database, durability = self.parsed.sqlite.db_name, self.parsed.sqlite.durability
+            database = config.sqlite.db_name
+            is_strict = config.sqlite.durability == "strict"
         elif section == "turso":
-            # The `turso` section has no durability key. Any value but "strict" selects NORMAL
-            # below.
-            (database, credential), durability = _split_token(self.parsed.turso.url), "relaxed"
+            database, auth_token = _split_token(config.turso.url)
+            is_strict = False  # This section has no key for the durability.
         else:
-            database, durability = _postgres_url(self.parsed.pgsql), self.parsed.pgsql.durability
+            database = _postgres_url(config.pgsql)
+            is_strict = config.pgsql.durability == "strict"
         host = f"[{http.host.strip('[]')}]" if ":" in http.host else http.host
-        variables = {
-            "MQLITE_ADDR": ("http.host", f"{host}:{http.port}"),
-            "MQLITE_DB": (section, database),
-            "MQLITE_SYNC": (
-                f"{section}.durability",
-                "FULL" if durability == "strict" else "NORMAL",
-            ),
-            "MQLITE_METRICS": ("metric.enable", str(self.parsed.metric.enable).lower()),
-            "MQLITE_DLQ_MAX_AGE": (
-                "maintenance.dead_letter_retention",
-                f"{retention.dead_letter_retention}s",
-            ),
-            # The file limits dead letters only by age, so turn off the default limit on their
-            # number.
-            "MQLITE_DLQ_MAX_COUNT": ("maintenance.dead_letter_retention", "0"),
+        dlq_key = "maintenance.dead_letter_retention"
+        dlq_max_age_s = config.maintenance.dead_letter_retention
+        settings = {
+            "MQLITE_ADDR": _FileSetting("http.host", f"{host}:{http.port}"),
+            "MQLITE_DB": _FileSetting(section, database),
+            "MQLITE_SYNC": _FileSetting(f"{section}.durability", "FULL" if is_strict else "NORMAL"),
+            "MQLITE_METRICS": _FileSetting("metric.enable", str(config.metric.enable).lower()),
+            "MQLITE_DLQ_MAX_AGE": _FileSetting(dlq_key, f"{dlq_max_age_s}s"),
+            # The file limits dead letters only by age, so turn off the default limit on the count.
+            "MQLITE_DLQ_MAX_COUNT": _FileSetting(dlq_key, "0"),
         }
         # If MQLITE_DB overrides the URL, the file's token must not be sent to that other server.
-        if credential and not os.environ.get("MQLITE_DB", "").strip():
-            variables["MQLITE_DB_AUTH_TOKEN"] = ("turso.url", credential)
-        return variables | ({"MQLITE_TOKENS": ("http.tokens", http.tokens)} if http.tokens else {})
+        if auth_token and _file_may_set("MQLITE_DB"):
+            settings["MQLITE_DB_AUTH_TOKEN"] = _FileSetting("turso.url", auth_token)
+        if http.tokens:
+            settings["MQLITE_TOKENS"] = _FileSetting("http.tokens", http.tokens)
+        return settings
 
     @property
     def open_options(self) -> OpenOptions:
@@ -167,9 +169,10 @@ class LoadedConfiguration(NamedTuple):
             stdout=not log_section.stderr, level=log_section.level, log_format=log_section.type
         )
         unused_databases = {"sqlite", "pgsql", "turso"} - {self.parsed.database_section_name}
+        keys_in_file = self.parsed.given
         ignored = [
             key
-            for key in self.parsed.given
+            for key in keys_in_file
             if key in IGNORED_KEYS or key.partition(".")[0] in unused_databases
         ]
         if ignored:
@@ -188,6 +191,15 @@ def load_configuration(path: str | None) -> LoadedConfiguration:
     return LoadedConfiguration(path, parsed)
 
 
+def _file_may_set(variable: str) -> bool:
+    """Whether the environment leaves this variable to the file, because it is unset or blank."""
+    if variable in ("MQLITE_ADDR", "MQLITE_TOKENS"):
+        # These two must really be unset. Otherwise, if MQLITE_TOKENS were left blank by mistake,
+        # the file could turn authentication off.
+        return variable not in os.environ
+    return not os.environ.get(variable, "").strip()
+
+
 def _split_token(url: str) -> tuple[str, str]:
     """Splits a libSQL URL into the URL without `authToken`, and that token."""
     base_url, _, query = strip_quotes_and_whitespace(url).partition("?")
@@ -195,7 +207,8 @@ def _split_token(url: str) -> tuple[str, str]:
     tokens = [each for each in options if each.startswith("authToken=")]
     other_options = "&".join(each for each in options if each not in tokens)
     database = f"{base_url}?{other_options}" if other_options else base_url
-    return database, unquote(tokens[-1].partition("=")[2]) if tokens else ""
+    token = unquote(tokens[-1].removeprefix("authToken=")) if tokens else ""
+    return database, token
 
 
 def _postgres_url(server: PgsqlSection) -> str:

@@ -18,10 +18,10 @@ RED: Final = 31
 GREEN: Final = 32
 YELLOW: Final = 33
 
-_EXCERPT: Final = re.compile(r"\n( \| .*\n \| \.*\^(?:\n.*)?)\Z")
+_FILTER_EXCERPT: Final = re.compile(r"\n( \| .*\n \| \.*\^(?:\n.*)?)\Z")
 """Matches the end of a filter's error message: the line of the filter, the caret below it, and an
 optional hint."""
-_STREAMS: Final = (("stdin", "r"), ("stdout", "w"), ("stderr", "w"))
+_STREAM_NAMES_AND_MODES: Final = (("stdin", "r"), ("stdout", "w"), ("stderr", "w"))
 
 
 class CommandError(Exception):
@@ -33,10 +33,12 @@ class CommandError(Exception):
 
 
 def command_error_from_refusal(reason: str) -> CommandError:
-    """Converts the message of a refused request to a CommandError. If the message ends with an
-    excerpt of a filter that marks the error's position, that excerpt becomes the `detail`."""
-    excerpt = _EXCERPT.search(reason)
-    return CommandError(reason[: excerpt.start()], excerpt[1]) if excerpt else CommandError(reason)
+    """Converts the error message for an invalid request to a CommandError. For an invalid filter
+    expression, the lines that mark the error's position become the `detail`."""
+    excerpt = _FILTER_EXCERPT.search(reason)
+    if excerpt is None:
+        return CommandError(reason)
+    return CommandError(reason[: excerpt.start()], detail=excerpt[1])
 
 
 class OutputLost(CommandError):
@@ -49,7 +51,7 @@ def reopen_closed_streams() -> None:
     A closed descriptor is reopened on the null device. Otherwise a database file could get that
     number, and output would corrupt it.
     """
-    for descriptor, (name, mode) in enumerate(_STREAMS):
+    for descriptor, (name, mode) in enumerate(_STREAM_NAMES_AND_MODES):
         try:
             os.fstat(descriptor)
         except OSError:
@@ -62,25 +64,25 @@ def reopen_closed_streams() -> None:
 
 
 def is_stdout_connected() -> bool:
-    """Whether standard output goes anywhere. It does not if it is the null device, which `reopen_closed_streams`
-    also substitutes for a closed stream."""
+    """Whether standard output goes anywhere but the null device. `reopen_closed_streams` has
+    already replaced a closed stream with that device."""
     try:
-        out = os.fstat(sys.stdout.fileno())
+        status = os.fstat(sys.stdout.fileno())
     except io.UnsupportedOperation:  # The stream has no descriptor, like an `io.StringIO`.
         return True
     if sys.platform == "win32":
-        if not stat.S_ISCHR(out.st_mode):
+        if not stat.S_ISCHR(status.st_mode):
             return True
         try:  # NUL claims to be a terminal, but only a real console has a size.
             os.get_terminal_size(sys.stdout.fileno())
         except (OSError, ValueError):
             return False
         return True
-    return not (stat.S_ISCHR(out.st_mode) and out.st_rdev == os.stat(os.devnull).st_rdev)
+    return not (stat.S_ISCHR(status.st_mode) and status.st_rdev == os.stat(os.devnull).st_rdev)
 
 
 def write(text: str) -> None:
-    """Print `text` as it is. Raises OutputLost."""
+    """Writes `text` to standard output, unchanged. Raises OutputLost."""
     try:
         sys.stdout.write(text)
     except OSError as error:
@@ -103,7 +105,7 @@ def discard_output() -> None:
 
 
 def print_note(text: str) -> None:
-    """Print the lines of `text` on standard error, without control characters."""
+    """Prints a remark for the user on standard error, with control characters escaped."""
     print_raw_to_stderr("\n".join(map(escape_to_one_line, text.split("\n"))))
 
 
@@ -116,7 +118,8 @@ def print_raw_to_stderr(text: str) -> None:
 
 def _print_labeled(kind: str, message: str, color: int) -> None:
     """Prints `kind: message` on standard error, always as one line."""
-    print_raw_to_stderr(f"{colored(f'{kind}:', color, sys.stderr)} {escape_to_one_line(message)}")
+    label = colorize(f"{kind}:", color, sys.stderr)
+    print_raw_to_stderr(f"{label} {escape_to_one_line(message)}")
 
 
 def print_error(message: str, detail: str = "") -> None:
@@ -129,19 +132,20 @@ def warn(message: str) -> None:
     _print_labeled("warning", message, YELLOW)
 
 
-def format_did_you_mean(word: str, known: Iterable[str], dashes: str = "") -> str:
+def format_did_you_mean(word: str, known: Iterable[str], prefix: str = "") -> str:
     """Returns a suggestion such as `, did you mean 'receive'?`, or an empty string if no known word
-    is similar."""
+    is similar. `prefix`, such as `--`, is put before the suggested word."""
     from difflib import get_close_matches
 
-    word, known = word.lower(), list(known)
+    word = word.lower()
+    known = list(known)
     # If no known word is similar, suggest one that is part of `word`: 'lock' for 'lock-duration'.
     contained_words = [each for each in known if f"-{each}-" in f"-{word}-"]
     suggestions = get_close_matches(word, known, n=1, cutoff=0.7) or contained_words
-    return f", did you mean '{dashes}{suggestions[0]}'?" if suggestions else ""
+    return f", did you mean '{prefix}{suggestions[0]}'?" if suggestions else ""
 
 
-def colored(text: str, color: int, stream: TextIO) -> str:
+def colorize(text: str, color: int, stream: TextIO) -> str:
     """Returns `text` in colour if the stream is a terminal and NO_COLOR is not set."""
     if not stream.isatty() or "NO_COLOR" in os.environ:
         return text

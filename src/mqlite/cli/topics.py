@@ -4,42 +4,47 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from mqlite.cli.command import command_from_method, flag, option, positional, session_command
-from mqlite.cli.connect import CommandContext
-from mqlite.cli.messages import content_options, read_body, read_fields
+from mqlite.cli.command import command_from_method, session_command
+from mqlite.cli.connect import CommandSession
 from mqlite.cli.output import format_value, quote_bytes
+from mqlite.cli.parsing.message_options import (
+    message_fields_from_options,
+    message_options,
+    read_body,
+)
+from mqlite.cli.parsing.parameters import flag, option, positional
 from mqlite.durations import format_rfc3339
 from mqlite.queue import MQ
 from mqlite.types.messages import DeliveryStatus
 from mqlite.types.queues import TopicInfo
 
-_TOPIC: Final = positional("topic", "<topic>")
+_topic_argument: Final = positional("topic", "<topic>")
 
 create = command_from_method(
     "topics create",
     MQ.create_topic,
-    _TOPIC,
+    _topic_argument,
     "Create a permanent topic, which needs no subscriptions.",
 )
 delete = command_from_method(
     "topics delete",
     MQ.delete_topic,
-    _TOPIC,
+    _topic_argument,
     "Delete a topic with its subscriptions and all their messages.",
 )
 pause = command_from_method(
     "topics pause",
     MQ.pause_topic,
-    _TOPIC,
+    _topic_argument,
     "Stop deliveries from all subscriptions; it still accepts messages.",
 )
 resume = command_from_method(
-    "topics resume", MQ.resume_topic, _TOPIC, "Resume deliveries from a paused topic."
+    "topics resume", MQ.resume_topic, _topic_argument, "Resume deliveries from a paused topic."
 )
 
 
 @session_command("topics list", help="List topics.")
-def list_topics(session: CommandContext) -> None:
+def list_topics(session: CommandSession) -> None:
     with session.connect() as mq:
         topics = mq.list_topics()
     session.out.print_rows(topics, _topic_line, empty_text="(no topics)")
@@ -54,22 +59,23 @@ def _topic_line(topic: TopicInfo) -> str:
     help="Publish a message to every subscription of a topic, and print its id; see send for the"
     " body.",
 )
-@_TOPIC
-@positional("words", "<body>...", nargs=-1, required=False)
+@_topic_argument
+@positional("body_words", "<body>...", nargs=-1, required=False)
 @option("--key", default="", help="idempotency key: a retry publishes nothing")
 @option("--at", metavar="time", help="RFC 3339 time, or a duration from now")
 @flag("--no-wait", help="do not wait until it is written; a crash can lose it")
-@content_options
+@message_options
 def publish(
-    session: CommandContext,
+    session: CommandSession,
     topic: str,
-    words: tuple[str, ...],
+    body_words: tuple[str, ...],
     key: str,
     at: str | None,
     no_wait: bool | None,
-    **flags: Any,
+    **option_values: Any,
 ) -> None:
-    body, fields = read_body(words, flags), read_fields(flags)
+    body = read_body(body_words, option_values)
+    fields = message_fields_from_options(option_values)
     with session.connect() as mq:
         published = mq.publish(
             topic, body, idempotency_key=key, at=at or None, wait=not no_wait, **fields
@@ -78,14 +84,14 @@ def publish(
         session.out.print_json(published)
         return
     duplicate_field = {"duplicate": "true"} if published.duplicate else {}
-    at = format_rfc3339(published.scheduled_at_ms)
-    session.out.print_confirmation(topic=topic, id=published.message_id, at=at, **duplicate_field)
+    due = format_rfc3339(published.scheduled_at_ms)
+    session.out.print_confirmation(topic=topic, id=published.message_id, at=due, **duplicate_field)
 
 
 @session_command("message", help="Show a published message's status in each subscription.")
-@_TOPIC
+@_topic_argument
 @positional("message_id", "<id>")
-def message(session: CommandContext, topic: str, message_id: str) -> None:
+def message(session: CommandSession, topic: str, message_id: str) -> None:
     with session.connect() as mq:
         status = mq.get_message(topic, message_id)
     if session.out.is_json:
@@ -104,10 +110,10 @@ def message(session: CommandContext, topic: str, message_id: str) -> None:
     "cancel-message",
     help="Cancel all unfinished deliveries of a published message, even locked ones.",
 )
-@_TOPIC
+@_topic_argument
 @positional("message_id", "<id>")
 @option("--reason", default="", help="reason; stored if subscriptions retain messages")
-def cancel_message(session: CommandContext, topic: str, message_id: str, reason: str) -> None:
+def cancel_message(session: CommandSession, topic: str, message_id: str, reason: str) -> None:
     with session.connect() as mq:
         deliveries = mq.cancel_message(topic, message_id, reason=reason)
     session.out.print_rows(deliveries, _delivery_line, empty_text="")
@@ -116,6 +122,7 @@ def cancel_message(session: CommandContext, topic: str, message_id: str, reason:
 def _delivery_line(delivery: DeliveryStatus) -> str:
     reason = f" reason={format_value(delivery.reason)}" if delivery.reason else ""
     return (
-        f"{format_value(delivery.subscription):<20} seq={delivery.seq_number} state={delivery.state}"
-        f" deliveries={delivery.delivery_count} failures={delivery.failure_count}{reason}"
+        f"{format_value(delivery.subscription):<20} seq={delivery.seq_number}"
+        f" state={delivery.state} deliveries={delivery.delivery_count}"
+        f" failures={delivery.failure_count}{reason}"
     )

@@ -1,8 +1,7 @@
 """The entry point of a child process of `mqlite worker`.
 
-The `SupervisorLink` is the connection to the supervisor, and `link.launch` holds the settings that the
-supervisor sent. The child loads the application, opens a handle on its database or broker, and
-runs the jobs that the supervisor assigns.
+The child loads the application, opens its database or broker, and runs the jobs that the parent
+process, the supervisor, assigns to it. The two exchange messages over a `SupervisorLink`.
 """
 
 from __future__ import annotations
@@ -13,32 +12,33 @@ import io
 import os
 import sys
 from contextlib import suppress
+from typing import Final
 
 import msgspec
 
 from mqlite.cli import EXIT_FAILED, streams
+from mqlite.cli.application.importing import describe_error
+from mqlite.cli.application.store_address import StoreAddress
 from mqlite.cli.streams import CommandError
-from mqlite.cli.worker_app import (
-    StoreAddress,
-    WorkerArguments,
-    describe_error,
-    load_application,
-    open_handle,
-    set_up_logging,
-)
+from mqlite.cli.worker.arguments import WorkerArguments
+from mqlite.cli.worker.loading import load_application, open_application_mq
+from mqlite.cli.worker.log_setup import set_up_logging
 from mqlite.errors import MqliteError, Unavailable
 from mqlite.queue import AsyncMQ
 from mqlite.receiver import reconciler
 from mqlite.receiver.frontend.workers import Workers
-from mqlite.requests import base
+from mqlite.requests.base import run_requests, run_requests_async
 from mqlite.supervisor import protocol
 from mqlite.supervisor.child import Child
 from mqlite.supervisor.processes import resident_memory_bytes
 from mqlite.supervisor.supervisor_link import SupervisorLink
 
+_MIB: Final = 1024 * 1024
+
 
 def main() -> None:
     link = SupervisorLink()
+    # `launch` is the supervisor's first message, which holds the settings.
     arguments = msgspec.convert(link.launch.arguments, WorkerArguments)
     _prepare_process(arguments)
     try:
@@ -62,7 +62,7 @@ def _prepare_process(arguments: WorkerArguments) -> None:
         sys.stdout.reconfigure(line_buffering=True)
     with suppress(RuntimeError, OSError, ValueError):  # Standard error may be unavailable.
         faulthandler.enable()
-    if arguments.spawn:
+    if arguments.default_to_spawn:
         import multiprocessing
 
         # Change only the default start method. Calling `set_start_method` here would make the
@@ -72,36 +72,39 @@ def _prepare_process(arguments: WorkerArguments) -> None:
 
 
 def _serve(link: SupervisorLink, arguments: WorkerArguments) -> None:
-    # A child that joins a running worker must not overwrite the stored schedules, because a newer
-    # release of the application may have written them.
-    reconciler.set_suspended(link.launch.joins)
+    # A child that joins an already running worker must not update the stored schedules, because a
+    # newer release of the application may have written them.
+    joins_running_worker = link.launch.joins
+    reconciler.set_suspended(joins_running_worker)
     application = load_application(arguments)
     set_up_logging(arguments)
-    workers, mq = application.workers, open_handle(application, arguments)
-    if (memory_limit := link.launch.max_memory) and (
-        memory_used := resident_memory_bytes(os.getpid())
-    ) >= memory_limit:
-        raise CommandError(
-            f"--max-memory-per-child is {memory_limit >> 20} MiB, but a process needs {memory_used >> 20} MiB before"
-            " its first job"
-        )
-    # Only an embedded handle has a `core`; a broker's client runs no maintenance anyway.
-    if core := getattr(mq, "core", None):
-        core.store.delegate_maintenance()  # The supervisor runs the maintenance.
-    child = Child(
-        link, workers, StoreAddress.from_handle(mq, ambient=application.open_handle is None)
-    )
+    workers = application.workers
+    mq = open_application_mq(application, arguments)
+    if link.launch.max_memory:
+        _check_memory_at_start(link.launch.max_memory)
+    if core := getattr(mq, "core", None):  # `mq` is a database, not a broker's client.
+        core.store.delegate_maintenance()  # The supervisor runs the maintenance instead.
+    address = StoreAddress.from_handle(mq, from_environment=application.open_mq is None)
+    child = Child(link, workers, address)
     if isinstance(mq, AsyncMQ):
         asyncio.run(_serve_async(child, workers, mq))
         return
     with mq:
-        # `establish` yields the requests that create the application's queues and schedules, and
-        # `base.run_requests` executes them.
-        base.run_requests(mq, workers.establish(mq))
+        # Create or update what the application has declared, such as its schedules.
+        run_requests(mq, workers.establish(mq))
         child.serve(mq)
 
 
 async def _serve_async(child: Child, workers: Workers, mq: AsyncMQ) -> None:
     async with mq:
-        await base.run_requests_async(mq, workers.establish(mq))
+        await run_requests_async(mq, workers.establish(mq))
         await child.serve_async(mq)
+
+
+def _check_memory_at_start(limit_bytes: int) -> None:
+    used_bytes = resident_memory_bytes(os.getpid())
+    if used_bytes >= limit_bytes:
+        raise CommandError(
+            f"--max-memory-per-child is {limit_bytes // _MIB} MiB, but a process needs"
+            f" {used_bytes // _MIB} MiB before its first job"
+        )

@@ -1,1 +1,1 @@
-"""Commands for operators: workers, attempts, failure groups, bulk actions, tasks and the console."""
+"""Commands for operators: workers, failures, bulk actions, task statistics and the console."""

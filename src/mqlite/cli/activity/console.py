@@ -7,8 +7,11 @@ import sys
 import webbrowser
 from functools import partial
 
-from mqlite.cli import connect, streams
-from mqlite.cli.command import command, flag, option, positional, with_location_options
+from mqlite.cli import streams
+from mqlite.cli.command import command, with_location_options
+from mqlite.cli.connect import open_existing_database
+from mqlite.cli.environment import read_env_var
+from mqlite.cli.parsing.parameters import flag, option, positional
 from mqlite.cli.serve import is_loopback, listen_error_message
 from mqlite.cli.streams import CommandError
 from mqlite.runtime.threads import new_daemon_thread
@@ -31,12 +34,11 @@ DEFAULT_ADDR = "127.0.0.1:6755"
 def console(database: str | None, addr: str | None, no_browser: bool | None) -> None:
     if addr is not None and not is_loopback(addr):
         raise CommandError(
-            f"--addr must be a loopback address such as {DEFAULT_ADDR}, got {addr!r}; 'mqlite serve'"
-            " serves other machines"
+            f"--addr must be a loopback address such as {DEFAULT_ADDR}, got {addr!r};"
+            " 'mqlite serve' serves other machines"
         )
-    if not (database or connect.read_env_var("MQLITE_DB")) and connect.read_env_var(
-        "MQLITE_ENDPOINT"
-    ):
+    has_database = database or read_env_var("MQLITE_DB")
+    if not has_database and read_env_var("MQLITE_ENDPOINT"):
         raise CommandError(
             "the broker of MQLITE_ENDPOINT serves its console at /ui/; to open a database instead,"
             " name it"
@@ -44,7 +46,7 @@ def console(database: str | None, addr: str | None, no_browser: bool | None) -> 
     from mqlite.broker.serve import serve
 
     token = generate_token()
-    with connect.open_existing_database(database) as mq:
+    with open_existing_database(database) as mq:
 
         def ready(url: str) -> None:
             streams.print_note(f"console for {mq.opened.location}; Ctrl-C stops it")

@@ -1,23 +1,24 @@
-"""Commands on attempts and failure groups, and bulk actions on what matches a filter."""
+"""Commands that investigate failures and act on them: `attempts`, `failure-groups`, and the `bulk`
+commands, which retry, cancel or delete everything that matches a filter."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from mqlite.cli.command import (
-    POSITIVE_INTEGER,
-    Command,
-    OneOf,
+from mqlite.cli.command import Command, session_command
+from mqlite.cli.connect import CommandSession
+from mqlite.cli.deadletters import dependent_job_fields, print_still_canceled_note
+from mqlite.cli.output import ProgressLine, format_fields, format_measured_duration, format_value
+from mqlite.cli.parsing.message_options import parse_properties
+from mqlite.cli.parsing.parameter_types import POSITIVE_INTEGER, OneOf
+from mqlite.cli.parsing.parameters import (
+    ParameterDecorator,
     combine_parameters,
     flag,
     option,
     positional,
-    session_command,
 )
-from mqlite.cli.connect import CommandContext
-from mqlite.cli.deadletters import dependent_job_fields, print_still_canceled_note
-from mqlite.cli.messages import read_properties
-from mqlite.cli.output import ProgressLine, format_fields, format_measured_duration, format_value
 from mqlite.cli.times import format_time
 from mqlite.types.activity import BulkProgress, FailureGroup, JobAttempt
 from mqlite.types.jobs import JOB_STATES
@@ -32,7 +33,7 @@ _MAX_ERROR_CHARS: Final = 200
 )
 @positional("name", "<job id | queue>")
 @positional("seq", "[<seq>]", type=POSITIVE_INTEGER, required=False)
-def attempts(session: CommandContext, name: str, seq: int | None) -> None:
+def attempts(session: CommandSession, name: str, seq: int | None) -> None:
     with session.connect_existing() as mq:
         # With `seq`, `name` is the name of a queue. Without it, `name` is the id of a job.
         job_attempts = mq.attempts(queue=name, seq_number=seq) if seq else mq.attempts(name)
@@ -40,12 +41,12 @@ def attempts(session: CommandContext, name: str, seq: int | None) -> None:
         session.out.print_rows(job_attempts, str, empty_text="(no attempts)")
         return
     for attempt in job_attempts:
-        session.out.print_line(_attempt_line(attempt))
+        session.out.print_line(_format_attempt(attempt))
         session.out.print_indented(attempt.traceback)
 
 
-def _attempt_line(attempt: JobAttempt) -> str:
-    facts = {
+def _format_attempt(attempt: JobAttempt) -> str:
+    fields = {
         "worker": attempt.worker,
         "started": format_time(attempt.started_at_ms) if attempt.started_at_ms else "",
         "waited": format_measured_duration(attempt.waited_ms),
@@ -54,7 +55,7 @@ def _attempt_line(attempt: JobAttempt) -> str:
         "error": attempt.error,
     }
     max_suffix = f" of {attempt.max_attempts}" if attempt.max_attempts else ""
-    return f"attempt {attempt.number}{max_suffix} {attempt.outcome}{format_fields(facts)}"
+    return f"attempt {attempt.number}{max_suffix} {attempt.outcome}{format_fields(fields)}"
 
 
 @session_command(
@@ -63,15 +64,15 @@ def _attempt_line(attempt: JobAttempt) -> str:
 )
 @option("--queue", default="", help="only in this queue")
 @option("--task", default="", help="only this task")
-def failure_groups(session: CommandContext, queue: str, task: str) -> None:
+def failure_groups(session: CommandSession, queue: str, task: str) -> None:
     with session.connect_existing() as mq:
         # Without `fresh`, large counts may be up to a minute old.
         groups = mq.failure_groups(queue, task=task, fresh=True)
-    session.out.print_rows(groups, _group_line, empty_text="(no failures)")
+    session.out.print_rows(groups, _format_group, empty_text="(no failures)")
 
 
-def _group_line(group: FailureGroup) -> str:
-    facts = {
+def _format_group(group: FailureGroup) -> str:
+    fields = {
         "queue": group.queue,
         "task": group.task,
         "type": group.error_type,
@@ -81,10 +82,11 @@ def _group_line(group: FailureGroup) -> str:
         "error": group.error.partition("\n")[0][:_MAX_ERROR_CHARS],
     }
     # The group without an id sums up the groups that are too small to be listed.
-    return f"{format_value(group.id or '-')} failed={group.dead} retrying={group.retrying}{format_fields(facts)}"
+    label = format_value(group.id or "-")
+    return f"{label} failed={group.dead} retrying={group.retrying}{format_fields(fields)}"
 
 
-_FILTERS: Final = combine_parameters(
+_filter_options: Final = combine_parameters(
     option("--group", default="", metavar="id", help="only this group of 'mqlite failure-groups'"),
     option("--queue", default="", help="only in this queue"),
     option("--task", default="", help="only this task (the subject)"),
@@ -105,43 +107,59 @@ _FILTERS: Final = combine_parameters(
 )
 
 
-def _bulk_command(action: str, count_label: str, help: str, *extra_options: Any) -> Command:
-    """Builds the command `bulk <action>`. `count_label` names its count in the output."""
+def _bulk_command(
+    action: str, *, count_label: str, help: str, extra_options: Sequence[ParameterDecorator] = ()
+) -> Command:
+    """Builds the command `bulk <action>`, which calls `mq.<action>_matching`. `count_label` names
+    the number of affected messages in the output."""
 
     @session_command(f"bulk {action}", help=f"{help} Needs a filter; all given ones must match.")
-    @combine_parameters(_FILTERS, *extra_options)
-    def act(session: CommandContext, prop: tuple[str, ...], **flags: Any) -> None:
-        # Pass on only the flags that were given.
-        options: Any = {name: value for name, value in flags.items() if value}
-        latest_progress = BulkProgress()
-        with session.connect_existing() as mq, ProgressLine() as progress:
-
-            def show(running_total: BulkProgress) -> None:
-                nonlocal latest_progress
-                latest_progress = running_total
-                progress.show(f"{running_total.count:,} of {running_total.examined:,} examined")
-
-            options |= {"properties": read_properties(prop), "progress": show}
-            count = getattr(mq, f"{action}_matching")(**options)
-        count_name = f"would_{action}" if flags["dry_run"] else count_label
+    @combine_parameters(_filter_options, *extra_options)
+    def bulk(session: CommandSession, prop: tuple[str, ...], **option_values: Any) -> None:
+        given_options = {name: value for name, value in option_values.items() if value}
+        with session.connect_existing() as mq:
+            method = getattr(mq, f"{action}_matching")
+            count, totals = _call_with_progress(
+                method, properties=parse_properties(prop), **given_options
+            )
+        count_name = f"would_{action}" if option_values["dry_run"] else count_label
         dependent_fields = dependent_job_fields(
-            session,
-            restored=latest_progress.restored,
-            still_canceled=latest_progress.still_canceled,
+            session, restored=totals.restored, still_canceled=totals.still_canceled
         )
         session.out.print_confirmation(
             action=f"bulk-{action}", **{count_name: count}, **dependent_fields
         )
-        print_still_canceled_note(latest_progress.still_canceled)
+        print_still_canceled_note(totals.still_canceled)
 
-    return act
+    return bulk
+
+
+def _call_with_progress(method: Callable[..., int], **arguments: Any) -> tuple[int, BulkProgress]:
+    """Calls a bulk method while showing its progress. Returns its result, and the last totals that
+    it reported."""
+    latest_totals = BulkProgress()
+    with ProgressLine() as progress_line:
+
+        def on_progress(totals: BulkProgress) -> None:
+            nonlocal latest_totals
+            latest_totals = totals
+            progress_line.show(f"{totals.count:,} of {totals.examined:,} examined")
+
+        count = method(**arguments, progress=on_progress)
+    return count, latest_totals
 
 
 retry: Final = _bulk_command(
     "retry",
-    "retried",
-    "Retry failed jobs and messages now, including those that wait for a retry.",
-    flag("--restore", help="also restore the dependents that their failures have canceled"),
+    count_label="retried",
+    help="Retry failed jobs and messages now, including those that wait for a retry.",
+    extra_options=[
+        flag("--restore", help="also restore the dependents that their failures have canceled")
+    ],
 )
-cancel: Final = _bulk_command("cancel", "canceled", "Cancel unfinished jobs and messages.")
-delete: Final = _bulk_command("delete", "deleted", "Delete messages and their jobs.")
+cancel: Final = _bulk_command(
+    "cancel", count_label="canceled", help="Cancel unfinished jobs and messages."
+)
+delete: Final = _bulk_command(
+    "delete", count_label="deleted", help="Delete messages and their jobs."
+)

@@ -1,6 +1,6 @@
-"""The part of `jobs show` for a resumable job: its saved steps, its children and what it waits for.
+"""The part of `jobs show` for a resumable job, which saves its progress as a list of steps.
 
-A resumable job saves a *step* for each result and each wait. The kind "sleep" waits for a time,
+A step is either a stored result or a wait. There are three kinds of wait: "sleep" waits for a time,
 "wait" for a signal, and "gather" for a group of child jobs.
 """
 
@@ -25,11 +25,13 @@ _MAX_VALUE_CHARS: Final = 80
 
 
 class SavedSteps(msgspec.Struct, omit_defaults=True):
-    """A job's saved steps. `children` maps the name of each `gather` step to its child jobs."""
+    """A job's saved steps, with the field names of the JSON output."""
 
     steps: list[JobStep] = []
     waiting: JobStep | None = None
+    """The step in which the job is waiting now, if any."""
     children: dict[str, list[Job]] = {}
+    """The child jobs of each "gather" step, by the step's name."""
 
     @classmethod
     def read(cls, mq: MQ, job: Job) -> SavedSteps:
@@ -37,53 +39,59 @@ class SavedSteps(msgspec.Struct, omit_defaults=True):
             steps = mq.list_steps(job)
         except Unsupported:  # An older broker stores no steps.
             return cls()
+        gather_names = [step.name for step in steps if step.kind == "gather"]
         return cls(
-            steps,
-            next((step for step in steps if step.state == "waiting"), None),
-            {
-                step.name: mq.list_children(job, step.name)
-                for step in steps
-                if step.kind == "gather"
-            },
+            steps=steps,
+            waiting=next((step for step in steps if step.state == "waiting"), None),
+            children={name: mq.list_children(job, name) for name in gather_names},
         )
 
     def describe_wait(self) -> str:
         """Describes what the job waits for, or returns an empty string if it is not waiting."""
-        if (step := self.waiting) is None:
+        step = self.waiting
+        if step is None:
             return ""
+        name = format_value(step.name)
         until = f" until {format_time(step.due_at_ms)}" if step.due_at_ms else ""
         if step.kind == "gather":
+            child_count = step.children
             unfinished_count = sum(not child.finished for child in self.children[step.name])
-            return f"for {unfinished_count} of the {step.children} children of {format_value(step.name)}"
-        return f"{'in sleep' if step.kind == 'sleep' else 'for signal'} {format_value(step.name)}{until}"
+            return f"for {unfinished_count} of the {child_count} children of {name}"
+        if step.kind == "sleep":
+            return f"in sleep {name}{until}"
+        return f"for signal {name}{until}"
 
     def format_lines(self, format_jobs: Callable[[list[Job]], Iterator[str]]) -> Iterator[str]:
-        """Yields the output lines for the latest steps. `format_jobs` formats a step's child
-        jobs."""
+        """Yields the output lines for the latest steps. `format_jobs` formats child jobs."""
         if not self.steps:
             return
         yield ""
         yield "saved steps:"
-        if omitted_count := max(len(self.steps) - _MAX_SHOWN_STEPS, 0):
+        omitted_count = max(len(self.steps) - _MAX_SHOWN_STEPS, 0)
+        if omitted_count:
             yield f"  {omitted_count} earlier ones are in --output json"
         for step in self.steps[omitted_count:]:
             children = self.children[step.name] if step.kind == "gather" else []
-            yield f"  {step.state:<9} {step.kind} {format_value(step.name)}{_details(step, children)}"
+            details = _format_step_details(step, children)
+            yield f"  {step.state:<9} {step.kind} {format_value(step.name)}{details}"
             yield from (f"  {line}" for line in format_jobs(children))
 
 
 def get_awaited_signal_name(mq: MQ, job: Job) -> str:
     """Returns the name of the signal that the job waits for, or an empty string."""
-    if job.state not in ("scheduled", "blocked") or job.waiting_for:
+    # `waiting_for` counts the other jobs that must finish first. Such a job awaits no signal.
+    waits_for_other_jobs = bool(job.waiting_for)
+    if job.state not in ("scheduled", "blocked") or waits_for_other_jobs:
         return ""
     try:
-        wait = mq.do(ListSteps(id=job.id, limit=1)).waiting
+        # Unlike `mq.list_steps`, this request returns the waiting step without all the others.
+        waiting_step = mq.do(ListSteps(id=job.id, limit=1)).waiting
     except (Unsupported, NotFound):  # The broker is older, or the job has just been deleted.
         return ""
-    return wait.name if wait and wait.kind == "wait" else ""
+    return waiting_step.name if waiting_step and waiting_step.kind == "wait" else ""
 
 
-def _details(step: JobStep, children: list[Job]) -> str:
+def _format_step_details(step: JobStep, children: list[Job]) -> str:
     if step.kind == "gather":
         states = Counter(child.state for child in children)
         return format_fields({state: str(number) for state, number in states.items()})

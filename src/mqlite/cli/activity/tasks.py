@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from mqlite.cli.command import DURATION, option, session_command
-from mqlite.cli.connect import CommandContext
+from mqlite.cli.command import session_command
+from mqlite.cli.connect import CommandSession
 from mqlite.cli.output import format_fields, format_measured_duration, format_value
+from mqlite.cli.parsing.parameter_types import DURATION
+from mqlite.cli.parsing.parameters import option
 from mqlite.types.activity import Percentiles, TaskStats
 
 
@@ -17,7 +19,7 @@ from mqlite.types.activity import Percentiles, TaskStats
 @option(
     "--window", type=DURATION, default="1h", help="how far back to count attempts (default: 1h)"
 )
-def task_stats(session: CommandContext, queue: str, window: str) -> None:
+def task_stats(session: CommandSession, queue: str, window: str) -> None:
     with session.connect_existing() as mq:
         # Without `fresh`, large counts may be up to a minute old.
         all_stats = mq.task_stats(queue, window=window, fresh=True)
@@ -26,7 +28,8 @@ def task_stats(session: CommandContext, queue: str, window: str) -> None:
 
 def _stats_line(stats: TaskStats) -> str:
     """Returns the task's name and its `key=value` fields. Counts of 0 are left out."""
-    fields = {"queue": stats.queue, **{state: str(n or "") for state, n in stats.counts.items()}}
+    fields = {"queue": stats.queue}
+    fields |= {state: str(count) for state, count in stats.counts.items() if count}
     if attempts := stats.succeeded + stats.failed:
         fields |= {
             "attempts": str(attempts),
@@ -40,13 +43,7 @@ def _stats_line(stats: TaskStats) -> str:
 
 def _percentiles_text(percentiles: Percentiles | None) -> str:
     """Formats the three durations as in `5ms/80ms/1.2s`."""
-    return (
-        "/".join(
-            map(
-                format_measured_duration,
-                (percentiles.p50_ms, percentiles.p95_ms, percentiles.p99_ms),
-            )
-        )
-        if percentiles
-        else ""
-    )
+    if not percentiles:
+        return ""
+    durations_ms = (percentiles.p50_ms, percentiles.p95_ms, percentiles.p99_ms)
+    return "/".join(map(format_measured_duration, durations_ms))

@@ -5,9 +5,11 @@ from __future__ import annotations
 import socket
 
 from mqlite.cli import streams
-from mqlite.cli.command import POSITIVE_INTEGER, flag, option, positional, session_command
-from mqlite.cli.connect import CommandContext
+from mqlite.cli.command import session_command
+from mqlite.cli.connect import CommandSession
 from mqlite.cli.output import format_fields, format_value
+from mqlite.cli.parsing.parameter_types import POSITIVE_INTEGER
+from mqlite.cli.parsing.parameters import flag, option, positional
 from mqlite.cli.streams import CommandError
 from mqlite.cli.times import format_time
 from mqlite.queue import MQ
@@ -20,9 +22,9 @@ _MAX_SHOWN_QUEUES = 10
 
 
 @session_command("workers list", help="List workers, each with the jobs that it runs.")
-def list_workers(session: CommandContext) -> None:
+def list_workers(session: CommandSession) -> None:
     with session.connect_existing() as mq:
-        workers = _checked_workers(mq)
+        workers = _list_workers_checking_processes(mq)
     if session.out.is_json or not workers:
         session.out.print_rows(workers, str, empty_text="(no workers)")
         return
@@ -32,7 +34,7 @@ def list_workers(session: CommandContext) -> None:
             session.out.print_line(f"  {_job_line(job)}")
 
 
-def _checked_workers(mq: MQ) -> list[WorkerInfo]:
+def _list_workers_checking_processes(mq: MQ) -> list[WorkerInfo]:
     """Lists the workers. A worker is marked as dead if it ran on this machine and its process has
     ended."""
     workers = mq.list_workers()
@@ -57,7 +59,7 @@ def _worker_line(worker: WorkerInfo) -> str:
     queues = worker.queues[:_MAX_SHOWN_QUEUES]
     if omitted_count := len(worker.queues) - len(queues):
         queues.append(f"+{omitted_count}")
-    facts = {
+    fields = {
         "host": worker.host,
         "pid": str(worker.pid),
         "version": worker.version,
@@ -67,18 +69,18 @@ def _worker_line(worker: WorkerInfo) -> str:
         "heartbeat": format_time(worker.last_heartbeat_ms),
         "problem": worker.problem,
     }
-    return f"{worker.state:<8} {format_value(worker.id)}{format_fields(facts)}"
+    return f"{worker.state:<8} {format_value(worker.id)}{format_fields(fields)}"
 
 
 def _job_line(job: RunningJob) -> str:
-    facts = {
+    fields = {
         "job": job.job_id,
         "task": job.task,
         "queue": job.queue,
         "pid": str(job.pid or ""),
         "started": format_time(job.started_at_ms),
     }
-    return f"seq={job.seq_number}{format_fields(facts)}"
+    return f"seq={job.seq_number}{format_fields(fields)}"
 
 
 @session_command(
@@ -88,11 +90,11 @@ def _job_line(job: RunningJob) -> str:
 @positional("ids", "<id>...", nargs=-1, required=False)
 @option("--host", default="", help="all workers on this host")
 @flag("--all", "everyone", help="all workers")
-def drain(session: CommandContext, ids: tuple[str, ...], host: str, everyone: bool | None) -> None:
+def drain(session: CommandSession, ids: tuple[str, ...], host: str, everyone: bool | None) -> None:
     if sum(map(bool, (ids, host, everyone))) != 1:
         raise CommandError("give either the ids of workers, --host or --all")
     with session.connect_existing() as mq:
-        workers = _checked_workers(mq)
+        workers = _list_workers_checking_processes(mq)
         if unknown := set(ids).difference(worker.id for worker in workers):
             raise CommandError(f"worker {min(unknown)!r} does not exist")
         worker_ids = [*dict.fromkeys(ids)] or [
@@ -116,12 +118,12 @@ def drain(session: CommandContext, ids: tuple[str, ...], host: str, everyone: bo
 @option("--host", default="", help="check this host instead")
 @option("--pid", type=POSITIVE_INTEGER, help="only the worker with this process id")
 @option("--queue", default="", help="only a worker of this queue")
-def health(session: CommandContext, host: str, pid: int | None, queue: str) -> None:
+def health(session: CommandSession, host: str, pid: int | None, queue: str) -> None:
     host = host or socket.gethostname()
     with session.connect_existing() as mq:
         workers = [
             worker
-            for worker in _checked_workers(mq)
+            for worker in _list_workers_checking_processes(mq)
             # An omitted `--pid` (None) or `--queue` (empty) matches every worker.
             if worker.host == host and pid in (None, worker.pid) and queue in ("", *worker.queues)
         ]

@@ -1,0 +1,138 @@
+"""Reads the commands' settings from environment variables, and overrides variables temporarily."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from mqlite.cli import streams
+from mqlite.cli.streams import CommandError
+from mqlite.durations import parse_duration
+from mqlite.runtime.text_input import strip_quotes_and_whitespace
+from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES
+from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
+
+if TYPE_CHECKING:
+    from mqlite.embedded.core import OpenOptions
+
+
+T = TypeVar("T")
+U = TypeVar("U")
+
+
+DEFAULT_DATABASE: Final = "file:./mq.db"
+SYNC_LEVELS: Final = ("NORMAL", "FULL", "OFF", "EXTRA")
+"""The values of SQLite's `PRAGMA synchronous`."""
+DEFAULT_DLQ_AGE: Final = "14d"
+DEFAULT_DLQ_COUNT: Final = 1_000_000
+_FALSE_WORDS: Final = ("off", "false", "0", "no")
+_TRUE_WORDS: Final = ("on", "true", "1", "yes")
+
+
+def read_env_var(name: str) -> str | None:
+    """Returns an environment variable without the whitespace and quotes that env files leave around
+    it."""
+    value = os.environ.get(name)
+    return value and strip_quotes_and_whitespace(value)
+
+
+def read_bool_env(name: str, *, default: bool) -> bool:
+    """Parses a boolean environment variable. Returns `default` if it is unset or blank."""
+    value = read_env_var(name)
+    if not value:
+        return default
+    if value.lower() not in (*_TRUE_WORDS, *_FALSE_WORDS):
+        raise CommandError(f"{name} must be on, true, 1, off, false or 0, got {value!r}")
+    return value.lower() in _TRUE_WORDS
+
+
+@contextmanager
+def override_env_vars(variables: Mapping[str, str | None]) -> Iterator[None]:
+    """Sets these environment variables until the block ends. None removes one."""
+
+    def apply(values: Mapping[str, str | None]) -> None:
+        for name, value in values.items():
+            if value is None:
+                os.environ.pop(name, None)
+            else:
+                os.environ[name] = value
+
+    previous_values = {name: os.environ.get(name) for name in variables}
+    try:
+        apply(variables)
+        yield
+    finally:
+        apply(previous_values)
+
+
+def database_from_env() -> str:
+    """Returns the database's path or URL, from MQLITE_DB or else the default."""
+    return os.environ.get("MQLITE_DB") or DEFAULT_DATABASE
+
+
+def sync_level_from_env() -> str:
+    """Returns the value of MQLITE_SYNC. Raises CommandError for an unknown value, because a typo
+    must not silently lower the durability."""
+    value = read_env_var("MQLITE_SYNC") or ""
+    level = value.upper() or "NORMAL"
+    if level not in SYNC_LEVELS:
+        raise CommandError(f"MQLITE_SYNC must be NORMAL, FULL, OFF or EXTRA, got {value!r}")
+    return level
+
+
+def max_message_bytes_from_env() -> int:
+    return _parse_env_var("MQLITE_MAX_MESSAGE_BYTES", DEFAULT_MAX_MESSAGE_BYTES, _parse_positive)
+
+
+def max_result_bytes_from_env() -> int:
+    return _parse_env_var("MQLITE_MAX_RESULT_BYTES", DEFAULT_MAX_RESULT_BYTES, _parse_positive)
+
+
+def dlq_limits_from_env() -> OpenOptions:
+    """Returns a broker's limits on its dead-letter queues, from the MQLITE_DLQ_* variables. Zero or
+    a negative value means no limit."""
+    if (read_env_var("MQLITE_DLQ_RETENTION") or "").lower() == "off":
+        return {}
+    return {
+        "dlq_max_age": _parse_env_var("MQLITE_DLQ_MAX_AGE", DEFAULT_DLQ_AGE, _parse_age_limit),
+        "dlq_max_count": _parse_env_var("MQLITE_DLQ_MAX_COUNT", DEFAULT_DLQ_COUNT, _parse_limit),
+        "dlq_max_bytes": _parse_env_var("MQLITE_DLQ_MAX_BYTES", None, _parse_limit),
+    }
+
+
+def _parse_env_var(name: str, default: T, parse: Callable[[str], U]) -> T | U:
+    """Parses an environment variable with `parse`. For an invalid value it warns and returns the
+    default, as existing deployments expect."""
+    value = read_env_var(name)
+    if not value:
+        return default
+    try:
+        return parse(value)
+    except ValueError as error:
+        streams.warn(f"{name} is ignored: {error}; using {default or 'no bound'}")
+        return default
+
+
+def _parse_positive(value: str) -> int:
+    number = _parse_integer(value)
+    if number <= 0:
+        raise ValueError(f"it must be positive, got {value!r}")
+    return number
+
+
+def _parse_limit(value: str) -> int | None:
+    number = _parse_integer(value)
+    return number if number > 0 else None
+
+
+def _parse_integer(value: str) -> int:
+    try:
+        return int(value)
+    except ValueError:
+        raise ValueError(f"it must be a whole number, got {value!r}") from None
+
+
+def _parse_age_limit(value: str) -> str | None:
+    return value if parse_duration(value) > 0 else None

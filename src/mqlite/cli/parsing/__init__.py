@@ -1,0 +1,1 @@
+"""Parses command lines: their syntax, and the options and arguments that commands declare."""

@@ -1,0 +1,89 @@
+"""Shows how many jobs of each queue `mqlite worker` has processed: on the terminal's last line
+while it runs, and as its result when it exits.
+
+The counts come from the `runner`. That is the `Supervisor` if child processes run the jobs, and the
+`Workers` if this process does.
+"""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+import msgspec
+
+from mqlite.cli.connect import CommandSession
+from mqlite.cli.output import CLEAR_LINE
+from mqlite.cli.worker.arguments import WorkerArguments
+from mqlite.receiver.frontend.workers import Workers
+from mqlite.runtime.quoting import escape_to_one_line
+from mqlite.supervisor.supervise import Supervisor
+
+_REDRAW_S: Final = 0.5
+
+
+@contextmanager
+def live_counters(
+    runner: Workers | Supervisor, arguments: WorkerArguments
+) -> Iterator[Callable[[], float] | None]:
+    """Yields a function that draws a line of counters below the log and returns the seconds until
+    the next redraw. Yields None if standard error is not a terminal, or the log is JSON."""
+
+    def draw() -> float:
+        line = _format_counters(runner)[: shutil.get_terminal_size().columns - 1]
+        print(CLEAR_LINE + line, end="", file=sys.stderr, flush=True)
+        return _REDRAW_S
+
+    try:
+        yield draw if arguments.show_counters else None
+    finally:
+        if arguments.show_counters:
+            print(CLEAR_LINE, end="", file=sys.stderr, flush=True)
+
+
+@contextmanager
+def redraw_in_background(draw: Callable[[], float] | None) -> Iterator[None]:
+    """Calls `draw` repeatedly in a thread during the block. `draw` returns the seconds to wait
+    before the next call."""
+
+    ended = threading.Event()
+
+    def repeat() -> None:
+        while draw is not None and not ended.wait(draw()):
+            pass
+
+    thread = threading.Thread(target=repeat, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()
+
+
+def _format_counters(runner: Workers | Supervisor) -> str:
+    running = runner.running
+    parts = []
+    for queue, counts in runner.counts.items():
+        texts = [f"{running[queue]} running", f"{counts.completed} completed"]
+        other_counts = msgspec.structs.asdict(counts)
+        del other_counts["completed"]
+        texts += [f"{number} {name}" for name, number in other_counts.items() if number]
+        parts.append(f"{queue}: {', '.join(texts)}")
+    return escape_to_one_line("  |  ".join(parts))
+
+
+def print_final_counts(session: CommandSession, runner: Workers | Supervisor) -> None:
+    counts_by_queue = {
+        queue: msgspec.structs.asdict(counts) for queue, counts in runner.counts.items()
+    }
+    if session.out.is_json:
+        session.out.print_json(counts_by_queue)
+        return
+    for queue, counts in counts_by_queue.items():
+        texts = " ".join(f"{name}={number}" for name, number in counts.items() if number)
+        session.out.print_line(f"{queue}: {texts or 'nothing to do'}")

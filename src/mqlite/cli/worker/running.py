@@ -1,0 +1,185 @@
+"""Runs an application's message handlers, either in child processes or in this process.
+
+With child processes, this process is their supervisor, and normally does not import the
+application. It starts a first child, whose `hello` message lists the application's queues and says
+how to open its database or broker.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
+from typing import Final, NamedTuple
+
+import msgspec
+
+import mqlite
+from mqlite.cli.application.store_address import StoreAddress
+from mqlite.cli.worker.arguments import WorkerArguments
+from mqlite.cli.worker.counters import live_counters, redraw_in_background
+from mqlite.cli.worker.loading import load_application, open_application_mq
+from mqlite.cli.worker.log_setup import set_up_logging
+from mqlite.errors import MqliteError
+from mqlite.queue import MQ, AsyncMQ
+from mqlite.receiver.frontend.workers import Workers
+from mqlite.receiver.logins import is_login_refusal
+from mqlite.supervisor.children import ChildHandle, ChildOptions
+from mqlite.supervisor.log_relay import LogRelay
+from mqlite.supervisor.monitor import ChildConfigurationChanged
+from mqlite.supervisor.supervise import Supervisor, start_child, stop_unused_child
+
+_MAX_LOGGED_HANDLERS: Final = 20
+"""Further handlers are listed only in the debug log."""
+_log: Final = logging.getLogger("mqlite.cli.worker")
+
+
+class WorkerOutcome(NamedTuple):
+    runner: Workers | Supervisor
+    """What ran the handlers. It holds the job counts."""
+    finished_in_time: bool
+    """Whether all running handlers finished before the shutdown timed out."""
+
+
+class _RefusedLogin(NamedTuple):
+    address: StoreAddress
+    """The address that was tried, including its credentials."""
+    error: MqliteError
+
+
+class _HandlerSummary(NamedTuple):
+    queue: str
+    name: str
+    concurrency: int
+
+
+def run_supervised(
+    options: ChildOptions, processes: int | None, relay: LogRelay
+) -> WorkerOutcome | None:
+    """Runs the handlers in child processes. Starts over with new children if the application
+    changes, or if the database refuses the credentials.
+
+    Returns None, without running anything, if only one process can use the database.
+    """
+    supervisor = Supervisor(options, processes, relay)
+    refused_login: _RefusedLogin | None = None
+    while True:
+        # A first child normally stores the application's schedules. If it only starts to read new
+        # credentials, it must not: it could overwrite the schedules of a newer release.
+        child = start_child(options, relay, worker_is_running=refused_login is not None)
+        assert child.hello is not None
+        address = msgspec.convert(child.hello.store, StoreAddress)
+        if not address.is_shareable:
+            stop_unused_child(child)
+            return None
+        if refused_login is not None and refused_login.address == address:
+            # The credentials have not changed, so another try would fail too.
+            stop_unused_child(child)
+            raise refused_login.error
+        # Without a path or URL, this process must import the application to connect. That also
+        # loads its logging configuration, so log records need no longer be relayed to a child.
+        if not address.location:
+            logging.root.removeHandler(relay)
+        try:
+            return _run_supervisor(supervisor, child, address, options.arguments)
+        except ChildConfigurationChanged as change:
+            # A later child has other handlers, options or another database, as after a deployment.
+            refused_login = None
+            _log.warning("the application now %s; starting again", change)
+        except MqliteError as error:
+            if not is_login_refusal(error):
+                raise
+            refused_login = _RefusedLogin(address, error)
+            _log.warning("%s; starting again to read new credentials", error)
+
+
+def _run_supervisor(
+    supervisor: Supervisor,
+    first_child: ChildHandle,
+    address: StoreAddress,
+    arguments: WorkerArguments,
+) -> WorkerOutcome:
+    hello = first_child.hello
+    assert hello is not None
+    with (
+        _open_for_supervisor(address, arguments, first_child) as mq,
+        live_counters(supervisor, arguments) as draw_counters,
+    ):
+        handlers = [
+            _HandlerSummary(handler.queue, handler.name, handler.settings["concurrency"])
+            for handler in hello.queues
+        ]
+        _log_start(mq, handlers, hello.pool.max_running)
+        adopt_credentials = partial(address.try_adopt_credentials, mq)
+        finished_in_time = supervisor.run(mq, first_child, adopt_credentials, draw_counters)
+        return WorkerOutcome(supervisor, finished_in_time)
+
+
+@contextmanager
+def _open_for_supervisor(
+    address: StoreAddress, arguments: WorkerArguments, child: ChildHandle
+) -> Iterator[MQ]:
+    """Opens the database or broker that `child` uses, for the supervisor's own requests. Stops
+    `child`, if it is still running, when the block ends or if opening fails."""
+    try:
+        connection: AbstractContextManager[MQ]
+        if address.location:
+            connection = address.open_handle()
+        else:
+            application = load_application(arguments)
+            set_up_logging(arguments)
+            connection = open_application_mq(application, arguments).blocking()
+        with connection as mq:
+            if isinstance(mq, mqlite.Embedded):
+                # The children leave the database's maintenance to this process.
+                mq.core.store.start(prefer_for_maintenance=True)
+            yield mq
+    finally:
+        if child.process.poll() is None:
+            stop_unused_child(child)
+
+
+def run_in_process(arguments: WorkerArguments) -> WorkerOutcome:
+    """Runs the handlers in this process, without a supervisor."""
+    application = load_application(arguments)
+    set_up_logging(arguments)
+    workers = application.workers
+    mq = open_application_mq(application, arguments)
+    _log.info("running handlers in this process, without a supervisor")
+    handlers = [
+        _HandlerSummary(
+            queue=handler.queue,
+            name=getattr(handler, "__qualname__", "a handler"),
+            concurrency=handler.options.get("concurrency", 1),
+        )
+        for handler in workers
+    ]
+    _log_start(mq, handlers, workers.pool.max_running)
+
+    async def run_async(mq: AsyncMQ) -> bool:
+        async with mq:
+            return await workers.run_here_async(mq, handle_signals=True, wait_for_queues=True)
+
+    with live_counters(workers, arguments) as draw_counters, redraw_in_background(draw_counters):
+        if isinstance(mq, AsyncMQ):
+            finished_in_time = asyncio.run(run_async(mq))
+        else:
+            with mq:
+                finished_in_time = workers.run_here(mq, handle_signals=True, wait_for_queues=True)
+        return WorkerOutcome(workers, finished_in_time)
+
+
+def _log_start(mq: MQ | AsyncMQ, handlers: list[_HandlerSummary], max_running: int) -> None:
+    """Logs what the worker will run. `max_running` is the limit over all queues, or 0 for none."""
+    total_note = ""
+    if max_running and len(handlers) > 1:
+        total_note = f" ({max_running} in total, over all queues)"
+    for position, (queue, name, concurrency) in enumerate(handlers):
+        level = logging.INFO if position < _MAX_LOGGED_HANDLERS else logging.DEBUG
+        _log.log(level, "working on %s: %s, concurrency %d%s", queue, name, concurrency, total_note)
+    # Logging the location reveals a worker that uses the wrong database because MQLITE_DB is unset.
+    database = getattr(mq, "opened", None)  # A broker's client has none.
+    if database:
+        _log.info("the database is %s", database.location)
