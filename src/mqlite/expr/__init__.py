@@ -6,9 +6,8 @@
 Filters must behave exactly as in the Go implementation of expr-lang, including error messages and
 their positions. The tests compare against its recorded results.
 
-Compilation runs through `lexer`, `parser`, `checker`, `optimiser` and `lowering`, and produces the
-executable `forms`. Only `message` knows about queues: it defines the variables that a filter can
-use.
+Compilation runs through `lexer`, `parser`, `checker`, `optimiser` and `evaluation.lowering`. Only
+`message.py` knows about queues: it defines the variables that a filter can use.
 """
 
 from .budget import WORK_BUDGET as WORK_BUDGET, Budget as Budget

@@ -2,8 +2,7 @@
 and calls.
 
 Behaviour and error messages match the Go implementation of expr-lang. `values` describes how Go's
-types are represented. The `budget` argument limits the cost of an evaluation: `budget.visit(n)`
-charges for n elements, and `budget.read(text)` for scanning a string.
+types are represented. The functions charge their work to the evaluation's `Budget`.
 """
 
 from __future__ import annotations
@@ -13,10 +12,10 @@ from functools import partial
 
 from .arithmetic import to_int
 from .budget import Budget
+from .comparisons import equal
 from .errors import EvaluationError
 from .gotime.methods import find_method
 from .gotime.time_types import Duration, Time, TimeZone
-from .operations import equal
 from .text import decode_go_string, encode_go_string
 from .textform import format_as_text
 from .types import Signature, Type

@@ -12,6 +12,7 @@ from typing import NoReturn
 
 from .budget import Budget
 from .errors import EvaluationError
+from .float_power import float_power
 from .gotime.time_types import Duration, Time
 from .text import redecode_utf8
 from .values import (
@@ -147,91 +148,4 @@ def to_float(value: Value) -> float:
 
 def power(budget: Budget, a: Value, b: Value) -> float:
     """a ** b, computed by repeated squaring so that it rounds as Go's `math.Pow` does."""
-    return _power(to_float(a), to_float(b))
-
-
-def _power(base: float, exponent: float) -> float:
-    """Splits the exponent into a whole part and a fraction, and multiplies the two powers."""
-    special = _special_power(base, exponent)
-    if special is not None:
-        return special
-    magnitude = abs(exponent)
-    fraction, whole = math.modf(magnitude)
-    if fraction and base < 0:
-        return math.nan
-    if whole >= 2.0**63:
-        # With an exponent this large, the result is zero or infinity, except for a base of -1.
-        if base == -1:
-            return 1.0
-        return 0.0 if (abs(base) < 1) == (exponent > 0) else math.inf
-    fractional_power = _fractional_power(base, fraction)
-    # For a fraction above one half, `_fractional_power` has used the exponent `fraction - 1`.
-    # Adding 1 to the whole part makes up the difference.
-    if fraction > 0.5:
-        whole += 1.0
-    mantissa, scale = _integer_power(base, int(whole), fractional_power)
-    if exponent < 0:
-        mantissa, scale = 1.0 / mantissa, -scale
-    try:
-        return math.ldexp(mantissa, scale)
-    except OverflowError:
-        return math.copysign(math.inf, mantissa)
-
-
-def _special_power(base: float, exponent: float) -> float | None:
-    """Returns the result for special cases, such as NaN, infinities and square roots; otherwise
-    None."""
-    if exponent == 0 or base == 1:
-        return 1.0
-    if exponent == 1:
-        return base
-    if math.isnan(base) or math.isnan(exponent):
-        return math.nan
-    if base == 0 or math.isinf(base) or math.isinf(exponent):
-        return _power_of_zero_or_infinity(base, exponent)
-    if exponent == 0.5 or exponent == -0.5:
-        if base < 0:
-            return math.nan
-        return math.sqrt(base) if exponent > 0 else 1.0 / math.sqrt(base)
-    return None
-
-
-def _power_of_zero_or_infinity(base: float, exponent: float) -> float:
-    """Returns the power if the base is zero, or either operand is infinite."""
-    if base == 0 and exponent < 0:
-        is_odd_integer = math.isfinite(exponent) and abs(exponent) < 2.0**53 and exponent % 2 == 1
-        return math.copysign(math.inf, base) if is_odd_integer else math.inf
-    if base == -1:
-        return 1.0
-    return math.pow(base, exponent)
-
-
-def _fractional_power(base: float, fraction: float) -> float:
-    """Returns `base ** fraction`, or `base ** (fraction - 1)` for a fraction above one half. In
-    that case the caller adds 1 to the whole part."""
-    if fraction == 0:
-        return 1.0
-    return math.exp((fraction - 1.0 if fraction > 0.5 else fraction) * math.log(base))
-
-
-def _integer_power(base: float, count: int, mantissa: float) -> tuple[float, int]:
-    """Computes `mantissa * base ** count`. Returns a pair `(m, scale)` that stands for the number
-    `m * 2 ** scale`. Keeping the power of two separate avoids overflow in intermediate results."""
-    scale = 0
-    # `factor * 2 ** factor_scale` starts as `base`, and is squared once for each bit of `count`.
-    factor, factor_scale = math.frexp(base)
-    while count:
-        if abs(factor_scale) > 4096:
-            # The result is outside the range of floats, so `_power` turns it into zero or infinity.
-            return mantissa, scale + factor_scale
-        if count & 1:
-            mantissa *= factor
-            scale += factor_scale
-        factor *= factor
-        factor_scale <<= 1
-        # Renormalize `factor`, so that its magnitude stays between 0.5 and 1.
-        if abs(factor) < 0.5:
-            factor += factor
-            factor_scale -= 1
-        count >>= 1
-    return mantissa, scale
+    return float_power(to_float(a), to_float(b))

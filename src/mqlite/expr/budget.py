@@ -1,8 +1,8 @@
-"""Limits the cost of evaluating expressions.
+"""Limits the cost of evaluating expressions, so that no filter can stall or exhaust the process.
 
-Memory is counted as the Go implementation of expr-lang counts it. The limits on work and processor
-time are mqlite's own. Work is measured in visits: one visit is one element examined, or one
-predicate call.
+There are three limits: memory, work and processor time. Memory is counted as the Go implementation
+of expr-lang counts it, and the other two limits are mqlite's own. One unit of work is roughly one
+element examined, or one iteration of a loop.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ MEMORY_BUDGET = 1_000_000
 error."""
 
 WORK_BUDGET = 2_000_000
-"""The total number of visits for all evaluations that share a `Budget`."""
+"""The total units of work for all evaluations that share a `Budget`."""
 
-# Long strings are charged as work too. Charging for reads stops a filter that scans a large body
+# Long strings are charged as work too. Charging for scans stops a filter that scans a large body
 # once per element, and charging for new strings stops unbounded growth.
-_BYTES_READ_PER_VISIT = 1024
-_BYTES_BUILT_PER_VISIT = 16
+_BYTES_SCANNED_PER_WORK_UNIT = 1024
+_BYTES_BUILT_PER_WORK_UNIT = 16
 
 # The charges assume typical values, and a crafted body or pattern can cost much more. So the
-# processor time is also checked, once per this many visits.
-_VISITS_PER_CLOCK_CHECK = 256
+# processor time is also checked, once per this many units of work.
+_WORK_UNITS_PER_CLOCK_CHECK = 256
 
 
 class Budget:
@@ -37,13 +37,14 @@ class Budget:
     one.
 
     The filters of one publish call share a budget. They run in sequence on one thread, and share
-    its `work` and its `seconds` of processor time. Each evaluation has its own memory allowance.
+    its work and processor time. Each evaluation has its own memory allowance.
     """
 
     __slots__ = (
         "_deadline",
         "_gc_count_at_start",
         "_next_check_at_work",
+        "_was_restarted",
         "locals",
         "memory",
         "seconds",
@@ -52,21 +53,23 @@ class Budget:
 
     def __init__(self, work: int = WORK_BUDGET, seconds: float = math.inf) -> None:
         self.work = work
-        """The visits that remain. It is negative once the work or time allowance is used up."""
+        """The units of work that remain. Negative once the work or time allowance is used up."""
         self.seconds = seconds
         """The processor time that is allowed, counted from the first check of the clock."""
         self.memory = 0
         """The memory units that the current evaluation has used."""
         self.locals: list[Any] = []
         """The local variables of the current evaluation, such as `let` variables and a loop's
-        current element. `Program.run` allocates the list."""
-        self._next_check_at_work = max(work - _VISITS_PER_CLOCK_CHECK, 0)
-        """The clock is checked again when `work` falls below this value."""
+        current element. They live here because the budget is the only mutable state that every part
+        of an evaluation receives. `Program.run` allocates the list."""
+        self._next_check_at_work = max(work - _WORK_UNITS_PER_CLOCK_CHECK, 0)
+        """The clock is checked again when the remaining work falls below this value."""
         self._deadline: float | None = None
         """The thread's processor time at which the allowance ends. The first check sets it."""
-        self._gc_count_at_start: int | None = None
-        """The number of full garbage collections at the first check of the clock. It is None before
-        that check, and again once `_restart_after_gc` has granted its one restart."""
+        self._gc_count_at_start = 0
+        """The number of full garbage collections at the first check of the clock."""
+        self._was_restarted = False
+        """Whether `_restart_after_gc` has granted its one restart."""
 
     def grow(self, units: int) -> None:
         """Charges memory. Raises OverBudget when the evaluation has used its allowance."""
@@ -74,14 +77,15 @@ class Budget:
         if self.memory >= MEMORY_BUDGET:
             raise OverBudget("memory budget exceeded")
 
-    def visit(self, times: int = 1) -> None:
+    def visit(self, units: int = 1) -> None:
         """Charges work. Raises OverBudget when the work or time allowance is used up."""
-        self.work -= times
+        self.work -= units
         if self.work < self._next_check_at_work:
             self.check_clock()
 
     def check_clock(self) -> None:
-        """Checks the clock. Raises OverBudget when the work or time allowance is used up."""
+        """Raises OverBudget if the work or time allowance is used up. The first call starts the
+        clock."""
         now = thread_time()
         if self._deadline is None:
             self._deadline = now + self.seconds
@@ -92,7 +96,7 @@ class Budget:
             self.work = -1
         if self.work < 0:
             raise OverBudget("work budget exceeded")
-        self._next_check_at_work = max(self.work - _VISITS_PER_CLOCK_CHECK, 0)
+        self._next_check_at_work = max(self.work - _WORK_UNITS_PER_CLOCK_CHECK, 0)
 
     def _restart_after_gc(self, now: float) -> bool:
         """Restarts the time allowance if a full garbage collection has consumed part of it. Returns
@@ -102,21 +106,21 @@ class Budget:
         That must not make a message miss a subscription. The restart is granted only once, so that
         a filter cannot gain time by producing garbage.
         """
-        if self._gc_count_at_start is None or self._gc_count_at_start == _full_collections():
+        if self._was_restarted or self._gc_count_at_start == _full_collections():
             return False
-        self._gc_count_at_start = None
+        self._was_restarted = True
         self._deadline = now + self.seconds
         return True
 
     def read(self, text: Sized) -> None:
         """Charges for scanning a text."""
-        if len(text) > _BYTES_READ_PER_VISIT:
-            self.visit(len(text) // _BYTES_READ_PER_VISIT)
+        if len(text) > _BYTES_SCANNED_PER_WORK_UNIT:
+            self.visit(len(text) // _BYTES_SCANNED_PER_WORK_UNIT)
 
     def build(self, size: int) -> None:
         """Charges for a new string of this size. Call it before building the string."""
-        if size > _BYTES_BUILT_PER_VISIT:
-            self.visit(size // _BYTES_BUILT_PER_VISIT)
+        if size > _BYTES_BUILT_PER_WORK_UNIT:
+            self.visit(size // _BYTES_BUILT_PER_WORK_UNIT)
 
 
 def _full_collections() -> int:

@@ -1,16 +1,21 @@
-"""Constant folding: evaluates operations on literals at compile time."""
+"""Constant folding: evaluates operations on literals at compile time, so that `1 + 2` becomes `3`.
+
+The optimiser applies `fold_constants` to every node until nothing changes. Folding calls the same
+operator functions as an evaluation does. They require a `Budget` to charge their cost to, so each
+call gets a throwaway one.
+"""
 
 from __future__ import annotations
 
 from .arithmetic import add, divide, modulo, multiply, negate, power, subtract
 from .budget import Budget
+from .comparisons import equal
 from .errors import ExprTypeError
 from .nodes import Array, Binary, Builtin, Folded, Literal, Node, Predicate, Unary, is_literal
-from .operations import equal
 from .types import BOOL
 
 _ARITHMETIC = {"+": add, "-": subtract, "*": multiply, "/": divide, "**": power, "^": power}
-_NUMBERS = (int, float)
+_NUMBER_TYPES = (int, float)
 
 
 def fold_constants(source: str, node: Node) -> Node | None:
@@ -21,36 +26,42 @@ def fold_constants(source: str, node: Node) -> Node | None:
     match node:
         case Unary("!" | "not", Literal(value)) if type(value) is bool:
             return Literal(not value)
-        case Unary("+" | "-" as op, Literal(value)) if type(value) in _NUMBERS:
+        case Unary("+" | "-" as op, Literal(value)) if type(value) in _NUMBER_TYPES:
             return Literal(value if op == "+" else negate(Budget(), value))
-        case Binary("and" | "&&" | "or" | "||" as op, left, right):
-            return _fold_and_or(op in ("and", "&&"), left, right)
-        case Binary("==", Folded(a), Folded(b)):  # at this stage, only arrays are `Folded`
+        case Binary("and" | "&&", left, right):
+            return _fold_and_or(left, right, neutral=True)
+        case Binary("or" | "||", left, right):
+            return _fold_and_or(left, right, neutral=False)
+        case Binary("==", Folded(a), Folded(b)):  # two arrays that were folded below
             return Literal(equal(Budget(), a, b))
-        case Binary("==", Literal(a), Literal(b)) if type(a) is type(b) in (int, str, bool):
+        case Binary("==", Literal(a), Literal(b)) if type(a) is type(b) and type(a) in (
+            int,
+            str,
+            bool,
+        ):
             return Literal(a == b)
-        case Binary("+", Literal(a), Literal(b)) if type(a) is type(b) is str:
+        case Binary("+", Literal(a), Literal(b)) if type(a) is str and type(b) is str:
             return Literal(add(Budget(), a, b))
-        case Binary("%", Literal(a), Literal(b)) if type(a) is type(b) is int:
+        case Binary("%", Literal(a), Literal(b)) if type(a) is int and type(b) is int:
             if b == 0:
                 raise ExprTypeError("integer divide by zero", source, node.pos)
             return Literal(modulo(Budget(), a, b))
         case Binary(op, Literal(a), Literal(b)) if (
-            op in _ARITHMETIC and type(a) in _NUMBERS and type(b) in _NUMBERS
+            op in _ARITHMETIC and type(a) in _NUMBER_TYPES and type(b) in _NUMBER_TYPES
         ):
             return Literal(_ARITHMETIC[op](Budget(), a, b))
         case Array([_, *_] as items):
-            # A non-empty array of literals becomes one constant, a `Folded` node.
+            # A non-empty array of literals becomes one constant.
             values = [item.value for item in items if is_literal(item, int, float, str, bool)]
             return Folded(values) if len(values) == len(items) else None
-        case Builtin("filter", [Builtin("filter", [items, Predicate(a)]), Predicate(b)]):
-            # `filter(filter(xs, a), b)` becomes `filter(xs, a && b)`.
-            both = Binary("&&", a, b, pos=node.pos, type=BOOL)
-            return Builtin("filter", [items, Predicate(both, pos=node.pos, type=BOOL)])
+        case Builtin("filter", [Builtin("filter", [collection, Predicate(p)]), Predicate(q)]):
+            # `filter(filter(xs, p), q)` becomes `filter(xs, p && q)`.
+            both = Binary("&&", p, q, pos=node.pos, type=BOOL)
+            return Builtin("filter", [collection, Predicate(both, pos=node.pos, type=BOOL)])
     return None
 
 
-def _fold_and_or(neutral: bool, left: Node, right: Node) -> Node | None:
+def _fold_and_or(left: Node, right: Node, *, neutral: bool) -> Node | None:
     """Folds `and` or `or` if one operand is a boolean literal.
 
     `neutral` is the value that leaves the other operand as the result: True for `and`, False for

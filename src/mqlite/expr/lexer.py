@@ -65,7 +65,7 @@ def tokenize(source: str) -> Iterator[Token]:
     """
     offset = _skip_space_and_comments(source, 0)
     while offset < len(source):
-        token, offset = _read(source, offset)
+        token, offset = _read_token(source, offset)
         yield token
         offset = _skip_space_and_comments(source, offset)
     # The end of the input is reported at its last character.
@@ -80,7 +80,7 @@ def _skip_space_and_comments(source: str, offset: int) -> int:
     return end
 
 
-def _read(source: str, start: int) -> tuple[Token, int]:
+def _read_token(source: str, start: int) -> tuple[Token, int]:
     """Returns the token that starts at an offset, and the offset after it."""
     char = source[start]
     if char in "\"'":
@@ -96,9 +96,9 @@ def _read(source: str, start: int) -> tuple[Token, int]:
         text, end = read_raw(source, start)
         return Token(STRING, text, start), end
     if number := _NUMBER.match(source, start):
-        return _number(source, start, number.end())
+        return _read_number(source, start, number.end())
     if is_identifier_char(char):
-        return _word(source, start)
+        return _read_word(source, start)
     if char in "()[]{}":
         return Token(BRACKET, char, start), start + 1
     if operator := _OPERATOR.match(source, start):
@@ -107,14 +107,14 @@ def _read(source: str, start: int) -> tuple[Token, int]:
     raise ExprSyntaxError(f"unrecognized character: U+{ord(char):04X}{shown}", source, start)
 
 
-def _number(source: str, start: int, end: int) -> tuple[Token, int]:
+def _read_number(source: str, start: int, end: int) -> tuple[Token, int]:
     if end < len(source) and is_identifier_char(source[end]):
         text = quote(source[start : end + 1])
         raise ExprSyntaxError(f"bad number syntax: {text}", source, end)
     return Token(NUMBER, source[start:end], start), end
 
 
-def _word(source: str, start: int) -> tuple[Token, int]:
+def _read_word(source: str, start: int) -> tuple[Token, int]:
     end = start + 1
     while end < len(source) and is_identifier_char(source[end]):
         end += 1
@@ -205,88 +205,90 @@ class _QuotedReader:
     def __init__(self, source: str, start: int, as_bytes: bool) -> None:
         self.source = source
         self.quote = source[start]
-        self.at = start + 1
+        self.offset = start + 1
         """The offset of the next character to read."""
         self.as_bytes = as_bytes
         # Set by an escape that is well formed but out of range. As in Go, that error is reported at
         # the closing quote.
-        self.bad_escape = False
+        self.has_bad_escape = False
 
     def read(self) -> tuple[str, int]:
         parts: list[str] = []
         while (char := self.peek()) != self.quote:
             if char in ("", "\n"):
-                raise ExprSyntaxError("literal not terminated", self.source, self.at)
-            self.at += 1
-            parts.append(self.escape() if char == "\\" else self.plain(char))
-        if self.bad_escape:
-            raise ExprSyntaxError("unable to unescape string", self.source, self.at)
-        return "".join(parts), self.at + 1
+                raise ExprSyntaxError("literal not terminated", self.source, self.offset)
+            self.offset += 1
+            parts.append(self.read_escape() if char == "\\" else self.plain_char(char))
+        if self.has_bad_escape:
+            raise ExprSyntaxError("unable to unescape string", self.source, self.offset)
+        return "".join(parts), self.offset + 1
 
     def peek(self) -> str:
-        return self.source[self.at : self.at + 1]
+        return self.source[self.offset : self.offset + 1]
 
-    def plain(self, char: str) -> str:
+    def plain_char(self, char: str) -> str:
         """Returns the value of a character that is not escaped. In a bytes literal, that is one
         character for each of its UTF-8 bytes."""
         if char == "\r":
             return "\n"
         return char.encode().decode("latin-1") if self.as_bytes else char
 
-    def escape(self) -> str:
+    def read_escape(self) -> str:
         """Reads the escape sequence after a backslash, and returns its value."""
         char = self.peek()
         if char and char in _SIMPLE_ESCAPES:
-            self.at += 1
+            self.offset += 1
             return _SIMPLE_ESCAPES[char]
         if char == self.quote:
-            self.at += 1
+            self.offset += 1
             return char
         if char and char in "01234567":
-            return self.escaped_char(self.digits(3, 8), limit=0xFF)
+            return self.escaped_char(self.read_digits(count=3, base=8), limit=0xFF)
         if char and char in "xuU":
-            self.at += 1
+            self.offset += 1
             if char == "u" and self.peek() == "{":
-                return self.escaped_char(self.braced_digits(), limit=0x10FFFF, valid_in_bytes=False)
-            value = self.digits(_HEX_DIGITS[char], 16)
+                return self.escaped_char(
+                    self.read_braced_digits(), limit=0x10FFFF, valid_in_bytes=False
+                )
+            value = self.read_digits(_HEX_DIGITS[char], base=16)
             return self.escaped_char(value, limit=0x10FFFF, valid_in_bytes=char == "x")
-        raise self.invalid_escape(self.at)
+        raise self.invalid_escape_error(self.offset)
 
-    def digits(self, count: int, base: int) -> int:
+    def read_digits(self, count: int, base: int) -> int:
         text = ""
         while len(text) < count:
             char = self.peek()
             if not _is_digit(char, base):
-                raise self.invalid_escape(self.at)
+                raise self.invalid_escape_error(self.offset)
             text += char
-            self.at += 1
+            self.offset += 1
         return int(text, base)
 
-    def braced_digits(self) -> int:
+    def read_braced_digits(self) -> int:
         """Reads the braces of a Unicode escape, with one to six hex digits, and returns the
         number."""
-        self.at += 1
+        self.offset += 1
         text = ""
         while (char := self.peek()) != "}":
-            if not _is_digit(char, 16) or len(text) == 6:
+            if not _is_digit(char, base=16) or len(text) == 6:
                 # Go reports the position before the invalid character here.
-                raise self.invalid_escape(self.at - 1)
+                raise self.invalid_escape_error(self.offset - 1)
             text += char
-            self.at += 1
+            self.offset += 1
         if not text:
-            raise self.invalid_escape(self.at - 1)
-        self.at += 1
+            raise self.invalid_escape_error(self.offset - 1)
+        self.offset += 1
         return int(text, 16)
 
     def escaped_char(self, value: int, *, limit: int, valid_in_bytes: bool = True) -> str:
-        """Returns the character for a numeric escape. Sets `bad_escape` if the value exceeds
+        """Returns the character for a numeric escape. Sets `has_bad_escape` if the value exceeds
         `limit`, or if a bytes literal does not allow this kind of escape."""
         if value > limit or (self.as_bytes and not valid_in_bytes):
-            self.bad_escape = True
+            self.has_bad_escape = True
             return ""
         return "\ufffd" if 0xD800 <= value <= 0xDFFF else chr(value)
 
-    def invalid_escape(self, offset: int) -> ExprSyntaxError:
+    def invalid_escape_error(self, offset: int) -> ExprSyntaxError:
         return ExprSyntaxError("invalid char escape", self.source, offset)
 
 
@@ -332,7 +334,8 @@ class TokenCursor:
     def accept(self, kind: str, value: str) -> bool:
         """Consumes the next token if it has this kind and value, and returns whether it did."""
         is_match = self.next_is(kind, value)
-        self.position += is_match
+        if is_match:
+            self.position += 1
         return is_match
 
     def expect(self, kind: str, value: str | None = None) -> Token:

@@ -1,13 +1,14 @@
 """Subscription filters: the variables and functions that they can use, and how a message supplies
 the values.
 
-"The Go program" is the Go implementation of mqlite, whose filters behave in the same way.
+`compile_filter` turns a filter's text into a `Filter`, which is then tested against a `FilterInput`
+for each message. Filters behave as they do in the Go implementation of mqlite.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from operator import attrgetter
 
 from mqlite.runtime.quoting import quote
@@ -27,25 +28,26 @@ from .values import StringMap, Uint8, Value, go_type_name, is_number
 MAX_SOURCE_BYTES = 4096
 """The maximum length of a filter."""
 
-READS_TEXT, READS_JSON = 1, 2
-"""Bit flags that say whether a filter uses `body_text` and `body_json`."""
+# Bit flags for the two variables that are costly to compute, `body_text` and `body_json`.
+_USES_BODY_TEXT = 1
+_USES_BODY_JSON = 2
 
 
-def _duration_function(unit: str) -> Callable[[Value], Duration]:
+def _make_duration_function(unit: str) -> Callable[[Value], Duration]:
     """Returns the filter function that converts a number of these units to a duration, as in
     `hours(2)`."""
-    scale = DURATION_UNITS[unit]
+    nanoseconds_per_unit = DURATION_UNITS[unit]
 
-    def units(count: Value) -> Duration:
-        # As in the Go program, an argument that is not a number, or is a byte, counts as 0.
+    def to_duration(count: Value) -> Duration:
+        # As in Go mqlite, an argument that is not a number, or is a byte, counts as 0.
         if not is_number(count) or type(count) is Uint8:
             return Duration(0)
-        return Duration(to_int(count) * scale)
+        return Duration(to_int(count) * nanoseconds_per_unit)
 
-    return units
+    return to_duration
 
 
-def _duration(text: Value) -> Duration:
+def _parse_duration(text: Value) -> Duration:
     if type(text) is not str:
         raise EvaluationError(f"duration: want string, got {go_type_name(text)}")
     try:
@@ -73,34 +75,34 @@ class FilterInput:
     enqueued_at_ms: int = 0
     visible_at_ms: int | None = None
     """None if the message is visible as soon as it is enqueued."""
-    _values_by_reads: list[dict[str, Value] | None] = field(
+    _variables_by_body_flags: list[dict[str, Value] | None] = field(
         default_factory=lambda: [None] * 4, init=False, repr=False, compare=False
     )
-    """The cached results of `variable_values`. The index is its `reads` argument, a combination of
-    `READS_TEXT` and `READS_JSON` from 0 to 3."""
+    """The cached results of `variable_values`. There is one entry for each of the four combinations
+    of the `_USES_BODY_*` flags."""
 
     def variable_values(
-        self, reads: int = READS_TEXT | READS_JSON, budget: Budget | None = None
+        self, body_flags: int = _USES_BODY_TEXT | _USES_BODY_JSON, budget: Budget | None = None
     ) -> Mapping[str, Value]:
-        """Returns the value of each variable. `body_text` and `body_json` stay empty unless `reads`
-        selects them.
+        """Returns the value of each variable. `body_text` and `body_json` stay empty unless
+        `body_flags` selects them.
 
         Raises OverBudget if decoding the body exceeds the budget.
         """
-        variables = self._values_by_reads[reads]
+        variables = self._variables_by_body_flags[body_flags]
         if variables is None:
-            variables = self._without_body()
-            if reads & READS_TEXT:
+            variables = self._variables_with_empty_body()
+            if body_flags & _USES_BODY_TEXT:
                 variables["body_text"] = decode_go_string(self.body)
-            if reads & READS_JSON:
+            if body_flags & _USES_BODY_JSON:
                 variables["body_json"] = self._body_as_json(budget or Budget())
             # Cache the variables only when they are complete: decoding may run out of budget.
-            self._values_by_reads[reads] = variables
+            self._variables_by_body_flags[body_flags] = variables
         return variables
 
-    def _without_body(self) -> dict[str, Value]:
+    def _variables_with_empty_body(self) -> dict[str, Value]:
         enqueued_at = Time.from_millis(self.enqueued_at_ms)
-        visible = self.visible_at_ms
+        visible_at_ms = self.visible_at_ms
         return {
             "subject": self.subject,
             "group_id": self.group_id,
@@ -115,15 +117,15 @@ class FilterInput:
             "body_text": "",
             "body_json": {},
             "enqueued_at": enqueued_at,
-            "visible_at": enqueued_at if visible is None else Time.from_millis(visible),
+            "visible_at": enqueued_at if visible_at_ms is None else Time.from_millis(visible_at_ms),
         }
 
     def _body_as_json(self, budget: Budget) -> dict[str, Value]:
         """Returns the body as a JSON object, or an empty one if the body is anything else."""
         if self.content_type and "json" not in self.content_type.lower():
             return {}
-        # A body that is declared as JSON must not have a byte order mark; the Go program treats it
-        # as invalid.
+        # A body that is declared as JSON must not have a byte order mark; Go mqlite treats it as
+        # invalid.
         body = self.body if self.content_type else to_utf8_without_bom(self.body)
         try:
             value = parse_json(budget, decode_go_string(body))
@@ -134,21 +136,28 @@ class FilterInput:
         return value if isinstance(value, dict) else {}
 
 
-# `[:-3]` leaves out the two times and the cache, which are the last fields of `FilterInput`.
-get_filter_fields = attrgetter(*[each.name for each in fields(FilterInput)][:-3])
-"""`get_filter_fields(message)` returns the first arguments for `FilterInput`, from `subject` to
-`content_type`, as a tuple. It reads them from the message's attributes of the same names."""
+get_filter_fields = attrgetter(
+    "subject",
+    "body",
+    "properties",
+    "group_id",
+    "correlation_id",
+    "reply_to",
+    "message_id",
+    "content_type",
+)
+"""Reads a message's attributes as a tuple: the arguments of `FilterInput` before the two times. The
+order must match the fields of `FilterInput`."""
 
-_TYPE_BY_ANNOTATION = {"str": STRING, "Mapping[str, str]": STRING_MAP}
-
-# The variables of a filter and their types, in the order in which `string($env)` prints them. The
-# first ones are the string fields of `FilterInput` and `properties`, found by their annotations.
-_VARIABLES = {
-    **{
-        each.name: _TYPE_BY_ANNOTATION[each.type]
-        for each in fields(FilterInput)
-        if each.type in _TYPE_BY_ANNOTATION
-    },
+# The variables of a filter, in the order in which the expression `string($env)` prints them.
+_VARIABLE_TYPES = {
+    "subject": STRING,
+    "properties": STRING_MAP,
+    "group_id": STRING,
+    "correlation_id": STRING,
+    "reply_to": STRING,
+    "message_id": STRING,
+    "content_type": STRING,
     "enqueued_at": TIME,
     "visible_at": TIME,
     "subject_parts": STRINGS,
@@ -159,27 +168,28 @@ _VARIABLES = {
 }
 
 
-def _go_field(name: str) -> str:
-    """Returns a variable's field name in the Go program's struct: `group_id` becomes `GroupID`."""
+def _go_field_name(name: str) -> str:
+    """Returns a variable's field name in Go mqlite's struct: `group_id` becomes `GroupID`."""
     return "".join(
         part.upper() if part in ("id", "json") else part.title() for part in name.split("_")
     )
 
 
 MESSAGE_ENV = Env(
-    variables=_VARIABLES,
+    variables=_VARIABLE_TYPES,
     functions={
         **{
             # The first letter of each name is its unit: s, m, h, d or w.
-            name: Function(Signature((INT,), DURATION), _duration_function(name[0]))
+            name: Function(Signature((INT,), DURATION), _make_duration_function(name[0]))
             for name in ("seconds", "minutes", "hours", "days", "weeks")
         },
-        "duration": Function(Signature((STRING,), DURATION), _duration),
+        "duration": Function(Signature((STRING,), DURATION), _parse_duration),
     },
     # The builtin `duration` is replaced by the one above, which also accepts days and weeks.
     disabled=frozenset(["duration"]),
+    # Error messages and `$env` show the variables as the struct that Go mqlite uses.
     type_name="engine.filterEnv",
-    fields={_go_field(name): name for name in _VARIABLES},
+    fields={_go_field_name(name): name for name in _VARIABLE_TYPES},
 )
 """The names a filter may use, and their types."""
 
@@ -187,17 +197,20 @@ MESSAGE_ENV = Env(
 class Filter:
     """A compiled filter; immutable."""
 
-    __slots__ = ("_reads", "program", "source")
+    __slots__ = ("_body_flags", "program", "source")
 
     def __init__(self, source: str, program: Program | None) -> None:
         self.source = source
         self.program = program
         """None if the source is blank and every message matches."""
-        names = program.names if program else frozenset()
-        self._reads = READS_TEXT * ("body_text" in names) | READS_JSON * ("body_json" in names)
-        """The `READS_` flags for the body variables that the filter uses."""
+        used_names = program.names if program else frozenset()
+        self._body_flags = 0
+        if "body_text" in used_names:
+            self._body_flags |= _USES_BODY_TEXT
+        if "body_json" in used_names:
+            self._body_flags |= _USES_BODY_JSON
 
-    def matches(self, sample: FilterInput, budget: Budget | None = None) -> bool:
+    def matches(self, message: FilterInput, budget: Budget | None = None) -> bool:
         """Returns whether a message passes the filter.
 
         Raises ExprRuntimeError if the evaluation fails; the calling code must then treat the
@@ -209,10 +222,10 @@ class Filter:
         if budget is None:
             budget = Budget()
         try:
-            values = sample.variable_values(self._reads, budget)
-        except OverBudget as fault:
-            raise ExprRuntimeError(fault.message, self.source, 0) from None
-        result: bool = program.run(values, budget)
+            variables = message.variable_values(self._body_flags, budget)
+        except OverBudget as error:
+            raise ExprRuntimeError(error.message, self.source, offset=0) from None
+        result: bool = program.run(variables, budget)
         return result
 
 
@@ -223,7 +236,7 @@ def compile_filter(source: str) -> Filter:
     nodes. Raises ExprTypeError if it fails the static check or its result is not a boolean.
     """
     if is_blank(source):
-        return Filter(source, None)
+        return Filter(source, program=None)
     size = len(source.encode("utf-8", "replace"))
     if size > MAX_SOURCE_BYTES:
         raise ExprSyntaxError(f"expression too long ({size} > {MAX_SOURCE_BYTES} bytes)")

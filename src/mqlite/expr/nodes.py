@@ -1,8 +1,7 @@
-"""The syntax tree of an expression.
+"""The nodes of an expression's syntax tree, and helpers for walking and comparing trees.
 
-Every node has its offset in the source (`pos`) and, after checking, its static type. The fields
-that hold subtrees are declared in source order. The function `are_structurally_equal`, which compares two trees,
-ignores the fields that are marked `compare=False`.
+The parser builds the tree, the checker sets each node's type, and the optimiser rewrites it. The
+fields that hold subtrees are declared in source order.
 """
 
 from __future__ import annotations
@@ -22,7 +21,9 @@ class Node:
     """The base class of all nodes."""
 
     pos: int = field(default=0, kw_only=True, repr=False, compare=False)
+    """The offset in the source at which errors are reported."""
     type: Type = field(default=UNKNOWN, kw_only=True, repr=False, compare=False)
+    """The static type, which the checker sets."""
 
 
 NodeT = TypeVar("NodeT", bound=Node)
@@ -53,10 +54,11 @@ class Name(Node):
 
 @dataclass(slots=True, eq=False)
 class Pointer(Node):
-    """A variable of a loop such as `filter`: `#` (the element, with an empty name), `#index` or
-    `#acc` (the accumulator of `reduce`)."""
+    """A variable of a loop such as `filter`."""
 
     name: str
+    """"" for the current element `#`, "index" for `#index`, and "acc" for `#acc`, the accumulator
+    of `reduce`."""
 
 
 @dataclass(slots=True, eq=False)
@@ -79,14 +81,14 @@ class Binary(Node):
 
 @dataclass(slots=True, eq=False)
 class Remember(Node):
-    """An operand that is evaluated once and used twice: the middle of `a < b < c`."""
+    """An operand that is evaluated once and stored for a second use: the `b` of `a < b < c`."""
 
     node: Node
 
 
 @dataclass(slots=True, eq=False)
 class Recall(Node):
-    """The second use of a remembered operand."""
+    """The second use of a stored operand."""
 
     source: Remember = field(repr=False, compare=False)
 
@@ -102,13 +104,14 @@ class Conditional(Node):
 
 @dataclass(slots=True, eq=False)
 class Member(Node):
-    """`base.key` or `base[key]`. `optional` is set for `?.`, and `is_method_callee` for the callee of
-    `base.key()`."""
+    """`base.key` or `base[key]`."""
 
     base: Node
     key: Node
     optional: bool = False
+    """Whether the access is written with `?.`."""
     is_method_callee: bool = False
+    """Whether the member is called, as in `base.key()`."""
 
 
 @dataclass(slots=True, eq=False)
@@ -138,22 +141,26 @@ class Call(Node):
 
 @dataclass(slots=True, eq=False)
 class Builtin(Node):
-    """A call of a builtin. Only the optimiser sets the last three fields."""
+    """A call of a builtin function."""
 
     name: str
     arguments: list[Node]
+
+    # Only the optimiser sets the following fields.
     merged_map_body: Node | None = None
     """The body of a `map` that has been merged into this loop: the `e` of `map(filter(xs, p), e)`.
     It is evaluated for each matching element."""
     stop_at_count: int | None = field(default=None, compare=False)
-    """The number of matches at which `count` may stop."""
+    """The number of matches at which `count` may stop early: 3 in `count(xs, p) > 2`."""
     fails_if_not_found: bool = field(default=False, compare=False)
-    """Whether it is an error if `find` or `findLast` finds nothing."""
+    """Whether it is an error if `find` or `findLast` finds nothing. It is one if the call replaces
+    `filter(...)[0]` or `filter(...)[-1]`."""
 
 
 @dataclass(slots=True, eq=False)
 class Predicate(Node):
-    """The argument of a builtin that is evaluated per element."""
+    """The argument that a loop builtin evaluates for each element: the `# > 1` of `filter(xs, # >
+    1)`."""
 
     body: Node
 
@@ -196,19 +203,45 @@ class Sequence(Node):
     items: list[Node]
 
 
+_VISITOR_METHOD_NAMES: dict[type[Node], str] = {
+    Literal: "visit_literal",
+    Folded: "visit_folded_constant",
+    Name: "visit_name",
+    Pointer: "visit_loop_variable",
+    Unary: "visit_unary",
+    Binary: "visit_binary",
+    Remember: "visit_stored_operand",
+    Recall: "visit_reused_operand",
+    Conditional: "visit_conditional",
+    Member: "visit_member",
+    Chain: "visit_chain",
+    Slice: "visit_slice",
+    Call: "visit_call",
+    Builtin: "visit_builtin",
+    Predicate: "visit_loop_body",
+    Array: "visit_array",
+    MapEntry: "visit_map_entry",
+    Map: "visit_map",
+    Let: "visit_let",
+    Sequence: "visit_sequence",
+}
+
+
 class Visitor(Generic[T]):
-    """The base class of tree walkers. `visit` calls the method with the lowercase name of the
-    node's class, such as `mapentry` for MapEntry. Those methods return a `Walk`: a generator that
-    yields its recursive calls (see `trampoline`)."""
+    """The base class of tree walkers. `visit` calls the subclass's method for the node's class.
+
+    Those methods return a `Walk`: a generator that yields its recursive calls, so that a deep tree
+    cannot overflow Python's stack (see `trampoline`).
+    """
 
     def visit(self, node: Node) -> Walk[T]:
-        walk: Walk[T] = getattr(self, type(node).__name__.lower())(node)
+        walk: Walk[T] = getattr(self, _VISITOR_METHOD_NAMES[type(node)])(node)
         return walk
 
-    def visit_all(self, parts: list[Node]) -> Walk[list[T]]:
+    def visit_all(self, nodes: list[Node]) -> Walk[list[T]]:
         results: list[T] = []
-        for part in parts:
-            results.append((yield self.visit(part)))
+        for node in nodes:
+            results.append((yield self.visit(node)))
         return results
 
 
@@ -216,8 +249,8 @@ _SUBTREE_ANNOTATIONS = frozenset(["Node", "Node | None", "list[Node]", "list[Map
 
 
 SUBTREE_FIELD_NAMES = {
-    kind: [field.name for field in fields(kind) if field.type in _SUBTREE_ANNOTATIONS]
-    for kind in Node.__subclasses__()
+    node_class: [field.name for field in fields(node_class) if field.type in _SUBTREE_ANNOTATIONS]
+    for node_class in Node.__subclasses__()
 }
 """For each node class, the names of the fields that hold subtrees, derived from their
 annotations."""
@@ -237,7 +270,8 @@ def descendants(tree: Node) -> Iterator[Node]:
     """Yields the node and all its descendants, in no particular order."""
     pending = [tree]
     while pending:
-        yield (node := pending.pop())
+        node = pending.pop()
+        yield node
         pending += children(node)
 
 
@@ -247,14 +281,17 @@ def is_literal(node: Node, *kinds: type) -> TypeGuard[Literal]:
 
 
 def are_structurally_equal(a: Node, b: Node) -> bool:
-    """Returns whether two trees are structurally equal, ignoring their source positions."""
+    """Returns whether two trees are equal in all fields that are not marked `compare=False`. So
+    source positions and types do not count."""
     pending: list[tuple[Any, Any]] = [(a, b)]
-    one: Any
-    other: Any
     while pending:
+        one, other = pending.pop()
         # Skip `Chain` nodes. `a?.b?.c` and `a?.b?.["c"]` must count as equal, and their trees
         # differ only in the number of `Chain` nodes.
-        one, other = (x.node if isinstance(x, Chain) else x for x in pending.pop())
+        if isinstance(one, Chain):
+            one = one.node
+        if isinstance(other, Chain):
+            other = other.node
         if type(one) is not type(other):
             return False
         if isinstance(one, Node):

@@ -1,11 +1,11 @@
 """Optimises a syntax tree in the same way as expr-lang's Go implementation.
 
-Only the rewrites with observable effects are made, for compatibility: a subexpression that is
-optimised away cannot fail, and a value that is never built does not count against the memory
-budget.
+For compatibility, this module makes those of Go's rewrites that have observable effects. For
+example, a subexpression that is optimised away cannot fail, and a value that is never built does
+not count against the memory budget.
 
-In a loop such as `filter(xs, p)`, the *body* `p` is evaluated for each element. In the tree, a body
-is wrapped in a `Predicate`, and the element, written `#`, is `Pointer("")`.
+Most rewrites concern loops such as `filter(xs, # > 1)`, where `# > 1` is the body and `#` is the
+current element.
 """
 
 from __future__ import annotations
@@ -39,24 +39,24 @@ def optimise(tree: Node, source: str) -> Node:
 
     Raises ExprTypeError if constant folding finds an integer modulo by zero.
     """
-    tree, _ = _rewritten(tree, _in_list_becomes_set)
+    tree, _ = _rewrite_tree(tree, _in_list_becomes_set)
     changed = True
     while changed:
-        tree, changed = _rewritten(tree, partial(fold_constants, source))
-    for rewrite in _AFTER_FOLDING:
-        tree, _ = _rewritten(tree, rewrite)
+        tree, changed = _rewrite_tree(tree, partial(fold_constants, source))
+    for rewrite in _REWRITES_AFTER_FOLDING:
+        tree, _ = _rewrite_tree(tree, rewrite)
     return tree
 
 
-def _rewritten(tree: Node, rewrite: _Rewrite) -> tuple[Node, bool]:
+def _rewrite_tree(tree: Node, rewrite: _Rewrite) -> tuple[Node, bool]:
     """Applies a rewrite to every node, bottom-up. Returns the new tree and whether any node was
     replaced."""
     changed = False
-    subtree_fields = (
-        nodes.SUBTREE_FIELD_NAMES
-    )  # leaf nodes are skipped, as no rewrite applies to them
+    subtree_fields = nodes.SUBTREE_FIELD_NAMES
 
     def bottom_up(node: Node) -> Walk[Node]:
+        """Each `yield` is a recursive call, which `trampoline` runs. Leaves, which have no subtree
+        fields, are skipped because no rewrite applies to them."""
         nonlocal changed
         for name in subtree_fields[type(node)]:
             subtree = getattr(node, name)
@@ -97,68 +97,75 @@ def _in_range_becomes_comparison(node: Node) -> Node | None:
         case Binary("in", needle, Binary("..", low, high)) if (
             needle.type == INT and is_literal(low, int) and is_literal(high, int)
         ):
-            # `Remember` stores the value of `x` and `Recall` reads it back, so `x` is evaluated
-            # once.
+            # The first comparison stores the value of `x`, so that `x` is evaluated only once.
             first_use = nodes.Remember(needle, pos=needle.pos, type=INT)
             second_use = nodes.Recall(first_use, pos=needle.pos, type=INT)
             lower_check = Binary(">=", first_use, low, pos=node.pos, type=BOOL)
-            return Binary(
-                "and", lower_check, Binary("<=", second_use, high, pos=node.pos, type=BOOL)
-            )
+            upper_check = Binary("<=", second_use, high, pos=node.pos, type=BOOL)
+            return Binary("and", lower_check, upper_check)
     return None
 
 
 # -- filters and counts -------------------------------------------------------------------
 
 
-def _fuse_map_into_filter(node: Node) -> Node | None:
-    """Fuses `map(filter(xs, p), e)` into one loop that both filters and maps, by storing `e` in the
-    filter's `merged_map_body` field. This is not done if `e` uses `#index`."""
+def _merge_map_into_filter(node: Node) -> Node | None:
+    """Merges `map(filter(xs, p), e)` into one loop that both filters and maps. This is not done if
+    `e` uses `#index`."""
     match node:
-        # The third field of `Builtin` is `merged_map_body`. None means that no `map` has been fused yet.
-        case Builtin("map", [Builtin("filter", arguments, None), Predicate(body)]):
+        case Builtin("map", [Builtin("filter", arguments, merged_map_body=None), Predicate(body)]):
             return None if _uses_index(body) else Builtin("filter", arguments, merged_map_body=body)
     return None
 
 
 def _uses_index(node: Node) -> bool:
-    """Returns whether a body uses `#index`."""
-    pointers = (each for each in nodes.descendants(node) if isinstance(each, Pointer))
-    return any(pointer.name == "index" for pointer in pointers)
+    """Returns whether a loop body uses `#index`, the index of the current element."""
+    return any(
+        isinstance(descendant, Pointer) and descendant.name == "index"
+        for descendant in nodes.descendants(node)
+    )
 
 
-def _filter_end_becomes_find(node: Node) -> Node | None:
+def _last_of_filter_becomes_find_last(node: Node) -> Node | None:
     """Rewrites `filter(...)[-1]` and `last(filter(...))` to `findLast`."""
-    return _end_becomes_find(node, -1, "last", "findLast")
+    return _filter_access_becomes_search(
+        node, index=-1, accessor_builtin="last", search_builtin="findLast"
+    )
 
 
-def _filter_start_becomes_find(node: Node) -> Node | None:
+def _first_of_filter_becomes_find(node: Node) -> Node | None:
     """Rewrites `filter(...)[0]` and `first(filter(...))` to `find`."""
-    return _end_becomes_find(node, 0, "first", "find")
+    return _filter_access_becomes_search(
+        node, index=0, accessor_builtin="first", search_builtin="find"
+    )
 
 
-def _end_becomes_find(node: Node, index: int, end_builtin: str, find_builtin: str) -> Node | None:
-    """Rewrites an access to one end of a filter's result to a call of `find_builtin`, which is
-    "find" or "findLast".
+def _filter_access_becomes_search(
+    node: Node, *, index: int, accessor_builtin: str, search_builtin: str
+) -> Node | None:
+    """Rewrites `filter(...)[index]` and `accessor_builtin(filter(...))` to a call of
+    `search_builtin`.
 
-    The access is either `filter(...)[index]` or a call of `end_builtin`, which is "first" or
-    "last". Indexing an empty result is an error, so the rewrite of an index access sets
-    `fails_if_not_found`, which makes the search fail if nothing matches.
+    Indexing an empty result is an error, so the search that replaces an index must also fail if
+    nothing matches.
     """
     match node:
-        case nodes.Member(Builtin("filter", arguments, map_body), key, optional=False) if (
-            is_literal(key, int) and key.value == index
-        ):
+        case nodes.Member(
+            Builtin("filter", arguments, merged_map_body=map_body), key, optional=False
+        ) if is_literal(key, int) and key.value == index:
             return Builtin(
-                find_builtin, arguments, merged_map_body=map_body, fails_if_not_found=True
+                search_builtin, arguments, merged_map_body=map_body, fails_if_not_found=True
             )
-        case Builtin(name, [Builtin("filter", arguments, map_body)]) if name == end_builtin:
-            return Builtin(find_builtin, arguments, merged_map_body=map_body)
+        case Builtin(name, [Builtin("filter", arguments, merged_map_body=map_body)]) if (
+            name == accessor_builtin
+        ):
+            return Builtin(search_builtin, arguments, merged_map_body=map_body)
     return None
 
 
 def _len_of_filter_becomes_count(node: Node) -> Node | None:
-    """Rewrites `len(filter(xs, p))` to `count(xs, p)`. The filter's `merged_map_body` is dropped."""
+    """Rewrites `len(filter(xs, p))` to `count(xs, p)`. A `map` that was merged into the filter is
+    dropped."""
     match node:
         case Builtin("len", [Builtin("filter", arguments)]):
             return Builtin("count", arguments)
@@ -175,7 +182,7 @@ def _count_becomes_any(node: Node) -> Node | None:
     return None
 
 
-def _count_gets_threshold(node: Node) -> None:
+def _count_stops_early(node: Node) -> None:
     """Lets a `count` that is compared with a literal stop as soon as the comparison is decided."""
     match node:
         case Binary(op, Builtin("count", [_, _]) as count, Literal(limit)) if type(limit) is int:
@@ -186,11 +193,11 @@ def _count_gets_threshold(node: Node) -> None:
                 count.stop_at_count = threshold
 
 
-# -- predicates over one collection -------------------------------------------------------
+# -- two loops over one collection --------------------------------------------------------
 
 # The key is a builtin and the operator between two calls of it. The value is the operator that
 # joins the two bodies: `none(xs, p) and none(xs, q)` becomes `none(xs, p or q)`.
-_BODY_OPERATORS = {
+_JOINING_OPERATORS = {
     **{("all", op): op for op in ("and", "&&")},
     **{("any", op): op for op in ("or", "||")},
     ("none", "and"): "or",
@@ -203,18 +210,18 @@ def _merge_loops(node: Node) -> Node | None:
     || any(xs, q)` and `none(xs, p) && none(xs, q)`."""
     match node:
         case Binary(
-            op, Builtin(name, [one, Predicate(first)]), Builtin(other, [two, Predicate(second)])
+            op,
+            Builtin(name, [collection, Predicate(left_body)]),
+            Builtin(right_name, [right_collection, Predicate(right_body)]),
         ) if (
-            name == other
-            and (name, op) in _BODY_OPERATORS
-            and nodes.are_structurally_equal(one, two)
+            name == right_name
+            and (name, op) in _JOINING_OPERATORS
+            and nodes.are_structurally_equal(collection, right_collection)
         ):
-            # Both sides call the same builtin, and their collections (`one` and `two`) are the same
-            # expression. Join their bodies, `first` and `second`.
-            both = Binary(_BODY_OPERATORS[name, op], first, second, type=BOOL)
-            # The joined bodies may themselves be two loops over the same collection.
-            joined = copy_position_and_type(both, _merge_loops(both) or both)
-            return Builtin(name, [one, Predicate(joined, type=BOOL)])
+            joined = Binary(_JOINING_OPERATORS[name, op], left_body, right_body, type=BOOL)
+            # The two bodies may themselves be loops over one collection.
+            body = copy_position_and_type(joined, _merge_loops(joined) or joined)
+            return Builtin(name, [collection, Predicate(body, type=BOOL)])
     return None
 
 
@@ -222,8 +229,7 @@ def _merge_loops(node: Node) -> Node | None:
 
 
 def _sum_of_range_is_computed(node: Node) -> Node | None:
-    """Computes a sum over a literal range, such as `sum(1..9)`, at compile time. `_sum_of` lists
-    the calls that are recognised."""
+    """Computes a sum over a literal range, such as `sum(1..9)`, at compile time."""
     match node:
         case Builtin(name, [Binary("..", Literal(first), Literal(last)), *arguments]) if (
             type(first) is int and type(last) is int and first <= last
@@ -233,12 +239,12 @@ def _sum_of_range_is_computed(node: Node) -> Node | None:
             product = wrap_to_int64(count * wrap_to_int64(first + last))
             # Halve the product, truncating toward zero as Go does.
             total = -(-product // 2) if product < 0 else product // 2
-            result = _sum_of(name, arguments, total, count)
+            result = _compute_range_sum(name, arguments, total, count)
             return None if result is None else Literal(wrap_to_int64(result), type=INT)
     return None
 
 
-def _sum_of(name: str, arguments: Sequence[Node], total: int, count: int) -> int | None:
+def _compute_range_sum(name: str, arguments: Sequence[Node], total: int, count: int) -> int | None:
     """Returns the result of a call of the builtin `name` on a range, or None unless the call is one
     of these:
 
@@ -249,6 +255,7 @@ def _sum_of(name: str, arguments: Sequence[Node], total: int, count: int) -> int
     arguments after the range. `total` is the sum of the range's elements, and `count` is their
     number.
     """
+    # In the patterns, the loop variable with the empty name is the element `#`.
     match name, arguments:
         case ("sum", []) | ("sum", [Predicate(Pointer(""))]):
             return total
@@ -256,10 +263,10 @@ def _sum_of(name: str, arguments: Sequence[Node], total: int, count: int) -> int
             return {"*": total * k, "+": total + count * k, "-": total - count * k}.get(op)
         case "sum", [Predicate(Binary(op, Literal(k), Pointer("")))] if type(k) is int:
             return {"*": total * k, "+": total + count * k, "-": count * k - total}.get(op)
-        case "reduce", [Predicate(Binary("+", Pointer(one), Pointer(other))), *start]:
-            if {one, other} != {"", "acc"}:  # the operands must be `#` and `#acc`
+        case "reduce", [Predicate(Binary("+", Pointer(left), Pointer(right))), *initial_values]:
+            if {left, right} != {"", "acc"}:  # the operands must be `#` and `#acc`
                 return None
-            match start:  # holds the initial value, if there is one
+            match initial_values:
                 case []:
                     return total
                 case [Literal(k)] if type(k) is int:
@@ -272,8 +279,8 @@ def _sum_of_items_becomes_addition(node: Node) -> Node | None:
     `+`."""
     match node:
         case Builtin("sum", [Array([_, _, *_] as items)]):
-            *items, total = items
-            for item in reversed(items):
+            total = items[-1]
+            for item in reversed(items[:-1]):
                 total = Binary("+", item, total, pos=node.pos, type=node.type)
             return total
     return None
@@ -290,16 +297,16 @@ def _sum_of_map_becomes_sum(node: Node) -> Node | None:
 # -- the passes ---------------------------------------------------------------------------
 
 # The same order as in the Go implementation.
-_AFTER_FOLDING: tuple[_Rewrite, ...] = (
+_REWRITES_AFTER_FOLDING: tuple[_Rewrite, ...] = (
     _in_range_becomes_comparison,
-    _fuse_map_into_filter,
+    _merge_map_into_filter,
     _len_of_filter_becomes_count,
-    _filter_end_becomes_find,
-    _filter_start_becomes_find,
+    _last_of_filter_becomes_find_last,
+    _first_of_filter_becomes_find,
     _merge_loops,
     _sum_of_range_is_computed,
     _sum_of_items_becomes_addition,
     _sum_of_map_becomes_sum,
     _count_becomes_any,
-    _count_gets_threshold,
+    _count_stops_early,
 )

@@ -1,8 +1,8 @@
 """The parser, which turns the tokens of an expression into a syntax tree.
 
-It is a recursive descent parser whose methods are generators: instead of calling each other, they
-yield the call (see `trampoline`). Nesting is therefore not limited by Python's stack. Error
-messages match the Go implementation of expr-lang.
+It is a recursive descent parser whose methods are generators (`Walk`), so that nesting is not
+limited by Python's stack. Read `yield self.parse_x()` as a recursive call; `trampoline` runs it.
+Error messages match the Go implementation of expr-lang.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ BINARY_PRECEDENCE = {
     "??": 500,
 }  # fmt: skip
 
-_UNARY = {"not": 50, "!": 50, "-": 90, "+": 90}
+_UNARY_PRECEDENCE = {"not": 50, "!": 50, "-": 90, "+": 90}
 
 _RIGHT_ASSOCIATIVE = frozenset(["**", "^"])
 _COMPARISONS = frozenset(["<", "<=", ">", ">="])
+# The operators that may follow `not`, as in `a not in b`.
 _NEGATABLE = frozenset(["in", "matches", "contains", "startsWith", "endsWith"])
-
 
 _NAMED_LITERALS = {"true": True, "false": False, "nil": None}
 
@@ -64,16 +64,12 @@ def parse(
     ExprSyntaxError at the first unexpected token, or when the tree exceeds `max_nodes` nodes.
     """
     parser = _Parser(source, builtins, overridden, max_nodes)
-    return trampoline.run(parser.program())
+    return trampoline.run(parser.parse_program())
 
 
 class _Parser(TokenCursor):
-    """Parses one source text.
-
-    The base class `TokenCursor` reads the tokens. `current` is the next token, and `position` is its index, so
-    `self.at += 1` consumes it. `next_is` tests the next token, `accept` consumes it if it matches, and
-    `expect` consumes it or raises an error.
-    """
+    """Parses one source text. The methods that read tokens, such as `accept` and `expect`, come
+    from `TokenCursor`."""
 
     def __init__(
         self, source: str, builtins: Container[str], overridden: Container[str], max_nodes: int
@@ -82,11 +78,11 @@ class _Parser(TokenCursor):
         self.nodes_left = max_nodes
         self.builtins = builtins
         self.overridden = overridden
-        self.predicate_depth = 0
-        """The number of predicates around the current token. A *predicate* is the argument that a
-        loop such as `filter` evaluates for each element."""
+        self.loop_body_depth = 0
+        """The number of loop bodies around the current token. A loop body is the argument that a
+        builtin such as `filter(xs, # > 1)` evaluates for each element."""
 
-    def counted(self, node: NodeT) -> NodeT:
+    def count_node(self, node: NodeT) -> NodeT:
         """Counts a new node against `max_nodes`, and returns the node.
 
         The limit must be reached at the same point as in the Go implementation. So the nodes that
@@ -99,83 +95,85 @@ class _Parser(TokenCursor):
 
     # -- sequences and statements ----------------------------------------------------------
 
-    def program(self) -> Walk[Node]:
-        node: Node = yield self.sequence()
+    def parse_program(self) -> Walk[Node]:
+        node: Node = yield self.parse_sequence()
         if self.current.kind != EOF:
             raise self.unexpected_token_error()
         return node
 
-    def sequence(self) -> Walk[Node]:
+    def parse_sequence(self) -> Walk[Node]:
         start = self.current.offset
-        items: list[Node] = [(yield self.expression())]
+        items: list[Node] = [(yield self.parse_expression())]
         while self.accept(OPERATOR, ";"):
             if self.current.kind == EOF:
                 break
-            items.append((yield self.expression()))
+            items.append((yield self.parse_expression()))
         if len(items) == 1:
             return items[0]
-        return self.counted(nodes.Sequence(items, pos=start))
+        return self.count_node(nodes.Sequence(items, pos=start))
 
-    def expression(self, precedence: int = 0) -> Walk[Node]:
-        """Parses an expression. With a precedence above 0, it parses only operators that bind at
-        least that tightly."""
-        if precedence > 0:
-            return self.operation(precedence)
+    def parse_expression(self, min_precedence: int = 0) -> Walk[Node]:
+        """Parses an expression. If `min_precedence` is above 0, it consumes only operators that
+        bind at least that tightly."""
+        if min_precedence > 0:
+            return self.parse_infix_expression(min_precedence)
         if self.accept(OPERATOR, "let"):
-            return self.let()
+            return self.parse_let()
         if self.accept(OPERATOR, "if"):
-            return self.if_else()
-        return self.conditional()
+            return self.parse_if_else()
+        return self.parse_conditional()
 
-    def let(self) -> Walk[Node]:
+    def parse_let(self) -> Walk[Node]:
         name = self.expect(IDENTIFIER)
         self.expect(OPERATOR, "=")
-        value: Node = yield self.expression()
+        value: Node = yield self.parse_expression()
         self.expect(OPERATOR, ";")
-        body: Node = yield self.sequence()
-        return self.counted(nodes.Let(name.value, value, body, pos=name.offset))
+        body: Node = yield self.parse_sequence()
+        return self.count_node(nodes.Let(name.value, value, body, pos=name.offset))
 
-    def if_else(self) -> Walk[Node]:
-        condition: Node = yield self.expression()
-        then: Node = yield self.block()
+    def parse_if_else(self) -> Walk[Node]:
+        condition: Node = yield self.parse_expression()
+        then: Node = yield self.parse_block()
         self.expect(OPERATOR, "else")
         otherwise: Node
         if self.accept(OPERATOR, "if"):
-            otherwise = yield self.if_else()
+            otherwise = yield self.parse_if_else()
         else:
-            otherwise = yield self.block()
+            otherwise = yield self.parse_block()
         return nodes.Conditional(condition, then, otherwise)
 
-    def block(self) -> Walk[Node]:
+    def parse_block(self) -> Walk[Node]:
         self.expect(BRACKET, "{")
-        body: Node = yield self.sequence()
+        body: Node = yield self.parse_sequence()
         self.expect(BRACKET, "}")
         return body
 
     # -- operators -------------------------------------------------------------------------
 
-    def conditional(self) -> Walk[Node]:
-        """Parses an operation that may be followed by `? a : b` or `?: b`."""
-        node: Node = yield self.operation(0)
+    def parse_conditional(self) -> Walk[Node]:
+        """Parses an infix expression that may be followed by `? a : b` or `?: b`."""
+        node: Node = yield self.parse_infix_expression(min_precedence=0)
         while self.accept(OPERATOR, "?"):
             then: Node | None = None
             if not self.accept(OPERATOR, ":"):
-                then = yield self.expression()
+                then = yield self.parse_expression()
                 self.expect(OPERATOR, ":")
-            otherwise: Node = yield self.expression()
-            node = self.counted(nodes.Conditional(node, then, otherwise, pos=self.current.offset))
+            otherwise: Node = yield self.parse_expression()
+            node = self.count_node(
+                nodes.Conditional(node, then, otherwise, pos=self.current.offset)
+            )
         return node
 
-    def operation(self, precedence: int) -> Walk[Node]:
-        """Parses an operand and the following infix operators that have at least this
-        precedence."""
-        left: Node = yield self.operand()
+    def parse_infix_expression(self, min_precedence: int) -> Walk[Node]:
+        """Parses an operand and the following infix operators that have at least
+        `min_precedence`."""
+        left: Node = yield self.parse_operand()
         previous_operator = ""
-        while (operator_tokens := self.infix(precedence)) is not None:
+        while (operator_tokens := self.accept_infix_operator(min_precedence)) is not None:
             token, negation = operator_tokens
             if token.value == "|":
                 # The pipe `x | f(y)` means `f(x, y)`.
-                left = yield self.call(self.expect(IDENTIFIER), [left])
+                left = yield self.parse_call(self.expect(IDENTIFIER), piped=[left])
             elif previous_operator == "??" and token.value != "??":
                 raise self.error(
                     f"Operator ({token.value}) and coalesce expressions (??) cannot be mixed. "
@@ -183,16 +181,16 @@ class _Parser(TokenCursor):
                     token,
                 )
             elif token.value in _COMPARISONS:
-                left = yield self.comparison(left, token)
+                left = yield self.parse_comparison(left, token)
             else:
-                left = yield self.binary(left, token)
+                left = yield self.parse_binary(left, token)
                 if negation is not None:
-                    left = self.counted(nodes.Unary("not", left, pos=negation.offset))
+                    left = self.count_node(nodes.Unary("not", left, pos=negation.offset))
             previous_operator = token.value
         return left
 
-    def infix(self, precedence: int) -> tuple[Token, Token | None] | None:
-        """Consumes the next infix operator if it has at least this precedence, and otherwise
+    def accept_infix_operator(self, min_precedence: int) -> tuple[Token, Token | None] | None:
+        """Consumes the next infix operator if it has at least `min_precedence`, and otherwise
         returns None.
 
         Returns two tokens: the operator, and the `not` before it (as in `not in`) or None.
@@ -204,178 +202,185 @@ class _Parser(TokenCursor):
         if negation is not None and not (token.kind == OPERATOR and token.value in _NEGATABLE):
             raise self.unexpected_token_error()
         # A token that is not an infix operator gets -1, which is below every precedence.
-        if BINARY_PRECEDENCE.get(token.value, -1) < precedence:
+        if BINARY_PRECEDENCE.get(token.value, -1) < min_precedence:
             if negation is not None:
-                self.position -= 1  # leave the `not` for an outer call
+                self.position -= 1  # put the `not` back, for an outer call to consume
             return None
-        self.position += 1
+        self.advance()
         return token, negation
 
-    def binary(self, left: Node, token: Token) -> Walk[Node]:
-        # For a left-associative operator, the right operand may contain only tighter operators.
-        precedence = BINARY_PRECEDENCE[token.value] + (token.value not in _RIGHT_ASSOCIATIVE)
-        right: Node = yield self.expression(precedence)
-        return self.counted(nodes.Binary(token.value, left, right, pos=token.offset))
+    def parse_binary(self, left: Node, token: Token) -> Walk[Node]:
+        """Parses the right operand of the operator `token`, and returns the whole operation."""
+        right_precedence = BINARY_PRECEDENCE[token.value]
+        if token.value not in _RIGHT_ASSOCIATIVE:
+            # The right operand may contain only operators that bind more tightly.
+            right_precedence += 1
+        right: Node = yield self.parse_expression(right_precedence)
+        return self.count_node(nodes.Binary(token.value, left, right, pos=token.offset))
 
-    def comparison(self, left: Node, token: Token) -> Walk[Node]:
+    def parse_comparison(self, left: Node, token: Token) -> Walk[Node]:
         """Parses a comparison. A chain such as `a < b <= c` becomes `a < b && b <= c`, with `b`
         evaluated once."""
         conjunction: Node | None = None
         while True:
-            right: Node = yield self.expression(BINARY_PRECEDENCE[token.value] + 1)
+            right: Node = yield self.parse_expression(BINARY_PRECEDENCE[token.value] + 1)
             next_token = self.current
-            chained = next_token.kind == OPERATOR and next_token.value in _COMPARISONS
-            # If another comparison follows, `right` is also its left operand. `Remember` stores the
-            # value, and the `Recall` below reads it back.
-            middle = nodes.Remember(right, pos=right.pos) if chained else None
-            compared = self.counted(
-                nodes.Binary(token.value, left, middle or right, pos=token.offset)
+            is_chained = next_token.kind == OPERATOR and next_token.value in _COMPARISONS
+            # If another comparison follows, `right` is also its left operand. Its value is then
+            # stored, and the next comparison reuses it.
+            stored_right = nodes.Remember(right, pos=right.pos) if is_chained else None
+            comparison = self.count_node(
+                nodes.Binary(token.value, left, stored_right or right, pos=token.offset)
             )
             if conjunction is None:
-                conjunction = compared
+                conjunction = comparison
             else:
-                conjunction = self.counted(
-                    nodes.Binary("&&", conjunction, compared, pos=token.offset)
+                conjunction = self.count_node(
+                    nodes.Binary("&&", conjunction, comparison, pos=token.offset)
                 )
-            if middle is None:
+            if stored_right is None:
                 return conjunction
-            left = nodes.Recall(middle, pos=right.pos)
+            left = nodes.Recall(stored_right, pos=right.pos)
             token = self.advance()
 
-    def operand(self) -> Walk[Node]:
+    def parse_operand(self) -> Walk[Node]:
         """Parses an operand of an infix operator, including its prefix operators and any accesses
         and calls after it."""
         token = self.current
-        if token.kind == OPERATOR and token.value in _UNARY:
-            self.position += 1
-            operand: Node = yield self.expression(_UNARY[token.value])
-            return self.counted(nodes.Unary(token.value, operand, pos=token.offset))
+        if token.kind == OPERATOR and token.value in _UNARY_PRECEDENCE:
+            self.advance()
+            operand: Node = yield self.parse_expression(_UNARY_PRECEDENCE[token.value])
+            return self.count_node(nodes.Unary(token.value, operand, pos=token.offset))
         node: Node
         if self.accept(BRACKET, "("):
-            node = yield self.sequence()
+            node = yield self.parse_sequence()
             self.expect(BRACKET, ")")
-        elif self.predicate_depth and token.kind == OPERATOR and token.value in ("#", "."):
-            node = self.pointer()
-        # `::name(...)` calls the builtin even if the environment overrides the name.
+        elif self.loop_body_depth and token.kind == OPERATOR and token.value in ("#", "."):
+            node = self.parse_loop_variable()
         elif self.accept(OPERATOR, "::"):
-            node = yield self.call(self.expect(IDENTIFIER), [], overridable=False)
+            # `::name(...)` calls the builtin even if the environment overrides the name.
+            node = yield self.parse_call(self.expect(IDENTIFIER), piped=[], overridable=False)
         elif token.kind == NUMBER:
-            return self.number()
+            return self.parse_number()
         elif token.kind == IDENTIFIER and token.value in _NAMED_LITERALS:
-            self.position += 1
-            return self.counted(nodes.Literal(_NAMED_LITERALS[token.value], pos=token.offset))
+            self.advance()
+            return self.count_node(nodes.Literal(_NAMED_LITERALS[token.value], pos=token.offset))
         else:
-            node = yield self.primary()
-        postfixed: Node = yield self.postfix(node)
-        return postfixed
+            node = yield self.parse_primary()
+        with_postfixes: Node = yield self.parse_postfix(node)
+        return with_postfixes
 
     # -- primaries -------------------------------------------------------------------------
 
-    def pointer(self) -> Node:
-        """Parses a variable of a predicate: `#index`, `#acc`, or the element `#`, whose name is
+    def parse_loop_variable(self) -> Node:
+        """Parses a variable of a loop: `#index`, `#acc`, or the current element `#`, whose name is
         empty."""
-        # `.name` is short for `#.name`, so the dot is left for `postfix` to consume.
+        # `.name` is short for `#.name`, so the dot is left for `parse_postfix` to consume.
         start = self.current.offset
         name = ""
         if self.accept(OPERATOR, "#") and self.current.kind == IDENTIFIER:
             name = self.advance().value
-        return self.counted(nodes.Pointer(name, pos=start))
+        return self.count_node(nodes.Pointer(name, pos=start))
 
-    def number(self) -> Node:
+    def parse_number(self) -> Node:
         token = self.advance()
         try:
             value = parse_number(token.value)
         except ValueError as problem:
             raise self.error(str(problem)) from None
-        return self.counted(nodes.Literal(value, pos=token.offset))
+        return self.count_node(nodes.Literal(value, pos=token.offset))
 
-    def primary(self) -> Walk[Node]:
+    def parse_primary(self) -> Walk[Node]:
+        """Parses an array, a map, a string, a name or a call."""
         token = self.current
         if self.accept(BRACKET, "["):
-            items: list[Node] = yield self.items()
-            return self.counted(nodes.Array(items, pos=token.offset))
+            items: list[Node] = yield self.parse_array_items()
+            return self.count_node(nodes.Array(items, pos=token.offset))
         if self.accept(BRACKET, "{"):
-            return (yield from self.map(token))
+            return (yield from self.parse_map(token))
         if token.kind not in (STRING, BYTES, IDENTIFIER):
             raise self.unexpected_token_error()
-        self.position += 1
+        self.advance()
         if token.kind != IDENTIFIER:
             value = token.value if token.kind == STRING else token.payload
-            return self.counted(nodes.Literal(value, pos=token.offset))
+            return self.count_node(nodes.Literal(value, pos=token.offset))
         if self.next_is(BRACKET, "("):
-            return (yield from self.call(token, []))
-        return self.counted(nodes.Name(token.value, pos=token.offset))
+            return (yield from self.parse_call(token, piped=[]))
+        return self.count_node(nodes.Name(token.value, pos=token.offset))
 
-    def has_next_item(self, closing: str, item_count: int) -> bool:
-        """Returns whether another list item follows, consuming the comma before it. Otherwise
-        consumes the closing bracket.
+    def advance_to_next_item(self, closing: str, item_count: int) -> bool:
+        """Consumes the comma before the next item of a list and returns True, or consumes the
+        closing bracket and returns False.
 
         `item_count` is the number of items so far. A trailing comma is allowed.
         """
         if self.accept(BRACKET, closing):
             return False
-        if item_count:
-            self.expect(OPERATOR, ",")
-        return not (item_count and self.accept(BRACKET, closing))
+        if item_count == 0:
+            return True
+        self.expect(OPERATOR, ",")
+        return not self.accept(BRACKET, closing)
 
-    def items(self) -> Walk[list[Node]]:
+    def parse_array_items(self) -> Walk[list[Node]]:
         """Parses the items of an array, and its closing bracket."""
         items: list[Node] = []
-        while self.has_next_item("]", item_count=len(items)):
-            items.append((yield self.expression()))
+        while self.advance_to_next_item("]", item_count=len(items)):
+            items.append((yield self.parse_expression()))
         return items
 
-    def map(self, opening: Token) -> Walk[Node]:
+    def parse_map(self, opening: Token) -> Walk[Node]:
         entries: list[nodes.MapEntry] = []
-        while self.has_next_item("}", item_count=len(entries)):
+        while self.advance_to_next_item("}", item_count=len(entries)):
             if entries and self.next_is(OPERATOR, ","):
                 raise self.unexpected_token_error()
-            key: Node = yield self.map_key()
+            key: Node = yield self.parse_map_key()
             self.expect(OPERATOR, ":")
-            value: Node = yield self.expression()
-            entries.append(self.counted(nodes.MapEntry(key, value, pos=opening.offset)))
-        return self.counted(nodes.Map(entries, pos=opening.offset))
+            value: Node = yield self.parse_expression()
+            entries.append(self.count_node(nodes.MapEntry(key, value, pos=opening.offset)))
+        return self.count_node(nodes.Map(entries, pos=opening.offset))
 
-    def map_key(self) -> Walk[Node]:
+    def parse_map_key(self) -> Walk[Node]:
         token = self.current
         if token.kind in (NUMBER, STRING, IDENTIFIER):
-            self.position += 1
-            return self.counted(nodes.Literal(token.value, pos=token.offset))
+            self.advance()
+            return self.count_node(nodes.Literal(token.value, pos=token.offset))
         if not self.next_is(BRACKET, "("):
             raise self.error(f"{_KEY_EXPECTED} (unexpected token {token})")
-        return (yield from self.expression())
+        return (yield from self.parse_expression())
 
     # -- calls -----------------------------------------------------------------------------
 
-    def call(self, name: Token, piped: list[Node], *, overridable: bool = True) -> Walk[Node]:
+    def parse_call(self, name: Token, piped: list[Node], *, overridable: bool = True) -> Walk[Node]:
         """Parses a call of `name`, starting at the opening parenthesis. `piped` holds the left side
         of a `|`, which becomes the first argument."""
         arguments: list[Node]
-        builtin = name.value in self.builtins
-        if builtin and not (overridable and name.value in self.overridden):
-            loop = BUILTINS[name.value].loop
-            if loop is not None:
-                arguments = yield self.loop_arguments(loop.argument_kinds[len(piped) :], piped)
+        is_overridden = overridable and name.value in self.overridden
+        if name.value in self.builtins and not is_overridden:
+            # Only a builtin that takes a loop body, such as `filter`, has a loop rule.
+            loop_rule = BUILTINS[name.value].loop
+            if loop_rule is not None:
+                remaining_kinds = loop_rule.argument_kinds[len(piped) :]
+                arguments = yield self.parse_loop_arguments(remaining_kinds, piped)
             else:
-                arguments = yield self.arguments(piped)
-            return self.counted(nodes.Builtin(name.value, arguments, pos=name.offset))
-        callee = self.counted(nodes.Name(name.value, pos=name.offset))
-        arguments = yield self.arguments(piped)
-        return self.counted(nodes.Call(callee, arguments, pos=name.offset))
+                arguments = yield self.parse_arguments(piped)
+            return self.count_node(nodes.Builtin(name.value, arguments, pos=name.offset))
+        callee = self.count_node(nodes.Name(name.value, pos=name.offset))
+        arguments = yield self.parse_arguments(piped)
+        return self.count_node(nodes.Call(callee, arguments, pos=name.offset))
 
-    def arguments(self, piped: list[Node]) -> Walk[list[Node]]:
+    def parse_arguments(self, piped: list[Node]) -> Walk[list[Node]]:
         arguments = list(piped)
         self.expect(BRACKET, "(")
-        while self.has_next_item(")", item_count=len(arguments) - len(piped)):
-            arguments.append((yield self.expression()))
+        while self.advance_to_next_item(")", item_count=len(arguments) - len(piped)):
+            arguments.append((yield self.parse_expression()))
         return arguments
 
-    def loop_arguments(
+    def parse_loop_arguments(
         self, argument_kinds: tuple[str, ...], piped: list[Node]
     ) -> Walk[list[Node]]:
-        """Parses the arguments of a loop. `argument_kinds` describes those that are expected
-        between the parentheses: each is "value" or "predicate", with a "?" if the argument is
-        optional."""
+        """Parses the arguments of a loop builtin. `argument_kinds` describes those that are
+        expected between the parentheses: each is "value", or "predicate" for the loop body, with a
+        "?" if the argument is optional."""
         arguments = list(piped)
         self.expect(BRACKET, "(")
         for kind in argument_kinds:
@@ -386,81 +391,82 @@ class _Parser(TokenCursor):
             if len(arguments) > len(piped):
                 self.expect(OPERATOR, ",")
             if kind.startswith("predicate"):
-                arguments.append((yield self.predicate()))
+                arguments.append((yield self.parse_loop_body()))
             else:
-                arguments.append((yield self.expression()))
+                arguments.append((yield self.parse_expression()))
         self.accept(OPERATOR, ",")
         self.expect(BRACKET, ")")
         return arguments
 
-    def predicate(self) -> Walk[Node]:
+    def parse_loop_body(self) -> Walk[Node]:
         start = self.current
-        self.predicate_depth += 1
+        self.loop_body_depth += 1
         body: Node
         if self.next_is(BRACKET, "{"):
-            body = yield self.block()
+            body = yield self.parse_block()
         else:
-            body = yield self.expression()
+            body = yield self.parse_expression()
             if self.next_is(OPERATOR, ";"):
                 raise self.error("wrap predicate with brackets { and }")
-        self.predicate_depth -= 1
-        return self.counted(nodes.Predicate(body, pos=start.offset))
+        self.loop_body_depth -= 1
+        return self.count_node(nodes.Predicate(body, pos=start.offset))
 
     # -- postfix ---------------------------------------------------------------------------
 
-    def postfix(self, node: Node) -> Walk[Node]:
+    def parse_postfix(self, node: Node) -> Walk[Node]:
         """Parses the member accesses, method calls, indexes and slices that follow an operand."""
         while True:
             token = self.current
             if token.kind == OPERATOR and token.value in (".", "?."):
-                self.position += 1
+                self.advance()
                 optional = token.value == "?."
                 if optional and self.next_is(BRACKET, "["):
-                    node = yield self.index(node, optional=True)
+                    node = yield self.parse_index_or_slice(node, optional=True)
                 else:
-                    node = yield self.member(node, optional)
+                    node = yield self.parse_member(node, optional)
             elif self.next_is(BRACKET, "["):
-                node = yield self.index(node, optional=False)
+                node = yield self.parse_index_or_slice(node, optional=False)
             else:
                 return node
 
-    def member(self, node: Node, optional: bool) -> Walk[Node]:
+    def parse_member(self, node: Node, optional: bool) -> Walk[Node]:
         """Parses the name after `.` or, if `optional`, after `?.`, and the arguments of a method
         call."""
         name = self.advance()
-        if name.kind != IDENTIFIER and not (name.kind == OPERATOR and name.value.isalpha()):
+        is_word_operator = name.kind == OPERATOR and name.value.isalpha()  # as in `a.contains`
+        if name.kind != IDENTIFIER and not is_word_operator:
             raise self.error("expected name")
         # A single `Chain` node encloses a whole optional chain such as `a?.b.c`. If `node` is one,
         # add this access to its contents, and enclose the result in a new `Chain` below.
         continues_chain = isinstance(node, nodes.Chain)
         base = node.node if isinstance(node, nodes.Chain) else node
-        key = self.counted(nodes.Literal(name.value, pos=name.offset))
-        member = self.counted(nodes.Member(base, key, optional, pos=name.offset))
+        key = self.count_node(nodes.Literal(name.value, pos=name.offset))
+        member = self.count_node(nodes.Member(base, key, optional, pos=name.offset))
         result: Node = member
         if self.next_is(BRACKET, "("):
             member.is_method_callee = True
-            arguments: list[Node] = yield self.arguments([])
-            result = self.counted(nodes.Call(member, arguments, pos=name.offset))
+            arguments: list[Node] = yield self.parse_arguments(piped=[])
+            result = self.count_node(nodes.Call(member, arguments, pos=name.offset))
         if continues_chain or optional:
-            result = self.counted(nodes.Chain(result, pos=name.offset))
+            result = self.count_node(nodes.Chain(result, pos=name.offset))
         return result
 
-    def index(self, node: Node, optional: bool) -> Walk[Node]:
+    def parse_index_or_slice(self, node: Node, optional: bool) -> Walk[Node]:
         """Parses `[key]` or `[start:stop]`."""
-        opening = self.expect(BRACKET, "[").offset
+        bracket_pos = self.expect(BRACKET, "[").offset
         start: Node | None = None
         stop: Node | None = None
         if not self.next_is(OPERATOR, ":"):
-            start = yield self.expression()
+            start = yield self.parse_expression()
         # No colon follows, so this is `[key]`, and `start` holds the key.
         if start is not None and not self.next_is(OPERATOR, ":"):
-            result: Node = self.counted(nodes.Member(node, start, optional, pos=opening))
+            result: Node = self.count_node(nodes.Member(node, start, optional, pos=bracket_pos))
             if optional:
-                result = self.counted(nodes.Chain(result, pos=opening))
+                result = self.count_node(nodes.Chain(result, pos=bracket_pos))
             self.expect(BRACKET, "]")
             return result
         self.expect(OPERATOR, ":")
         if not self.next_is(BRACKET, "]"):
-            stop = yield self.expression()
+            stop = yield self.parse_expression()
         self.expect(BRACKET, "]")
-        return self.counted(nodes.Slice(node, start, stop, pos=opening))
+        return self.count_node(nodes.Slice(node, start, stop, pos=bracket_pos))

@@ -1,4 +1,5 @@
-"""Compiling an expression and running it."""
+"""The entry points of the expression language: `compile` runs all stages of the compiler, and
+returns a `Program`, which can be run many times."""
 
 from __future__ import annotations
 
@@ -8,8 +9,8 @@ from .budget import Budget
 from .builtins import BUILTINS
 from .checker import check
 from .errors import EvaluationError, ExprRuntimeError, ExprTypeError
-from .forms import Evaluator
-from .lowering import lower
+from .evaluation.executables import Evaluator
+from .evaluation.lowering import lower
 from .nodes import Name, descendants
 from .optimiser import optimise
 from .parser import parse
@@ -60,8 +61,8 @@ class Program:
             budget.locals = [None] * self._local_count
         try:
             result = self._evaluator(values, budget)
-        except EvaluationError as fault:
-            raise ExprRuntimeError(fault.message, self.source, fault.offset or 0) from None
+        except EvaluationError as error:
+            raise ExprRuntimeError(error.message, self.source, error.offset or 0) from None
         if result is True or result is False or not self._expect_bool:
             return result
         if result is None:
@@ -92,7 +93,6 @@ def compile(
     if expect_bool and type.kind not in ("bool", "unknown"):
         raise ExprTypeError(f"expected bool, but got {type}")
     tree = optimise(tree, source)
-    # Lowering turns the tree into its executable form, whose `evaluator` is the evaluating function.
-    form, local_count = lower(tree, env)
+    executable, local_count = lower(tree, env)
     names = frozenset(node.name for node in descendants(tree) if isinstance(node, Name))
-    return Program(source, type, names, form.evaluator, local_count, expect_bool)
+    return Program(source, type, names, executable.evaluator, local_count, expect_bool)

@@ -42,8 +42,7 @@ _UNCHECKED_S = 0.001
 _MAX_SEARCH_FRACTION = 0.5
 _STEP_FRACTION = 0.2
 
-# The work that is charged to the budget, in its unit of "visits": for every search, and
-# additionally for a search in steps.
+# The work that is charged to the budget for every search, and additionally for a search in steps.
 _SEARCH_COST = 4
 _STEPS_COST = 2000
 

@@ -1,7 +1,7 @@
 """Helpers for the language's strings, which as in Go are byte sequences that are normally UTF-8.
 
 A string is held as a Python `str`, in which each invalid byte is a surrogate, as with the
-`surrogateescape` error handler. A string with such bytes is called *broken*.
+`surrogateescape` error handler.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def to_bytes_if_any_invalid(*texts: str) -> Any:
     """Returns the strings in a form in which Python's search methods give Go's bytewise results.
 
     Valid UTF-8 can only match at character boundaries, so valid strings are returned unchanged. If
-    any string is broken, all are converted to bytes.
+    any string has invalid UTF-8, all are converted to bytes.
     """
     if any(map(has_invalid_utf8, texts)):
         return tuple(map(encode_go_string, texts))

@@ -24,7 +24,7 @@ from .values import AnyMap, EnvValue, FunctionValue, Value, go_type_name, is_arr
 class _ContainerParts(NamedTuple):
     """The output for an array, map or struct. The `_open_*` functions build it.
 
-    `members` yields each member with its *prefix*, the text before it: the opening bracket for the
+    `members` yields each member with its prefix, the text before it: the opening bracket for the
     first member and a separator for the others, followed by the key if there is one. `closing` is
     the text after the last member.
     """

@@ -1,8 +1,9 @@
-"""The run-time representation of values, which mirrors Go's types.
+"""The run-time values of filter expressions, and helpers for testing and converting them.
 
-nil is None, and bool, int, float, str, bytes, list and dict are the Python types. A `[]string` is a
-tuple, and a `[]int` is a range. The classes here represent the Go types that have no Python
-equivalent.
+The language is a port of expr-lang, a Go library, and a value's Go type affects results and error
+messages. So each Go type has its own Python representation. nil is None, a `[]string` is a tuple,
+a `[]int` is a range, and the other common types are bool, int, float, str, bytes, list and dict.
+The classes here represent the Go types that have no Python equivalent.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ class Uint8(int):
 
 
 class NilArray(list[Any]):
-    """A nil slice, which is empty but equal to nil. `name` is its Go type name.
+    """Go's nil slice: an empty array that is equal to nil.
 
     Its only instances are `NIL_ARRAY` and `NIL_STRINGS`, which must not be modified.
     """
@@ -60,6 +61,7 @@ class NilArray(list[Any]):
     def __init__(self, name: str) -> None:
         super().__init__()
         self.name = name
+        """The name of the Go type."""
 
 
 class WrappedIntRange(list[int]):
@@ -92,16 +94,15 @@ class StringMap(dict[str, str]):
 
 
 class AnyMap:
-    """A map with keys of any type, from `groupBy` or `fromPairs`.
-
-    `name` is its Go type name, and `default_value` is the value that reading an absent key returns.
-    """
+    """A map with keys of any type, from `groupBy` or `fromPairs`."""
 
     __slots__ = ("default_value", "entries", "name")
 
     def __init__(self, name: str, missing: Value) -> None:
         self.name = name
+        """The name of the Go type."""
         self.default_value = missing
+        """What reading an absent key returns."""
         self.entries: dict[Hashable, tuple[Value, Value]] = {}
         """The original key and the value of each entry, by `hashable_map_key(key)`."""
 
@@ -110,7 +111,10 @@ class AnyMap:
 
     def get(self, key: Value) -> Value:
         entry = self.entries.get(hashable_map_key(key))
-        return self.default_value if entry is None else entry[1]
+        if entry is None:
+            return self.default_value
+        _, value = entry
+        return value
 
     def put(self, key: Value, value: Value) -> None:
         self.entries[hashable_map_key(key)] = (key, value)
@@ -123,23 +127,23 @@ class FunctionValue:
 
     def __init__(self, name: str, call: Callable[..., Value], signature: Signature) -> None:
         self.name = name
+        """The name of the Go type."""
         self.call = call
         self.signature = signature
 
 
 class EnvValue:
-    """The value of `$env`: a struct whose fields are the variables.
-
-    `name` is its Go type name, and `fields` maps Go's field names to the variable names in
-    `values`.
-    """
+    """The value of `$env`: a Go struct whose fields are the expression's variables."""
 
     __slots__ = ("fields", "name", "values")
 
     def __init__(self, name: str, fields: Mapping[str, str], values: Mapping[str, Value]) -> None:
         self.name = name
+        """The name of the Go type."""
         self.fields = fields
+        """Maps each Go field name, such as `GroupID`, to its variable name, such as `group_id`."""
         self.values = values
+        """The values, by variable name."""
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, EnvValue) and self.values is other.values
@@ -147,13 +151,13 @@ class EnvValue:
     def __hash__(self) -> int:
         return id(self.values)
 
-    def has(self, name: Value) -> bool:
-        """Whether `name` is the name of a variable or of a Go field."""
-        return isinstance(name, str) and (name in self.values or name in self.fields)
+    def has(self, member: Value) -> bool:
+        """Whether `member` is the name of a variable or of a Go field."""
+        return isinstance(member, str) and (member in self.values or member in self.fields)
 
-    def read(self, name: str) -> Value:
+    def read(self, member: str) -> Value:
         """Returns a variable's value, given the variable's name or its Go field name."""
-        return self.values[self.fields.get(name, name)]
+        return self.values[self.fields.get(member, member)]
 
 
 _GO_TYPE_NAMES: dict[type, str] = {

@@ -1,0 +1,236 @@
+"""Equality, ordering and sorting of the values of filter expressions.
+
+Semantics and error messages match the Go implementation of expr-lang. The functions charge their
+work to the evaluation's `Budget`, so that comparing huge values fails instead of running for long.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cmp_to_key
+from operator import ge, gt, le, lt
+from typing import Any
+
+from .budget import Budget
+from .errors import EvaluationError
+from .gotime.time_types import Duration, Time
+from .text import encode_go_string, has_invalid_utf8
+from .values import (
+    AnyMap,
+    NilArray,
+    Value,
+    WrappedIntRange,
+    go_type_name,
+    is_map,
+    is_nil,
+    is_number,
+    type_mismatch_error,
+)
+
+# -- equality -----------------------------------------------------------------------------
+
+# The types, other than numbers, for which Python's `==` gives the right result.
+_SCALAR_TYPES = frozenset([bool, str, Duration, Time])
+# The array types that `equal` may compare element by element.
+_ELEMENTWISE_ARRAY_TYPES = frozenset([list, tuple, range, bytes, WrappedIntRange, NilArray])
+
+
+def equal_strings(budget: Budget, a: Value, b: Value) -> bool:
+    """a == b, where both have the static type string. Any other value at run time is an error."""
+    if type(a) is not str or type(b) is not str:
+        raise type_mismatch_error(a if type(a) is not str else b, "string")
+    if len(a) == len(b):
+        budget.read(a)
+    return a == b
+
+
+def equal_ints(budget: Budget, a: Value, b: Value) -> bool:
+    """a == b, where both have the static type int. Any other value at run time is an error."""
+    if type(a) is not int or type(b) is not int:
+        raise type_mismatch_error(a if type(a) is not int else b, "int")
+    return a == b
+
+
+def equal(budget: Budget, a: Value, b: Value) -> bool:
+    """a == b
+
+    Numbers are compared by value, and arrays element by element with these same rules. Everything
+    else is compared by `_deep_equal`.
+    """
+    # A stack replaces recursion, because values can be nested more deeply than Python allows.
+    pairs = [(a, b)]
+    while pairs:
+        a, b = pairs.pop()
+        a_type, b_type = type(a), type(b)
+        if a_type is b_type and a_type in _SCALAR_TYPES:
+            if a_type is str and len(a) == len(b):
+                budget.read(a)
+            if a != b:
+                return False
+        elif is_number(a) and is_number(b):
+            compare_as_floats = a_type is not b_type and float in (a_type, b_type)
+            if compare_as_floats:
+                a, b = float(a), float(b)
+            if a != b:
+                return False
+        elif _compares_elementwise(a, b):
+            if len(a) != len(b):
+                return False
+            budget.visit(len(a))
+            pairs.extend(zip(reversed(a), reversed(b), strict=True))
+        elif not (is_nil(a) and is_nil(b)) and not _deep_equal(budget, a, b):
+            return False
+    return True
+
+
+def _compares_elementwise(a: Value, b: Value) -> bool:
+    """Returns whether both values are arrays that `equal` compares element by element. That is so
+    if they have the same type, or if one is a `[]interface {}`, Go's array of values of any
+    type."""
+    a_type, b_type = type(a), type(b)
+    if a_type not in _ELEMENTWISE_ARRAY_TYPES or b_type not in _ELEMENTWISE_ARRAY_TYPES:
+        return False
+    return a_type is b_type or "[]interface {}" in (go_type_name(a), go_type_name(b))
+
+
+def _deep_equal(budget: Budget, a: Value, b: Value) -> bool:
+    """Returns whether two values are equal, including the Go types of all their parts, like
+    `reflect.DeepEqual`."""
+    pairs = [(a, b)]
+    while pairs:
+        a, b = pairs.pop()
+        if go_type_name(a) != go_type_name(b) or is_nil(a) != is_nil(b):
+            return False
+        if isinstance(a, (dict, AnyMap, list, tuple, range)):
+            if a is b:
+                continue
+            if len(a) != len(b):
+                return False
+            budget.visit(len(a))
+            element_pairs = _paired_elements(a, b)
+            if element_pairs is None:
+                return False
+            pairs.extend(reversed(element_pairs))
+        elif not _scalars_equal(budget, a, b):
+            return False
+    return True
+
+
+def _scalars_equal(budget: Budget, a: Value, b: Value) -> bool:
+    if isinstance(a, (str, bytes)):
+        budget.read(a)
+    if type(a) is Time:
+        return bool(a.ns == b.ns and a.zone.name == b.zone.name)
+    return bool(a == b)
+
+
+def _paired_elements(a: Value, b: Value) -> list[tuple[Value, Value]] | None:
+    """Pairs up the elements of two arrays or maps. Returns None if the maps have different keys."""
+    if not is_map(a):
+        return list(zip(a, b, strict=True))
+    if isinstance(a, AnyMap):
+        if a.entries.keys() != b.entries.keys():
+            return None
+        # Each entry is a pair of the original key and the value.
+        return [(value, b.entries[key][1]) for key, (_, value) in a.entries.items()]
+    if a.keys() != b.keys():
+        return None
+    return [(value, b[key]) for key, value in a.items()]
+
+
+# -- ordering -----------------------------------------------------------------------------
+
+
+def _make_ordering_operator(op: str, compare: Callable[[Any, Any], bool]) -> Callable[..., bool]:
+    """Builds an ordering operator, such as `<`, for numbers, strings, times and durations."""
+
+    def ordered(budget: Budget, a: Value, b: Value) -> bool:
+        a_type = type(a)
+        if a_type is type(b):
+            if a_type is int or a_type is float:
+                return compare(a, b)
+            if a_type is Duration or a_type is Time:
+                return compare(a.ns, b.ns)
+            if a_type is str:
+                budget.read(a)
+                return compare(*_in_byte_order(a, b))
+        if is_number(a) and is_number(b):
+            if float in (a_type, type(b)):
+                return compare(float(a), float(b))
+            return compare(a, b)
+        raise EvaluationError(f"invalid operation: {go_type_name(a)} {op} {go_type_name(b)}")
+
+    return ordered
+
+
+def _in_byte_order(a: str, b: str) -> tuple[str | bytes, str | bytes]:
+    """Returns two strings in a form that Python compares in the order of their bytes.
+
+    Valid strings already compare in that order. If either string contains invalid UTF-8, both are
+    converted to bytes.
+    """
+    if has_invalid_utf8(a) or has_invalid_utf8(b):
+        return encode_go_string(a), encode_go_string(b)
+    return a, b
+
+
+ORDERINGS = {
+    "<": _make_ordering_operator("<", lt),
+    "<=": _make_ordering_operator("<=", le),
+    ">": _make_ordering_operator(">", gt),
+    ">=": _make_ordering_operator(">=", ge),
+}
+"""The ordering operators by symbol. They raise EvaluationError for values that cannot be
+ordered."""
+
+
+# -- sorting ------------------------------------------------------------------------------
+
+
+def is_descending_order(order: Value, problem: str) -> bool:
+    """Returns whether a sort order is "desc". Raises EvaluationError unless it is "asc" or "desc".
+    `problem` is the error message for any other string, and may contain `{}` for that string."""
+    if type(order) is not str:
+        raise EvaluationError(
+            f"interface conversion: interface {{}} is {go_type_name(order)}, not string"
+        )
+    if order not in ("asc", "desc"):
+        raise EvaluationError(problem.format(order))
+    return bool(order == "desc")
+
+
+def sort_values(budget: Budget, items: list[Value], reverse_order: bool) -> list[Value]:
+    """Sorts a list stably in place, and returns it. Raises EvaluationError if two items cannot be
+    ordered."""
+    budget.visit(len(items))
+    items.sort(key=_sort_key(budget, items), reverse=reverse_order)
+    return items
+
+
+def sort_by_keys(
+    budget: Budget, items: list[Value], keys: list[Value], reverse_order: bool
+) -> list[Value]:
+    """Returns the items sorted by their corresponding keys."""
+    budget.visit(len(items))
+    key_function = _sort_key(budget, keys)
+    indexes = range(len(items))
+    order = sorted(indexes, key=lambda index: key_function(keys[index]), reverse=reverse_order)
+    return [items[index] for index in order]
+
+
+def _sort_key(budget: Budget, values: list[Value]) -> Callable[[Value], Any]:
+    """Returns a key function that makes Python sort these values in the language's order."""
+    value_types = set(map(type, values))
+    # Python's own order is right for integers and for strings that are valid UTF-8.
+    if value_types == {int} or (value_types == {str} and not any(map(has_invalid_utf8, values))):
+        return lambda value: value
+
+    less = ORDERINGS["<"]
+
+    def compare(a: Value, b: Value) -> int:
+        budget.visit()
+        if less(budget, a, b):
+            return -1
+        return 1 if less(budget, b, a) else 0
+
+    return cmp_to_key(compare)
