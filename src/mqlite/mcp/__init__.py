@@ -1,1 +1,5 @@
-"""The MCP server: a broker's operations as tools for AI agents, on the official SDK."""
+"""A Model Context Protocol (MCP) server that offers AI agents a broker's operations as tools.
+
+`server` speaks the protocol through the official SDK, `tools` defines the tools, and `forwarding`
+turns each tool call into an HTTP request to the broker.
+"""

@@ -71,7 +71,8 @@ class BrokerClient:
         outcome = await self._exchange(rpc.path, msgspec.json.encode(request))
         if isinstance(outcome, Response) and 200 <= outcome.status < 300:
             return _json_object_text(outcome)
-        raise _error_for_outcome(outcome, self.target.base_url, rpc.safety is RetrySafety.READ)
+        is_read_only = rpc.safety is RetrySafety.READ
+        raise _error_for_outcome(outcome, self.target.base_url, is_read_only=is_read_only)
 
     async def _exchange(self, path: str, body: bytes) -> AttemptResult:
         connections = BrokerConnectionPool(self.target)
@@ -103,9 +104,9 @@ def _json_object_text(response: Response) -> str:
     return text
 
 
-def _error_for_outcome(outcome: AttemptResult, base_url: str, is_read_only: bool) -> ToolError:
-    """Returns the error for a failed request. `RequestNotSent` means that the request was never sent,
-    and `ResponseNotReceived` that its response did not arrive."""
+def _error_for_outcome(outcome: AttemptResult, base_url: str, *, is_read_only: bool) -> ToolError:
+    """Returns the error for a failed request. Its code says whether the request may have had an
+    effect."""
     if isinstance(outcome, Response) and not is_gateway_error(outcome):
         return _error_for_response(outcome)
     if isinstance(outcome, Response):

@@ -1,16 +1,17 @@
-"""The arguments and hints that several tools share."""
+"""The arguments and hints that several MCP tools share."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from mqlite.mcp.forwarding import Hints
+from mqlite.mcp.tool_definition import Hints
 
 IDEMPOTENT: Final = Hints(idempotent=True)
+DESTRUCTIVE_NOT_IDEMPOTENT: Final = Hints(destructive=True, idempotent=False)
 DESTRUCTIVE_IDEMPOTENT: Final = Hints(destructive=True, idempotent=True)
 
-# Values for the `shown` parameter of `tool`: the arguments that control how a long result is
-# shortened.
+# Values for `display_arguments` in `define_tool`. With `full` the agent turns off the shortening of
+# a long result, and with `offset` it continues a shortened list.
 FULL_OUTPUT_ARGUMENT: Final = ("full",)
 PAGING_ARGUMENTS: Final = ("offset", "full")
 

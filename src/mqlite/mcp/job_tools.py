@@ -1,19 +1,14 @@
-"""The MCP tools for jobs and their steps.
+"""The MCP tools for jobs, and for the steps that a resumable job saves.
 
-The positional parameters of `define_tool` are the request type (which also names the tool), the
-description for the agent, the required arguments and the optional arguments. Its keyword parameters
-are:
-
-- `argument_types`: overrides the JSON types of arguments.
-- `build_request`: converts the agent's arguments to the request.
-- `hints`: tells the MCP host whether the tool is destructive or idempotent.
-- `display_arguments`: adds the arguments with which the agent controls how a long result is shortened.
+Each tool calls one operation of the broker, and is named after its request class: `GetJob` becomes
+`get_job`. The strings are the descriptions that the AI agent reads.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
+from mqlite.mcp.arguments import INTEGER, STRING, array_of, one_of
 from mqlite.mcp.common_arguments import (
     BODY_ARGUMENTS,
     DESTRUCTIVE_IDEMPOTENT,
@@ -22,16 +17,12 @@ from mqlite.mcp.common_arguments import (
     JOB_ID_ARGUMENT,
     QUEUE_ARGUMENT,
 )
-from mqlite.mcp.forwarding import (
-    INTEGER,
-    STRING,
-    array_of,
+from mqlite.mcp.request_builders import (
     build_enqueue_request,
     decode_value_argument,
-    define_tool,
-    one_of,
     rename_start_argument,
 )
+from mqlite.mcp.tool_definition import define_tool
 from mqlite.requests import jobs, resumable
 from mqlite.types.jobs import JOB_STATES
 
@@ -49,8 +40,8 @@ JOB_TOOLS: Final = (
         "Send one message to a queue as a job, when you want its result, may cancel it, or "
         "it has to wait for other jobs. Returns the job with its id and state. With your "
         "own id the call is safe to retry; without one a retry creates a second job.",
-        {**QUEUE_ARGUMENT, **BODY_ARGUMENTS},
-        {
+        required={**QUEUE_ARGUMENT, **BODY_ARGUMENTS},
+        optional={
             "id": (
                 "Your id of the job; a UUID by default. If a job already has it, nothing is "
                 "enqueued, and that job is returned."
@@ -68,15 +59,17 @@ JOB_TOOLS: Final = (
         build_request=build_enqueue_request,
         argument_types={"delay_ms": INTEGER, "after": array_of(STRING)},
     ),
+    # "blocked" and "limited" are job states. A limited job is held back by a limit that it shares
+    # with the other jobs that have its `limit_key`.
     define_tool(
         jobs.GetJob,
-        "Return the state of a job, its arguments, progress and attempts, and its result or error; or "
-        "wait until it finishes. It has finished when its state is completed, failed or "
-        "canceled; otherwise call again to wait longer. A blocked job waits for its "
-        "predecessors, or for what list_steps shows; a limited one for others with its limit_key. "
-        "A finished job is kept for a day by default.",
-        JOB_ID_ARGUMENT,
-        {
+        "Return the state of a job, its arguments, progress and attempts, and its result or "
+        "error; or wait until it finishes. It has finished when its state is completed, failed or"
+        " canceled; otherwise call again to wait longer. A blocked job waits for its "
+        "predecessors, or for what list_steps shows; a limited one for others with its limit_key."
+        " A finished job is kept for a day by default.",
+        required=JOB_ID_ARGUMENT,
+        optional={
             "wait_time_ms": "How long to wait for its end, in milliseconds: 0 (the default) to"
             " 20000."
         },
@@ -84,8 +77,8 @@ JOB_TOOLS: Final = (
     ),
     define_tool(
         jobs.ListJobs,
-        "List jobs, the newest first, with their arguments but no results. After a full page there may be more:"
-        " call it again with the seq_number of the last job as before_seq.",
+        "List jobs, the newest first, with their arguments but no results. After a full page "
+        "there may be more: call it again with the seq_number of the last job as before_seq.",
         optional=_JOB_FILTERS,
         argument_types={"state": one_of(JOB_STATES)},
         display_arguments=FULL_OUTPUT_ARGUMENT,
@@ -93,8 +86,8 @@ JOB_TOOLS: Final = (
     define_tool(
         jobs.FindJobs,
         "Search jobs by their arguments, task or error, the newest first. One call examines about"
-        " 10,000 jobs. Unless next_before_seq is 0 there may be more, even if it found none: call it"
-        " again with that as before_seq.",
+        " 10,000 jobs. Unless next_before_seq is 0 there may be more, even if it found none: call"
+        " it again with that as before_seq.",
         optional={
             "arguments": "Only if the arguments contain this text, in any case.",
             "task": "Only this task (the subject).",
@@ -107,35 +100,43 @@ JOB_TOOLS: Final = (
     define_tool(
         jobs.RetryJob,
         "Retry a failed job, and restore the dependent jobs that its failure has canceled. Use it"
-        " after the cause is fixed. The response lists the ids that are restored, and those that are"
-        " still_canceled, usually because of another failed job. Needs a manage credential.",
-        JOB_ID_ARGUMENT,
+        " after the cause is fixed. The response lists the ids that are restored, and those that "
+        "are still_canceled, usually because of another failed job. Needs a manage credential.",
+        required=JOB_ID_ARGUMENT,
     ),
     define_tool(
         jobs.CancelJob,
         "Cancel a job permanently, even a running one, and every job that depends on it. "
         "Check the state in the response: a job that has already completed or failed keeps "
         "that state. Safe to retry.",
-        JOB_ID_ARGUMENT,
-        {"reason": "The reason, stored as the error of the job."},
+        required=JOB_ID_ARGUMENT,
+        optional={"reason": "The reason, stored as the error of the job."},
         hints=DESTRUCTIVE_IDEMPOTENT,
     ),
+    # A resumable job saves its progress as steps. A "wait" step waits for a named signal, and a
+    # "gather" step waits for child jobs. The response's `waiting` field describes the current one.
     define_tool(
         resumable.ListSteps,
-        "List what a job has saved, oldest first: steps, checkpoints, sleeps, waits, signals and"
-        " gathers. waiting is what it waits for now: the kind wait needs signal_job with that name, and"
-        " gather the jobs of list_children. If the response has next_after, call again with that as"
-        " after.",
-        JOB_ID_ARGUMENT,
-        {"after": "Only steps with a higher number.", "limit": "At most this many, up to 1000."},
+        "List what a job has saved, oldest first: steps, checkpoints, sleeps, waits, signals and "
+        "gathers. waiting is what it waits for now: the kind wait needs signal_job with that "
+        "name, and gather the jobs of list_children. If the response has next_after, call again "
+        "with that as after.",
+        required=JOB_ID_ARGUMENT,
+        optional={
+            "after": "Only steps with a higher number.",
+            "limit": "At most this many, up to 1000.",
+        },
         display_arguments=FULL_OUTPUT_ARGUMENT,
     ),
     define_tool(
         resumable.ListChildren,
         "List the child jobs of a job's gather in order, with their states and results. If the"
         " response has next_offset, call again with that as start.",
-        {**JOB_ID_ARGUMENT, "name": "The name of a step of the kind gather, from list_steps."},
-        {"start": "Skip this many children.", "limit": "At most this many, up to 1000."},
+        required={
+            **JOB_ID_ARGUMENT,
+            "name": "The name of a step of the kind gather, from list_steps.",
+        },
+        optional={"start": "Skip this many children.", "limit": "At most this many, up to 1000."},
         build_request=rename_start_argument,
         argument_types={"start": INTEGER},
         display_arguments=FULL_OUTPUT_ARGUMENT,
@@ -145,9 +146,10 @@ JOB_TOOLS: Final = (
         "Send a job the signal that it waits for, or will wait for. The first signal of a name wins"
         " and cannot be taken back; a later one returns duplicate: true. If the job's state is"
         " completed, the signal came too late; a failed job keeps it for retry_job. Safe to retry.",
-        {**JOB_ID_ARGUMENT, "name": "The name of the signal."},
-        {
-            "value": 'What the job receives: a string that holds JSON, such as {"ok": true}, or a text.'
+        required={**JOB_ID_ARGUMENT, "name": "The name of the signal."},
+        optional={
+            "value": 'What the job receives: a string that holds JSON, such as {"ok": true}, or'
+            " a text."
         },
         hints=DESTRUCTIVE_IDEMPOTENT,
         build_request=decode_value_argument,

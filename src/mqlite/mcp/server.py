@@ -15,8 +15,10 @@ from mcp.server.mcpserver.exceptions import ToolError
 from mcp.server.stdio import stdio_server
 
 from mqlite import __version__
+from mqlite.mcp.arguments import arguments_schema
 from mqlite.mcp.broker import BrokerClient, tool_error
-from mqlite.mcp.forwarding import Tool, arguments_schema, call
+from mqlite.mcp.forwarding import run_tool
+from mqlite.mcp.tool_definition import Tool
 from mqlite.mcp.tools import INSTRUCTIONS, TOOLS
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.wire.codec import MAX_REQUEST_BYTES
@@ -28,7 +30,7 @@ _log: Final = get_logger("mqlite.mcp")
 _ID_PATTERN: Final = rb'"id"\s*:\s*(\d+|"[^"\\]*")'
 _ID_SEARCH_BYTES: Final = 512
 """The id of an oversized request is searched for in this many bytes at its start and its end."""
-_BY_NAME: Final = {tool.name: tool for tool in TOOLS}
+_TOOL_BY_NAME: Final = {tool.name: tool for tool in TOOLS}
 
 Context = ServerRequestContext[Any]
 
@@ -44,16 +46,16 @@ def create_server(broker: BrokerClient) -> Server[Any]:
     async def list_tools(
         context: Context, params: types.PaginatedRequestParams | None
     ) -> types.ListToolsResult:
-        return types.ListToolsResult(tools=[_tool_description(tool) for tool in TOOLS])
+        return types.ListToolsResult(tools=[_to_sdk_tool(tool) for tool in TOOLS])
 
     async def call_tool(
         context: Context, params: types.CallToolRequestParams
     ) -> types.CallToolResult:
-        tool = _BY_NAME.get(params.name)
+        tool = _TOOL_BY_NAME.get(params.name)
         try:
             if tool is None:
                 raise tool_error("invalid_argument", f"there is no tool {params.name!r}")
-            return _result(await call(broker, tool, params.arguments or {}))
+            return _result(await run_tool(broker, tool, params.arguments or {}))
         except ToolError as failure:
             return _result(str(failure), is_error=True)
 
@@ -67,11 +69,11 @@ def create_server(broker: BrokerClient) -> Server[Any]:
 
 
 def serve(broker: BrokerClient) -> None:
-    """Serve one host on standard input and output, until it closes the input."""
-    anyio.run(_serve, create_server(broker))
+    """Serves one host on standard input and output, until it closes the input."""
+    anyio.run(_serve_stdio, create_server(broker))
 
 
-class _Requests(io.StringIO):
+class _SizeLimitedStdin(io.StringIO):
     """Reads the host's requests from standard input, one per line, with a size limit. The SDK's own
     reader would load a line of any length into memory."""
 
@@ -95,12 +97,12 @@ class _Requests(io.StringIO):
         return f'{{"jsonrpc": "2.0", "id": {id_}, "method": null}}\n'
 
 
-async def _serve(mcp_server: Server[Any]) -> None:
-    async with stdio_server(anyio.wrap_file(_Requests())) as (read_stream, write_stream):
+async def _serve_stdio(mcp_server: Server[Any]) -> None:
+    async with stdio_server(anyio.wrap_file(_SizeLimitedStdin())) as (read_stream, write_stream):
         await mcp_server.run(read_stream, write_stream, mcp_server.create_initialization_options())
 
 
-def _tool_description(tool: Tool) -> types.Tool:
+def _to_sdk_tool(tool: Tool) -> types.Tool:
     is_read_only = tool.rpc.safety is RetrySafety.READ
     return types.Tool(
         name=tool.name,

@@ -1,26 +1,19 @@
-"""The MCP tools: each one's request, arguments and description for the agent.
+"""The list of MCP tools, and the general instructions for the AI agent that uses them.
 
-Each tool maps to one operation of the broker. There are deliberately few tools with few arguments,
-because every option is another way to misuse a tool.
-
-The positional parameters of `define_tool` are the request type (which also names the tool), the
-description for the agent, the required arguments and the optional arguments. Its keyword parameters
-are:
-
-- `argument_types`: overrides the JSON types of arguments.
-- `build_request`: converts the agent's arguments to the request.
-- `send_request`: replaces the function that sends the request to the broker.
-- `hints`: tells the MCP host whether the tool is destructive or idempotent.
-- `display_arguments`: adds the arguments with which the agent controls how a long result is shortened.
+Each tool calls one operation of the broker, and is named after its request class: `ListQueues`
+becomes `list_queues`. The strings are the descriptions that the agent reads. There are deliberately
+few tools with few arguments, because every option is another way to misuse a tool.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
+from mqlite.mcp.arguments import BOOLEAN, INTEGER, array_of, one_of
 from mqlite.mcp.common_arguments import (
     BODY_ARGUMENTS,
     DESTRUCTIVE_IDEMPOTENT,
+    DESTRUCTIVE_NOT_IDEMPOTENT,
     FULL_OUTPUT_ARGUMENT,
     GROUP_ARGUMENT,
     IDEMPOTENT,
@@ -29,22 +22,19 @@ from mqlite.mcp.common_arguments import (
     PAGING_ARGUMENTS,
     QUEUE_ARGUMENT,
 )
-from mqlite.mcp.forwarding import (
-    BOOLEAN,
-    INTEGER,
-    Hints,
-    array_of,
+from mqlite.mcp.job_tools import JOB_TOOLS
+from mqlite.mcp.request_builders import (
     build_purge_request,
     build_send_request,
-    create_named_key,
-    create_queue_if_missing,
     decode_result_argument,
-    define_tool,
-    list_attempts_including_uncounted,
-    one_of,
     rename_reason_argument,
 )
-from mqlite.mcp.job_tools import JOB_TOOLS
+from mqlite.mcp.request_senders import (
+    create_key_and_report_id,
+    create_queue_if_missing,
+    list_attempts_including_uncounted,
+)
+from mqlite.mcp.tool_definition import define_tool
 from mqlite.requests import (
     activity,
     bulk,
@@ -60,41 +50,30 @@ from mqlite.types.jobs import JOB_STATES
 from mqlite.types.keys import KEY_SORTS, PERMISSIONS
 from mqlite.types.messages import MESSAGE_STATES
 
-INSTRUCTIONS: Final = (
-    "mqlite is a durable message queue. Messages are delivered at least once, so the "
-    "same one may\n"
-    "arrive again.\n"
-    "\n"
-    "`receive` locks a message for you and returns its `seq_number` and `lock_token`. "
-    "Work on it,\n"
-    "then settle it with that pair: `complete` (done, it is removed), `abandon` "
-    "(deliver it again),\n"
-    "`reject` (move it to the dead letters) or `defer` (set it aside). The lock ends "
-    "at\n"
-    "`locked_until_ms`; `renew` extends it before that. Bodies are returned in base64.\n"
-    "\n"
-    "`lock_lost` means that the lock has ended, and another consumer may have the "
-    "message: stop\n"
-    "working on it, do not settle or renew it with that token, and call `receive` "
-    "again.\n"
-    "\n"
-    "A job is a message with a state and a result. `enqueue` returns its `id`, and "
-    "`get_job` waits\n"
-    "for its result. A received message with a `job_id` is a job: give `complete` its "
-    "result.\n"
-    "\n"
-    "A long result is shortened: its `omitted` says what is missing, and how to get it.\n"
-    "\n"
-    "A tool that fails returns `error:`, a code and a description. After `unavailable` "
-    "nothing was\n"
-    "done, and the call can be retried. After `outcome_unknown` it may have been done: "
-    "check with\n"
-    "`peek`, `stats`, `list_jobs` or `list_keys` before you retry. Only the operator "
-    "can fix\n"
-    "`unauthenticated` and `permission_denied`; retrying does not help.\n"
-)
+INSTRUCTIONS: Final = """\
+mqlite is a durable message queue. Messages are delivered at least once, so the same one may
+arrive again.
 
-_KEY_ID: Final = {"id": "Public id of the key: 32 lowercase hexadecimal characters."}
+`receive` locks a message for you and returns its `seq_number` and `lock_token`. Work on it,
+then settle it with that pair: `complete` (done, it is removed), `abandon` (deliver it again),
+`reject` (move it to the dead letters) or `defer` (set it aside). The lock ends at
+`locked_until_ms`; `renew` extends it before that. Bodies are returned in base64.
+
+`lock_lost` means that the lock has ended, and another consumer may have the message: stop
+working on it, do not settle or renew it with that token, and call `receive` again.
+
+A job is a message with a state and a result. `enqueue` returns its `id`, and `get_job` waits
+for its result. A received message with a `job_id` is a job: give `complete` its result.
+
+A long result is shortened: its `omitted` says what is missing, and how to get it.
+
+A tool that fails returns `error:`, a code and a description. After `unavailable` nothing was
+done, and the call can be retried. After `outcome_unknown` it may have been done: check with
+`peek`, `stats`, `list_jobs` or `list_keys` before you retry. Only the operator can fix
+`unauthenticated` and `permission_denied`; retrying does not help.
+"""
+
+_KEY_ID_ARGUMENT: Final = {"id": "Public id of the key: 32 lowercase hexadecimal characters."}
 
 TOOLS: Final = (
     define_tool(
@@ -121,7 +100,7 @@ TOOLS: Final = (
         queues.CreateQueue,
         "Create a queue with default settings: a lock of 30 seconds, a dead letter after 10"
         " deliveries, no time to live. A queue that exists keeps its settings and messages.",
-        {"name": "Name of the queue: 1 to 255 bytes, no control characters."},
+        required={"name": "Name of the queue: 1 to 255 bytes, no control characters."},
         hints=IDEMPOTENT,
         send_request=create_queue_if_missing,
     ),
@@ -130,11 +109,11 @@ TOOLS: Final = (
         "Send one message to a queue or topic. Returns its seq_number; 0 means that no "
         "subscription of the topic took it. Sending again creates a second message, unless "
         "the queue has a dedup window and both have the same message_id.",
-        {
+        required={
             "queue": "Name of the queue or topic.",
             **BODY_ARGUMENTS,
         },
-        {
+        optional={
             "message_id": "Your id of the message, for duplicate detection.",
             **GROUP_ARGUMENT,
         },
@@ -147,8 +126,8 @@ TOOLS: Final = (
         " message you receive: complete, abandon, reject or defer. One that is not settled in"
         " time is delivered again, and after too many deliveries becomes a dead letter. An empty"
         " list means that there was nothing to receive.",
-        QUEUE_ARGUMENT,
-        {
+        required=QUEUE_ARGUMENT,
+        optional={
             "max_messages": "At most this many: 1 (the default) to 256.",
             "wait_time_ms": "How long to wait for the first message, in milliseconds: 0 (the"
             " default) to 20000.",
@@ -160,8 +139,8 @@ TOOLS: Final = (
         "Settle a received message as done, which removes it permanently. Safe to retry. "
         "lock_lost means that the lock ended first: the message may be delivered again, to "
         "you or to another consumer.",
-        LEASE_ARGUMENTS,
-        {
+        required=LEASE_ARGUMENTS,
+        optional={
             "result": "The result of its job, if it has a job_id: a string that holds JSON, such as"
             ' {"pages": 3}. At most 64 KiB by default.'
         },
@@ -172,8 +151,8 @@ TOOLS: Final = (
         settling.Abandon,
         "Give a received message back, to be delivered again. The delivery counts: after too"
         " many the message becomes a dead letter.",
-        LEASE_ARGUMENTS,
-        {
+        required=LEASE_ARGUMENTS,
+        optional={
             "delay_ms": "Milliseconds before it is delivered again.",
             "error": "The error, which failures reports.",
         },
@@ -183,8 +162,8 @@ TOOLS: Final = (
         settling.Reject,
         "Move a received message to the dead letters, because delivering it again cannot help."
         " redrive brings dead letters back.",
-        LEASE_ARGUMENTS,
-        {"reason": "The reason, stored with the dead letter."},
+        required=LEASE_ARGUMENTS,
+        optional={"reason": "The reason, stored with the dead letter."},
         hints=IDEMPOTENT,
         build_request=rename_reason_argument,
     ),
@@ -193,13 +172,13 @@ TOOLS: Final = (
         "Extend the lock of a received message, to the queue's lock duration from now, so "
         "that it is not delivered to another consumer while you work on it. Call it well "
         "before locked_until_ms: a lock that has ended cannot be renewed.",
-        LEASE_ARGUMENTS,
+        required=LEASE_ARGUMENTS,
     ),
     define_tool(
         settling.Defer,
         "Set a received message aside: it is not delivered until receive_deferred requests "
         "its seq_number. Keep the number; peek with state deferred finds it again.",
-        LEASE_ARGUMENTS,
+        required=LEASE_ARGUMENTS,
         hints=IDEMPOTENT,
     ),
     define_tool(
@@ -207,7 +186,7 @@ TOOLS: Final = (
         "Receive and lock deferred messages by their numbers, with new lock tokens. Settle them"
         " like received ones. Numbers that are not deferred are skipped, and so are jobs that are"
         " blocked or limited.",
-        {**QUEUE_ARGUMENT, "seq_numbers": "The seq_numbers."},
+        required={**QUEUE_ARGUMENT, "seq_numbers": "The seq_numbers."},
         display_arguments=FULL_OUTPUT_ARGUMENT,
     ),
     define_tool(
@@ -216,8 +195,8 @@ TOOLS: Final = (
         "them for that. A dead letter has dead_letter_reason and dead_letter_description; "
         "failures has more. If the response has next_from_seq, there may be more, even if "
         "it has no messages: call again with that as from_seq.",
-        QUEUE_ARGUMENT,
-        {
+        required=QUEUE_ARGUMENT,
+        optional={
             "state": "Only messages in this state.",
             "max": "At most this many: 32 by default, up to 1000.",
             "from_seq": "Begin at this seq_number.",
@@ -226,7 +205,8 @@ TOOLS: Final = (
                 "Only messages that match this filter, an expression such as subject == "
                 '"order.paid" && body_json.total > 100.'
             ),
-            "explain": "true: add hold, which says why a message is not being delivered, and last_error.",
+            "explain": "true: add hold, which says why a message is not being delivered, and"
+            " last_error.",
             "failure_group": "Only the messages of this group of list_failure_groups.",
         },
         argument_types={
@@ -240,14 +220,17 @@ TOOLS: Final = (
         receiving.Failures,
         "List the failed deliveries of a message with their errors, newest first. Check it "
         "before you redrive a dead letter.",
-        {**QUEUE_ARGUMENT, "seq_number": "The message's seq_number, as received or peeked."},
+        required={
+            **QUEUE_ARGUMENT,
+            "seq_number": "The message's seq_number, as received or peeked.",
+        },
         display_arguments=PAGING_ARGUMENTS,
     ),
     define_tool(
         receiving.Stats,
         "Count the messages of a queue by state, with the age of the oldest that is active or"
         " locked.",
-        QUEUE_ARGUMENT,
+        required=QUEUE_ARGUMENT,
     ),
     define_tool(
         deadletters.Redrive,
@@ -255,8 +238,8 @@ TOOLS: Final = (
         "of their failure is fixed. If the response has complete: false, call again to "
         "continue. For a failed job prefer retry_job, which also restores its dependents; "
         "this tool only lists them as still_canceled.",
-        QUEUE_ARGUMENT,
-        {
+        required=QUEUE_ARGUMENT,
+        optional={
             "max": "At most this many; by default all of them.",
             "seq_numbers": "Only the dead letters with these seq_numbers.",
         },
@@ -267,34 +250,34 @@ TOOLS: Final = (
         "Delete dead letters of a queue permanently, oldest first. Give max, or all: true. "
         "Inspect them first, with peek and state dead_lettered. If the response has "
         "complete: false, call again to continue.",
-        QUEUE_ARGUMENT,
-        {
+        required=QUEUE_ARGUMENT,
+        optional={
             "max": "At most this many: 1 or more.",
             "all": "true, instead of max: every dead letter of the queue.",
         },
-        hints=Hints(destructive=True),
+        hints=DESTRUCTIVE_NOT_IDEMPOTENT,
         build_request=build_purge_request,
         argument_types={"all": BOOLEAN},
     ),
     *JOB_TOOLS,
     define_tool(
         activity.ListWorkers,
-        "List the workers: host, process, version, queues, capacity, memory, last heartbeat, and the"
-        " jobs that each runs. A worker is dead after 30 seconds without a heartbeat.",
+        "List the workers: host, process, version, queues, capacity, memory, last heartbeat, and "
+        "the jobs that each runs. A worker is dead after 30 seconds without a heartbeat.",
         display_arguments=PAGING_ARGUMENTS,
     ),
     define_tool(
         activity.DrainWorker,
         "Tell a worker to finish its running jobs and exit. No tool starts it again. Needs a manage"
         " credential.",
-        {"id": "The id of the worker, from list_workers."},
+        required={"id": "The id of the worker, from list_workers."},
         hints=DESTRUCTIVE_IDEMPOTENT,
     ),
     define_tool(
         activity.ListAttempts,
-        "List the attempts of a job or message, oldest first: worker, waiting and running time, error"
-        " and traceback. Starts that did not count, such as released ones, are included. Give either"
-        " id, or queue and seq_number.",
+        "List the attempts of a job or message, oldest first: worker, waiting and running time, "
+        "error and traceback. Starts that did not count, such as released ones, are included. "
+        "Give either id, or queue and seq_number.",
         optional={
             **JOB_ID_ARGUMENT,
             **QUEUE_ARGUMENT,
@@ -305,17 +288,17 @@ TOOLS: Final = (
     ),
     define_tool(
         activity.ListFailureGroups,
-        "Group failed and retrying jobs and messages by task, exception type and location, the largest"
-        " group first; the field dead counts the failed ones."
-        " Start here to find out what is failing: list_attempts shows the traceback of a"
-        " group's seq_number, and bulk_step acts on its id.",
+        "Group failed and retrying jobs and messages by task, exception type and location, the "
+        "largest group first; the field dead counts the failed ones. Start here to find out what "
+        "is failing: list_attempts shows the traceback of a group's seq_number, and bulk_step "
+        "acts on its id.",
         optional={"queue": "Only in this queue.", "task": "Only this task."},
         display_arguments=PAGING_ARGUMENTS,
     ),
     define_tool(
         activity.ListTaskStats,
-        "For each task: counts by state, and throughput, failure rate and percentiles of waiting and"
-        " running time in a recent window.",
+        "For each task: counts by state, and throughput, failure rate and percentiles of waiting "
+        "and running time in a recent window.",
         optional={
             "queue": "Only in this queue.",
             "window_ms": "The window in milliseconds: an hour by default, up to 7 days.",
@@ -324,15 +307,15 @@ TOOLS: Final = (
     ),
     define_tool(
         bulk.BulkStep,
-        "Retry, cancel or delete all jobs and messages that match every given filter; at least one is"
-        " required. One call changes up to 500 and returns their count. While the response has a"
-        " cursor, call it again with the same arguments and that cursor. Count with dry_run first."
-        " Needs a manage credential.",
-        {
+        "Retry, cancel or delete all jobs and messages that match every given filter; at least "
+        "one is required. One call changes up to 500 and returns their count. While the response "
+        "has a cursor, call it again with the same arguments and that cursor. Count with dry_run "
+        "first. Needs a manage credential.",
+        required={
             "action": "retry: failed ones and those that wait for a retry. cancel: unfinished ones."
             " delete: all, permanently."
         },
-        {
+        optional={
             "group": "The id of a group of list_failure_groups.",
             "queue": "Only in this queue.",
             "task": "Only this task (the subject).",
@@ -343,7 +326,7 @@ TOOLS: Final = (
             " canceled. Otherwise the response lists them as still_canceled.",
             "cursor": "From the previous response.",
         },
-        hints=Hints(destructive=True),
+        hints=DESTRUCTIVE_NOT_IDEMPOTENT,
         argument_types={
             "action": one_of(("retry", "cancel", "delete")),
             "states": array_of(one_of(JOB_STATES)),
@@ -357,16 +340,16 @@ TOOLS: Final = (
         "the secret token, which is never shown again. Do not retry a call that failed "
         "with outcome_unknown: look for the id with list_keys, revoke it with revoke_key, "
         "and create another key under a new id. Needs a manage credential.",
-        {
-            **_KEY_ID,
+        required={
+            **_KEY_ID_ARGUMENT,
             "name": "A label of 1 to 128 bytes; need not be unique.",
             "permissions": "send, listen, both, or manage, which includes both.",
         },
-        {
+        optional={
             "expires_at_ms": "When it expires, in milliseconds since 1970 in UTC; 0 (the default)"
             " is never."
         },
-        send_request=create_named_key,
+        send_request=create_key_and_report_id,
         argument_types={"permissions": array_of(one_of(PERMISSIONS))},
     ),
     define_tool(
@@ -385,7 +368,7 @@ TOOLS: Final = (
         keys.RevokeKey,
         "Revoke an access key by its id. That cannot be undone. Safe to retry. Needs a "
         "manage credential.",
-        _KEY_ID,
+        required=_KEY_ID_ARGUMENT,
         hints=DESTRUCTIVE_IDEMPOTENT,
     ),
 )

@@ -1,4 +1,8 @@
-"""The builtins, by family. Importing this package declares all of them."""
+"""The builtin functions of the expression language in which message filters are written.
+
+Each module holds one family of functions. Importing this package registers all of them in
+`BUILTINS`, where the parser, the type checker and the compiler look them up by name.
+"""
 
 from . import containers, conversions, loops, numbers, strings, times
 from .registry import BUILTINS

@@ -1,11 +1,9 @@
 """The expression language's builtin functions on arrays and maps.
 
-`@typed_by(name, rule)` and `@builtin(name, signatures)` register a function with its compile-time
-type check. The function checks its arguments again, because some types are known only at run time.
-Error messages match the Go implementation of expr-lang.
-
-The `budget` argument limits the cost of an evaluation: `budget.visit` charges for work, and
-`budget.grow` for memory.
+The decorators register each function with its compile-time type check. The functions check their
+arguments again, because some types are known only at run time. They charge their work and memory to
+`budget`, which raises if the evaluation costs too much. Behavior and error messages follow
+expr-lang, the Go library that defines the language.
 """
 
 from __future__ import annotations
@@ -44,9 +42,10 @@ from .registry import (
     single_argument_rule,
 )
 
-_MAX_DEPTH = 10_000
-_INTS = Type("[]int", "array")
-_FLOATS = Type("[]float64", "array")
+_MAX_NESTING_DEPTH = 10_000
+_INT_ARRAY = Type("[]int", "array")
+_FLOAT_ARRAY = Type("[]float64", "array")
+_SORTABLE_ARRAY_TYPES = (ARRAY, STRINGS, _FLOAT_ARRAY, _INT_ARRAY)
 # From this magnitude on, floats can no longer represent every integer.
 _EXACT_FLOAT_LIMIT = 2**53
 
@@ -57,9 +56,9 @@ def _element_type(array: Type) -> Type:
     return ANY if array.is_unknown else array.declared_element
 
 
-def _kind_error(problem: str, value: Value) -> EvaluationError:
-    """Returns an error whose message is `problem`, with the value's Go kind in place of `{}`."""
-    return EvaluationError(problem.format(go_kind_name(value)))
+def _kind_error(template: str, value: Value) -> EvaluationError:
+    """Returns an error whose message is `template`, with the value's Go kind in place of `{}`."""
+    return EvaluationError(template.format(go_kind_name(value)))
 
 
 # -- elements ------------------------------------------------------------------------------
@@ -71,7 +70,7 @@ def _kind_error(problem: str, value: Value) -> EvaluationError:
 )
 def first(budget: Budget, value: Value) -> Value:
     """The first element, or nil."""
-    return _element(budget, value, 0)
+    return _element_or_nil(budget, value, index=0)
 
 
 @builtin_with_type_rule(
@@ -79,10 +78,10 @@ def first(budget: Budget, value: Value) -> Value:
 )
 def last(budget: Budget, value: Value) -> Value:
     """The last element, or nil."""
-    return _element(budget, value, -1)
+    return _element_or_nil(budget, value, index=-1)
 
 
-def _element(budget: Budget, value: Value, index: int) -> Value:
+def _element_or_nil(budget: Budget, value: Value, index: int) -> Value:
     try:
         return get_member(budget, value, index)
     except EvaluationError:
@@ -105,14 +104,14 @@ def take(budget: Budget, value: Value, count: Value) -> Value:
     """The first `count` elements."""
     if not is_array(value):
         raise _kind_error("cannot take from {}", value)
+    # Go defines durations, months and weekdays as integers.
     if isinstance(count, INTEGER_TIME_TYPES):
         count = int(count)
     if not is_int(count):
         raise _kind_error("cannot take {} elements", count)
     if count < 0:
         raise EvaluationError("reflect.Value.Slice: slice index out of bounds")
-    # This is `value[0:count]`; `slice_of` takes the stop before the start.
-    return slice_of(budget, value, count, 0)
+    return slice_of(budget, value, start=0, stop=count)
 
 
 @builtin_with_type_rule(
@@ -133,6 +132,7 @@ def uniq(budget: Budget, value: Value) -> list[Value]:
         raise _kind_error("cannot uniq {}", value)
     unique_items: list[Value] = []
     seen_keys: set[Hashable] = set()
+    # Items without a hash key have to be compared one by one.
     seen_without_key: list[Value] = []
     for item in array_elements(value):
         budget.visit()
@@ -199,7 +199,7 @@ def flatten(budget: Budget, value: Value) -> list[Value]:
         if not is_array(item):
             flat.append(item)
             continue
-        if depth > _MAX_DEPTH:
+        if depth > _MAX_NESTING_DEPTH:
             raise EvaluationError("recursion depth exceeded")
         pending.extend((inner, depth + 1) for inner in reversed(array_elements(item)))
     budget.grow(len(flat))
@@ -208,14 +208,14 @@ def flatten(budget: Budget, value: Value) -> list[Value]:
 
 @builtin(
     "sort",
-    *(signature(kind, STRING, returns=ARRAY) for kind in (ARRAY, STRINGS, _FLOATS, _INTS)),
-    *(signature(kind, returns=ARRAY) for kind in (ARRAY, STRINGS, _FLOATS, _INTS)),
+    *(signature(array_type, STRING, returns=ARRAY) for array_type in _SORTABLE_ARRAY_TYPES),
+    *(signature(array_type, returns=ARRAY) for array_type in _SORTABLE_ARRAY_TYPES),
 )
 def sort(budget: Budget, value: Value, order: Value = "asc") -> list[Value]:
-    """The sorted elements. As in Go, a value that is not a sortable type of array gives the nil
-    slice: an empty array that also equals nil."""
+    """The elements in ascending or descending order."""
     reverse_order = is_descending_order(order, "invalid order {}, expected asc or desc")
     if type(value) not in (list, tuple, range, WrappedIntRange):
+        # Like Go, return an empty result instead of an error for any other type.
         return NIL_ARRAY
     budget.grow(len(value))
     return sort_values(budget, list(value), reverse_order)
@@ -224,7 +224,7 @@ def sort(budget: Budget, value: Value, order: Value = "asc") -> list[Value]:
 # -- maps ----------------------------------------------------------------------------------
 
 
-def _entries(value: Value) -> list[tuple[Value, Value]]:
+def _map_entries(value: Value) -> list[tuple[Value, Value]]:
     return list(value.entries.values() if isinstance(value, AnyMap) else value.items())
 
 
@@ -236,7 +236,7 @@ def keys(budget: Budget, value: Value) -> list[Value]:
     if not is_map(value):
         raise _kind_error("cannot get keys from {}", value)
     budget.visit(len(value))
-    return [key for key, _ in _entries(value)]
+    return [key for key, _ in _map_entries(value)]
 
 
 @builtin_with_type_rule(
@@ -247,7 +247,7 @@ def values(budget: Budget, value: Value) -> list[Value]:
     if not is_map(value):
         raise _kind_error("cannot get values from {}", value)
     budget.visit(len(value))
-    return [entry_value for _, entry_value in _entries(value)]
+    return [entry_value for _, entry_value in _map_entries(value)]
 
 
 @builtin_with_type_rule(
@@ -258,7 +258,7 @@ def to_pairs(budget: Budget, value: Value) -> Pairs:
     if not is_map(value):
         raise _kind_error("cannot transform {} to pairs", value)
     budget.visit(len(value))
-    return Pairs(Pair(entry) for entry in _entries(value))
+    return Pairs(Pair(entry) for entry in _map_entries(value))
 
 
 @builtin_with_type_rule(
@@ -268,7 +268,8 @@ def from_pairs(budget: Budget, value: Value) -> AnyMap:
     """A map built from [key, value] pairs. For duplicate keys, the last one wins."""
     if not is_array(value):
         raise EvaluationError(f"cannot transform {format_as_text(budget, value)} from pairs")
-    result = AnyMap(PAIRS_MAP.name, None)
+    value_for_missing_key = None
+    result = AnyMap(PAIRS_MAP.name, value_for_missing_key)
     for pair in array_elements(value):
         budget.visit()
         if not is_array(pair):

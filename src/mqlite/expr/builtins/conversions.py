@@ -1,8 +1,9 @@
 """The expression language's builtin functions that convert and inspect values.
 
-`@typed_by(name, rule)` and `@builtin(name, signatures)` register a function with its compile-time
-type check. The `budget` argument limits the cost of an evaluation. Error messages match the Go
-implementation of expr-lang.
+The decorators register each function with its compile-time type check. The functions check their
+arguments again, because some types are known only at run time. They charge their work and memory to
+`budget`, which raises if the evaluation costs too much. Behavior and error messages follow
+expr-lang, the Go library that defines the language.
 """
 
 from __future__ import annotations
@@ -42,17 +43,21 @@ from .registry import builtin, builtin_with_type_rule, signature, single_argumen
 # These patterns run on text from messages, and the budget cannot interrupt a slow match. So they
 # use possessive quantifiers (`*+`, `++`), which never backtrack.
 
-# The groups of `_INTEGER` are the sign and the digits without leading zeros.
-_INTEGER = re.compile(r"([+-]?)(?=[0-9])0*+([0-9]*+)")
+# The groups are the sign and the digits without leading zeros.
+_INTEGER_PATTERN = re.compile(r"([+-]?)(?=[0-9])0*+([0-9]*+)")
 _DIGITS = r"[0-9]++(?:_[0-9]++)*"
-_DECIMAL = re.compile(rf"[+-]?(?:{_DIGITS}(?:\.(?:{_DIGITS})?)?|\.{_DIGITS})(?:[eE][+-]?[0-9]++)?")
+_DECIMAL_PATTERN = re.compile(
+    rf"[+-]?(?:{_DIGITS}(?:\.(?:{_DIGITS})?)?|\.{_DIGITS})(?:[eE][+-]?[0-9]++)?"
+)
 # The groups are the sign, the digits before and after the point, and the binary exponent.
-_HEXADECIMAL = re.compile(r"([+-]?)0[xX]_?([0-9a-fA-F_]*+)\.?([0-9a-fA-F_]*+)[pP]([+-]?[0-9]++)")
-_INFINITY_OR_NAN = re.compile(r"[+-]?(?:inf|infinity)|nan", re.IGNORECASE | re.ASCII)
-_BASE64 = re.compile(r"(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?")
+_HEX_FLOAT_PATTERN = re.compile(
+    r"([+-]?)0[xX]_?([0-9a-fA-F_]*+)\.?([0-9a-fA-F_]*+)[pP]([+-]?[0-9]++)"
+)
+_INFINITY_OR_NAN_PATTERN = re.compile(r"[+-]?(?:inf|infinity)|nan", re.IGNORECASE | re.ASCII)
+_BASE64_PATTERN = re.compile(r"(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?")
 
-# Parsing JSON is charged at a high rate, because a few characters can create a value.
-_JSON_CHARACTERS_PER_VISIT = 4
+# Parsing JSON is expensive for its length, because a few characters can create a value.
+_JSON_CHARS_PER_WORK_UNIT = 4
 
 
 @builtin_with_type_rule(
@@ -88,21 +93,24 @@ def type_name(budget: Budget, value: Value) -> str:
     return go_type_name(value).removeprefix("*")
 
 
-# `checker` has its own method for calls of `get`, so this type rule is only a placeholder.
+# The type checker treats `get` as a special case, so this type rule is only a placeholder.
 @builtin_with_type_rule("get", lambda types: UNKNOWN)
 def get(budget: Budget, base: Value, key: Value) -> Value:
     """Like `base[key]`, but nil if the element does not exist."""
     if is_nil(base):
         return None
     if isinstance(base, EnvValue):
+        # `base` is `$env`, which holds all variables by name.
         return base.read(key) if base.has(key) else None
     if isinstance(base, dict):
         return base.get("" if key is None else require_string(key))
     if isinstance(base, AnyMap):
-        # An entry is a (key, value) pair. `AnyMap.get` would not do: for a missing key it returns
-        # the map's default, which need not be nil.
+        # `AnyMap.get` would return the map's default for a missing key, and that need not be nil.
         entry = base.entries.get(hashable_map_key(key))
-        return None if entry is None else entry[1]
+        if entry is None:
+            return None
+        _, entry_value = entry
+        return entry_value
     if is_array(base) or isinstance(base, str):
         try:
             return get_member(budget, base, key)
@@ -123,16 +131,18 @@ def to_integer(budget: Budget, value: Value) -> int:
     """Converts a number or a decimal string to an integer."""
     if isinstance(value, str):
         budget.read(value)
-    # `INTEGER_TIME_TYPES` are durations, months and weekdays, which Go defines as integers.
+    # Go defines durations, months and weekdays as integers.
     if is_int(value) or isinstance(value, INTEGER_TIME_TYPES):
         return int(value)
     match value:
         case float():
             return truncate_to_int64(value)
-        case str() if integer_match := _INTEGER.fullmatch(value):
+        case str() if integer_match := _INTEGER_PATTERN.fullmatch(value):
+            sign = integer_match[1]
             # Twenty digits are enough to detect an overflow, so any further digits are dropped.
-            # For zero the pattern leaves no digits, and `rjust` supplies one.
-            number = int(integer_match[1] + integer_match[2][:20].rjust(1, "0"))
+            # For zero, the pattern leaves no digits.
+            digits = integer_match[2][:20] or "0"
+            number = int(sign + digits)
             if MIN_INT <= number <= MAX_INT:
                 return number
         case None:
@@ -146,9 +156,10 @@ def to_integer(budget: Budget, value: Value) -> int:
         "invalid argument for float (type {})", "integer", "float", "string", returns=FLOAT
     ),
 )
-def to_floating(budget: Budget, value: Value) -> float:
+def to_float(budget: Budget, value: Value) -> float:
     """Converts a number or a string to a float."""
     if isinstance(value, str):
+        # Parsing a float is charged like building a string, which costs more than a scan.
         budget.build(len(value))
     if is_number(value):
         return float(value)
@@ -164,20 +175,22 @@ def _text_or_type_name(value: Value) -> str:
 
 def _parse_float(text: str) -> float | None:
     """Parses a float with Go's syntax. Returns None if the text is invalid or overflows."""
-    if _INFINITY_OR_NAN.fullmatch(text):
+    if _INFINITY_OR_NAN_PATTERN.fullmatch(text):
         return float(text)
-    if hex_match := _HEXADECIMAL.fullmatch(text):
-        return _parse_hexadecimal(hex_match)
-    if not _DECIMAL.fullmatch(text):
+    if hex_match := _HEX_FLOAT_PATTERN.fullmatch(text):
+        return _parse_hex_float(hex_match)
+    if not _DECIMAL_PATTERN.fullmatch(text):
         return None
     number = float(text)
     return None if number in (float("inf"), float("-inf")) else number
 
 
-def _parse_hexadecimal(hex_match: re.Match[str]) -> float | None:
+def _parse_hex_float(hex_match: re.Match[str]) -> float | None:
     sign, whole, fraction, exponent = hex_match.groups()
-    digits = (whole + fraction).replace("_", "")
-    if not digits or "__" in whole + fraction or (whole + fraction).endswith("_"):
+    mantissa = whole + fraction
+    digits = mantissa.replace("_", "")
+    has_misplaced_underscore = "__" in mantissa or mantissa.endswith("_")
+    if not digits or has_misplaced_underscore:
         return None
     try:
         return float.fromhex(f"{sign}0x{whole}.{fraction}p{exponent}".replace("_", ""))
@@ -194,7 +207,7 @@ builtin("toJSON", signature(ANY, returns=STRING))(to_json)
 def from_json_text(budget: Budget, text: Value) -> Value:
     """Parses a JSON text."""
     text = require_string(text)
-    budget.visit(len(text) // _JSON_CHARACTERS_PER_VISIT)
+    budget.visit(len(text) // _JSON_CHARS_PER_WORK_UNIT)
     return parse_json_with_go_errors(budget, text)
 
 
@@ -212,6 +225,6 @@ def from_base64(budget: Budget, text: Value) -> str:
     text = require_string(text)
     budget.build(len(text))
     data = text.replace("\r", "").replace("\n", "")
-    if not _BASE64.fullmatch(data):
+    if not _BASE64_PATTERN.fullmatch(data):
         raise EvaluationError("illegal base64 data")
     return decode_go_string(b64decode(data))

@@ -1,11 +1,9 @@
-"""The builtins that evaluate a body (a predicate) for each element, such as `all`, `filter` and
-`map`.
+"""The expression language's builtins that loop over a collection, such as `filter` and `map`.
 
-In `filter(xs, # > 1)`, the body is `# > 1` and `#` is the current element. Each loop is a
-generator, which `forms.LoopOver` drives. At `result = yield item`, `LoopOver` evaluates the body
-for that element and sends back the result. `require_bool(result)` raises unless the result is a boolean.
-
-A *fused* loop runs `map(filter(...))` in one pass; the optimiser creates it.
+In `filter(xs, # > 1)`, the loop's body is `# > 1`, and `#` is the current element. Each loop is a
+generator: at `result = yield item`, the evaluator runs the body for that element and sends back the
+result. Error messages, including those that start with "reflect:", are copied from expr-lang, the
+Go library that defines the language.
 """
 
 from __future__ import annotations
@@ -32,18 +30,21 @@ from mqlite.expr.values import (
 
 from .registry import BUILTINS, BuiltinFunction, LoopRule, array_elements
 
-INDEX_SLOT_OFFSET, ACCUMULATOR_SLOT_OFFSET = 1, 2
-"""A loop keeps its variables in three consecutive slots of `budget.locals`: `#`, `#index` and
-`#acc` (the accumulator of `reduce`). These are the offsets of the last two from the slot of `#`."""
+# A loop keeps its variables in three consecutive slots of `budget.locals`: `#`, `#index` and `#acc`
+# (the accumulator of `reduce`). These are the offsets of the last two from the slot of `#`.
+INDEX_SLOT_OFFSET = 1
+ACCUMULATOR_SLOT_OFFSET = 2
 
 UNREADABLE = object()
-"""The placeholder for an element of a map. As in Go, a loop can iterate over a map, but reading an
-element is an error."""
+"""The placeholder for an element that the body may not read. As in Go, a loop can iterate over a
+map, but reading an element of the map is an error."""
 
 SKIP = object()
-"""The result of a fused filter-and-map body for an element that the filter rejects."""
+"""The optimiser merges `map(filter(...))` into one loop with a combined body. That body gives SKIP
+for an element that the filter rejects."""
 
 Loop: TypeAlias = Generator[Value, Value, Value]
+"""A running loop. It yields elements, receives the body's results and returns its own result."""
 
 
 @dataclass(slots=True)
@@ -51,9 +52,10 @@ class LoopRun:
     """The inputs of one run of a loop."""
 
     budget: Budget
+    """The evaluation's limits on work and memory. It also holds the local variables."""
     items: Sequence[Value]
     slot: int
-    """The index of `#` in `budget.locals`, the evaluation's local variables."""
+    """The index of `#` in `budget.locals`."""
     extra_arguments: Sequence[Value] = ()
     """The arguments after the body: the order of `sortBy`, or the initial value of `reduce`."""
     stop_at_count: int | None = None
@@ -99,31 +101,36 @@ def loop_items(budget: Budget, value: Value) -> Sequence[Value]:
 
 def initial_locals(items: Sequence[Value]) -> tuple[Value, int, None]:
     """Returns the values of `#`, `#index` and `#acc` before the first iteration."""
-    return (items[0] if len(items) else UNREADABLE), 0, None
+    element = items[0] if len(items) else UNREADABLE
+    index = 0
+    accumulator = None
+    return element, index, accumulator
 
 
 def require_readable(value: Value) -> Value:
-    """Returns an element that is being read. Raises EvaluationError for an element of a map."""
+    """Returns the element unchanged. Raises EvaluationError if it is `UNREADABLE`."""
     if value is UNREADABLE:
         raise EvaluationError("reflect: call of reflect.Value.Index on map Value")
     return value
 
 
-# The Go types of the loop builtins, for error messages. Each builtin appends its result type.
-_GO_PREDICATE_LOOP = "func([]interface {}, func(interface {}) bool) "
-_GO_MAPPING_LOOP = "func([]interface {}, func(interface {}) interface {}) "
+# The Go function types of loops whose body gives a boolean or any value, for error messages. Each
+# builtin appends its result type.
+_BOOL_BODY_GO_TYPE = "func([]interface {}, func(interface {}) bool) "
+_ANY_BODY_GO_TYPE = "func([]interface {}, func(interface {}) interface {}) "
 
 
-def _array_of_same_elements(collection: Type, _: Type | None) -> Type:
+def _array_of_same_elements(collection: Type, body: Type | None) -> Type:
     return array_of(collection.element_or_unknown) if collection.is_array else ARRAY
 
 
+# The lambda of a `LoopRule` computes the result type from the types of the collection and the body.
 _RETURNS_BOOL = LoopRule(lambda collection, body: BOOL, requires_bool_body=True)
 _RETURNS_ELEMENT = LoopRule(
     lambda collection, body: collection.element_or_unknown, requires_bool_body=True
 )
 _RETURNS_INT = LoopRule(lambda collection, body: INT, requires_bool_body=True)
-# The argument lists that the parser accepts. A "predicate" is the body, and "?" means optional.
+# Argument lists in the parser's notation: "predicate" marks the body, and "?" means optional.
 _OPTIONAL_BODY = ("value", "predicate?")
 _OPTIONAL_THIRD_ARGUMENT = ("value", "predicate", "value?")
 
@@ -132,8 +139,8 @@ def _register_short_circuit(name: str, stop_on: bool, result_on_stop: bool) -> N
     """Registers a loop that returns `result_on_stop` as soon as the body gives `stop_on`. If the
     body never does, the loop returns `not result_on_stop`."""
 
-    @_register_loop(name, _GO_PREDICATE_LOOP + "bool", _RETURNS_BOOL)
-    def decide(run: LoopRun) -> Loop:
+    @_register_loop(name, _BOOL_BODY_GO_TYPE + "bool", _RETURNS_BOOL)
+    def short_circuit_loop(run: LoopRun) -> Loop:
         for item in run.items:
             if require_bool((yield item)) is stop_on:
                 return result_on_stop
@@ -145,7 +152,7 @@ _register_short_circuit("none", stop_on=True, result_on_stop=False)
 _register_short_circuit("any", stop_on=True, result_on_stop=True)
 
 
-@_register_loop("one", _GO_PREDICATE_LOOP + "bool", _RETURNS_BOOL)
+@_register_loop("one", _BOOL_BODY_GO_TYPE + "bool", _RETURNS_BOOL)
 def _one(run: LoopRun) -> Loop:
     match_count = 0
     for item in run.items:
@@ -154,7 +161,7 @@ def _one(run: LoopRun) -> Loop:
 
 
 @_register_loop(
-    "count", _GO_PREDICATE_LOOP + "int", replace(_RETURNS_INT, argument_kinds=_OPTIONAL_BODY)
+    "count", _BOOL_BODY_GO_TYPE + "int", replace(_RETURNS_INT, argument_kinds=_OPTIONAL_BODY)
 )
 def _count(run: LoopRun) -> Loop:
     match_count = 0
@@ -167,7 +174,7 @@ def _count(run: LoopRun) -> Loop:
 
 @_register_loop(
     "filter",
-    _GO_PREDICATE_LOOP + "[]interface {}",
+    _BOOL_BODY_GO_TYPE + "[]interface {}",
     LoopRule(_array_of_same_elements, requires_bool_body=True),
 )
 def _filter(run: LoopRun) -> Loop:
@@ -180,7 +187,7 @@ def _filter(run: LoopRun) -> Loop:
 
 
 def filter_map(run: LoopRun) -> Loop:
-    """`filter` fused with a following `map`. The body returns SKIP for rejected elements."""
+    """The loop that the optimiser substitutes for `map(filter(...))`."""
     kept: list[Value] = []
     for item in run.items:
         body_result = yield item
@@ -192,7 +199,7 @@ def filter_map(run: LoopRun) -> Loop:
 
 @_register_loop(
     "map",
-    _GO_MAPPING_LOOP + "[]interface {}",
+    _ANY_BODY_GO_TYPE + "[]interface {}",
     LoopRule(
         lambda collection, body: array_of(body or UNKNOWN), loop_variable_types={"index": INT}
     ),
@@ -211,41 +218,41 @@ def _first_match(run: LoopRun, items: Iterable[Value]) -> Loop:
     for item in items:
         if require_bool((yield item)):
             return require_readable(item)
-    return _raise_if_required(run)
+    return _no_match_result(run)
 
 
-def _raise_if_required(run: LoopRun) -> None:
+def _no_match_result(run: LoopRun) -> None:
     """Ends a search without a match: the result is nil, unless a match is required."""
     if run.match_required:
         raise EvaluationError("reflect: slice index out of range")
 
 
-@_register_loop("find", _GO_PREDICATE_LOOP + "interface {}", _RETURNS_ELEMENT)
+@_register_loop("find", _BOOL_BODY_GO_TYPE + "interface {}", _RETURNS_ELEMENT)
 def _find(run: LoopRun) -> Loop:
     return _first_match(run, run.items)
 
 
-@_register_loop("findLast", _GO_PREDICATE_LOOP + "interface {}", _RETURNS_ELEMENT)
+@_register_loop("findLast", _BOOL_BODY_GO_TYPE + "interface {}", _RETURNS_ELEMENT)
 def _find_last(run: LoopRun) -> Loop:
     return _first_match(run, reversed(run.items))
 
 
 def find_map(run: LoopRun) -> Loop:
-    """`find` fused with a following `map`. The body returns SKIP for elements that do not match."""
-    return _first_mapped(run, run.items)
+    """Like `filter_map`, but returns only the first result."""
+    return _first_mapped_match(run, run.items)
 
 
 def find_last_map(run: LoopRun) -> Loop:
     """Like `find_map`, but searches from the end."""
-    return _first_mapped(run, reversed(run.items))
+    return _first_mapped_match(run, reversed(run.items))
 
 
-def _first_mapped(run: LoopRun, items: Iterable[Value]) -> Loop:
+def _first_mapped_match(run: LoopRun, items: Iterable[Value]) -> Loop:
     for item in items:
         body_result = yield item
         if body_result is not SKIP:
             return body_result
-    return _raise_if_required(run)
+    return _no_match_result(run)
 
 
 def _first_matching_index(run: LoopRun, indexes: Iterable[int]) -> Loop:
@@ -255,19 +262,19 @@ def _first_matching_index(run: LoopRun, indexes: Iterable[int]) -> Loop:
     return None
 
 
-@_register_loop("findIndex", _GO_PREDICATE_LOOP + "int", _RETURNS_INT)
+@_register_loop("findIndex", _BOOL_BODY_GO_TYPE + "int", _RETURNS_INT)
 def _find_index(run: LoopRun) -> Loop:
     return _first_matching_index(run, range(len(run.items)))
 
 
-@_register_loop("findLastIndex", _GO_PREDICATE_LOOP + "int", _RETURNS_INT)
+@_register_loop("findLastIndex", _BOOL_BODY_GO_TYPE + "int", _RETURNS_INT)
 def _find_last_index(run: LoopRun) -> Loop:
     return _first_matching_index(run, reversed(range(len(run.items))))
 
 
 @_register_loop(
     "sum",
-    _GO_MAPPING_LOOP + "int",
+    _ANY_BODY_GO_TYPE + "int",
     LoopRule(
         lambda collection, body: body or collection.element_or_unknown,
         argument_kinds=_OPTIONAL_BODY,
@@ -282,16 +289,16 @@ def _sum(run: LoopRun) -> Loop:
 
 @_register_loop(
     "groupBy",
-    _GO_MAPPING_LOOP + "map[interface {}][]interface {}",
+    _ANY_BODY_GO_TYPE + "map[interface {}][]interface {}",
     LoopRule(lambda collection, body: GROUP_BY_MAP),
 )
 def _group_by(run: LoopRun) -> Loop:
-    # The second argument is what the map gives for a key that has no group.
-    groups = AnyMap(GROUP_BY_MAP.name, NIL_ARRAY)
+    missing_group = NIL_ARRAY
+    groups = AnyMap(GROUP_BY_MAP.name, missing_group)
     for item in run.items:
         key = yield item
         group = groups.get(key)
-        if group is NIL_ARRAY:
+        if group is missing_group:
             group = []
             groups.put(key, group)
         group.append(require_readable(item))
@@ -300,13 +307,12 @@ def _group_by(run: LoopRun) -> Loop:
 
 @_register_loop(
     "sortBy",
-    _GO_MAPPING_LOOP + "[]interface {}",
+    _ANY_BODY_GO_TYPE + "[]interface {}",
     LoopRule(_array_of_same_elements, argument_kinds=_OPTIONAL_THIRD_ARGUMENT),
 )
 def _sort_by(run: LoopRun) -> Loop:
-    reverse_order = is_descending_order(
-        run.extra_arguments[0] if run.extra_arguments else "asc", "unknown order, use asc or desc"
-    )
+    order = run.extra_arguments[0] if run.extra_arguments else "asc"
+    reverse_order = is_descending_order(order, "unknown order, use asc or desc")
     keys: list[Value] = []
     for item in run.items:
         keys.append((yield item))
@@ -328,13 +334,14 @@ def _reduce(run: LoopRun) -> Loop:
     accumulator_slot = run.slot + ACCUMULATOR_SLOT_OFFSET
     start = 0
     if run.extra_arguments:
-        result = run.extra_arguments[0]
+        accumulator = run.extra_arguments[0]
     elif len(run.items):
-        result, start = require_readable(run.items[0]), 1
+        accumulator = require_readable(run.items[0])
+        start = 1
     else:
         raise EvaluationError("reduce of empty array with no initial value")
     for index in range(start, len(run.items)):
         local_variables[run.slot + INDEX_SLOT_OFFSET] = index
-        local_variables[accumulator_slot] = result
-        result = yield run.items[index]
-    return result
+        local_variables[accumulator_slot] = accumulator
+        accumulator = yield run.items[index]
+    return accumulator

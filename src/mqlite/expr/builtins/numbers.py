@@ -1,8 +1,9 @@
 """The expression language's builtin functions on numbers and bits.
 
-`@typed_by(name, rule)` and `@builtin(name, signatures)` register a function with its compile-time
-type check. The `budget` argument limits the cost of an evaluation. Error messages match the Go
-implementation of expr-lang.
+The decorators register each function with its compile-time type check. The functions check their
+arguments again, because some types are known only at run time. They charge their work and memory to
+`budget`, which raises if the evaluation costs too much. Behavior and error messages follow
+expr-lang, the Go library that defines the language.
 """
 
 from __future__ import annotations
@@ -30,26 +31,32 @@ from .registry import (
     single_argument_rule,
 )
 
-_MAX_DEPTH = 10_000
+_MAX_NESTING_DEPTH = 10_000
+_is_less = ORDERINGS["<"]
+_is_greater = ORDERINGS[">"]
 
 
-def _takes_number(name: str, gives: Type | Callable[[Type], Type]) -> TypeRule:
+def _one_number_rule(builtin_name: str, *, returns: Type | Callable[[Type], Type]) -> TypeRule:
     return single_argument_rule(
-        f"invalid argument for {name} (type {{}})", "integer", "float", returns=gives
+        f"invalid argument for {builtin_name} (type {{}})", "integer", "float", returns=returns
     )
 
 
-def _need_number(name: str, value: Value) -> Value:
+def _invalid_argument_error(builtin_name: str, value: Value) -> EvaluationError:
+    return EvaluationError(f"invalid argument for {builtin_name} (type {go_type_name(value)})")
+
+
+def _require_number(builtin_name: str, value: Value) -> Value:
     if is_number(value):
         return value
-    raise EvaluationError(f"invalid argument for {name} (type {go_type_name(value)})")
+    raise _invalid_argument_error(builtin_name, value)
 
 
-@builtin_with_type_rule("abs", _takes_number("abs", lambda number: number))
+@builtin_with_type_rule("abs", _one_number_rule("abs", returns=lambda argument_type: argument_type))
 def absolute(budget: Budget, value: Value) -> Value:
     """The absolute value. For the smallest integer it overflows, which leaves the value
     unchanged."""
-    number = _need_number("abs", value)
+    number = _require_number("abs", value)
     if isinstance(number, float):
         return -number if number < 0 else number
     # Keep the class of the integer, which represents its Go type, such as `int64`.
@@ -58,19 +65,21 @@ def absolute(budget: Budget, value: Value) -> Value:
 
 def _round_half_away_from_zero(number: float) -> int:
     whole = math.trunc(number)
-    return whole + int(math.copysign(1, number)) * (abs(number - whole) >= 0.5)
+    if abs(number - whole) < 0.5:
+        return whole
+    return whole + 1 if number > 0 else whole - 1
 
 
-def _register_rounding(name: str, function: Callable[[float], int]) -> None:
+def _register_rounding(builtin_name: str, round_to_int: Callable[[float], int]) -> None:
     """Registers a rounding builtin. Its result is a float, and keeps the sign of zero, infinities
     and NaN."""
 
-    @builtin_with_type_rule(name, _takes_number(name, FLOAT))
+    @builtin_with_type_rule(builtin_name, _one_number_rule(builtin_name, returns=FLOAT))
     def apply(budget: Budget, value: Value) -> float:
-        number = float(_need_number(name, value))
+        number = float(_require_number(builtin_name, value))
         if not math.isfinite(number):
             return number
-        return math.copysign(float(abs(function(number))), number)
+        return math.copysign(float(abs(round_to_int(number))), number)
 
 
 _register_rounding("ceil", math.ceil)
@@ -80,83 +89,85 @@ _register_rounding("round", _round_half_away_from_zero)
 
 # -- aggregates ----------------------------------------------------------------------------
 
-# Arrays can be nested more deeply than Python's recursion limit allows. So the functions that
-# return a `Walk` yield their recursive calls, and `trampoline.run` executes those calls.
+# Arrays can be nested more deeply than Python's recursion limit allows. So the recursive functions
+# below are generators (`Walk`) that yield each recursive call, and `trampoline.run` executes it.
 
 
-def _aggregate_type(name: str, types: list[Type]) -> Type:
+def _check_aggregate_types(builtin_name: str, types: list[Type]) -> Type:
     """Checks the argument types of `max`, `min`, `mean` or `median`, and returns the result
     type."""
     if not types:
-        raise TypeCheckError(f"not enough arguments to call {name}")
+        raise TypeCheckError(f"not enough arguments to call {builtin_name}")
     for argument_type in types:
         if go_kind(argument_type) in ("array", "unknown"):
             return ANY
         if go_kind(argument_type) not in ("integer", "float"):
-            raise TypeCheckError(f"invalid argument for {name} (type {format_type(argument_type)})")
+            raise TypeCheckError(
+                f"invalid argument for {builtin_name} (type {format_type(argument_type)})"
+            )
     return types[0]
 
 
-@builtin_with_type_rule("max", lambda types: _aggregate_type("max", types))
+@builtin_with_type_rule("max", lambda types: _check_aggregate_types("max", types))
 def maximum(budget: Budget, *values: Value) -> Value:
     """The largest number, including those in nested arrays; nil if there is none."""
-    return trampoline.run(_extreme(budget, "max", "<", values, 0))
+    return trampoline.run(_find_min_or_max(budget, "max", values, is_worse=_is_less, depth=0))
 
 
-@builtin_with_type_rule("min", lambda types: _aggregate_type("min", types))
+@builtin_with_type_rule("min", lambda types: _check_aggregate_types("min", types))
 def minimum(budget: Budget, *values: Value) -> Value:
     """The smallest number, including those in nested arrays; nil if there is none."""
-    return trampoline.run(_extreme(budget, "min", ">", values, 0))
+    return trampoline.run(_find_min_or_max(budget, "min", values, is_worse=_is_greater, depth=0))
 
 
 def _check_depth(depth: int) -> None:
-    if depth > _MAX_DEPTH:
+    if depth > _MAX_NESTING_DEPTH:
         raise EvaluationError("recursion depth exceeded")
 
 
-def _extreme(
-    budget: Budget, name: str, op: str, values: tuple[Value, ...], depth: int
+def _find_min_or_max(
+    budget: Budget,
+    builtin_name: str,
+    values: tuple[Value, ...],
+    *,
+    is_worse: Callable[[Budget, Value, Value], bool],
+    depth: int,
 ) -> Walk[Value]:
-    """Returns the maximum or minimum of the values, including those in nested arrays.
-
-    `name` is the builtin's name, for error messages. `op` is "<" for the maximum and ">" for the
-    minimum: a value replaces the best one so far if `best op value` is true.
-    """
+    """Returns the best of the values, including those in nested arrays. A candidate replaces the
+    best value so far if `is_worse(budget, best, candidate)`."""
     _check_depth(depth)
-    is_worse = ORDERINGS[op]
     best: Value = None
     for value in values:
         budget.visit()
-        if not is_array(value):
-            # `INTEGER_TIME_TYPES` are durations, months and weekdays, which Go defines as integers.
-            if not is_number(value) and not isinstance(value, INTEGER_TIME_TYPES):
-                # A single argument that is not a number is returned unchanged.
-                if len(values) == 1:
-                    return value
-                raise EvaluationError(f"invalid argument for {name} (type {go_type_name(value)})")
+        if is_array(value):
+            for candidate in array_elements(value):
+                budget.visit()
+                if not is_number(candidate):
+                    # A nested array is reduced to its own best value. Anything else comes back
+                    # unchanged, and is rejected below.
+                    candidate = yield _find_min_or_max(
+                        budget, builtin_name, (candidate,), is_worse=is_worse, depth=depth + 1
+                    )
+                if not is_number(candidate):
+                    raise _invalid_argument_error(builtin_name, candidate)
+                if best is None or is_worse(budget, best, candidate):
+                    best = candidate
+        elif is_number(value) or isinstance(value, INTEGER_TIME_TYPES):
+            # Go defines durations, months and weekdays as integers, so they count as numbers.
             if best is None or is_worse(budget, best, value):
                 best = value
-            continue
-        for item in array_elements(value):
-            budget.visit()
-            candidate = item
-            if not is_number(item):
-                # A nested array is reduced to its own maximum or minimum. Any other item comes back
-                # unchanged, and is rejected below.
-                candidate = yield _extreme(budget, name, op, (item,), depth + 1)
-            if not is_number(candidate):
-                raise EvaluationError(
-                    f"invalid argument for {name} (type {go_type_name(candidate)})"
-                )
-            if best is None or is_worse(budget, best, candidate):
-                best = candidate
+        elif len(values) == 1:
+            # A single argument that is not a number is returned unchanged.
+            return value
+        else:
+            raise _invalid_argument_error(builtin_name, value)
     return best
 
 
-@builtin_with_type_rule("mean", lambda types: _aggregate_type("mean", types))
+@builtin_with_type_rule("mean", lambda types: _check_aggregate_types("mean", types))
 def mean(budget: Budget, *values: Value) -> float:
     """The mean of the numbers, including those in nested arrays; 0 if there are none."""
-    count, total = trampoline.run(_count_and_sum(budget, values, 0))
+    count, total = trampoline.run(_count_and_sum(budget, values, depth=0))
     return total / count if count else 0.0
 
 
@@ -164,20 +175,23 @@ def _count_and_sum(
     budget: Budget, values: tuple[Value, ...], depth: int
 ) -> Walk[tuple[int, float]]:
     _check_depth(depth)
-    count, total = 0, 0.0
+    count = 0
+    total = 0.0
     for value in values:
         budget.visit()
         if is_array(value):
-            nested_count_and_sum: tuple[int, float] = yield _count_and_sum(
+            nested_count, nested_total = yield _count_and_sum(
                 budget, tuple(array_elements(value)), depth + 1
             )
-            count, total = count + nested_count_and_sum[0], total + nested_count_and_sum[1]
+            count += nested_count
+            total += nested_total
         else:
-            count, total = count + 1, total + _as_float("mean", value)
+            count += 1
+            total += _as_float("mean", value)
     return count, total
 
 
-@builtin_with_type_rule("median", lambda types: _aggregate_type("median", types))
+@builtin_with_type_rule("median", lambda types: _check_aggregate_types("median", types))
 def median(budget: Budget, *values: Value) -> float:
     """The median of the numbers, including those in nested arrays; 0 if there are none."""
     numbers = sorted(_flattened_floats(budget, values))
@@ -203,27 +217,31 @@ def _flattened_floats(budget: Budget, values: tuple[Value, ...]) -> list[float]:
     return numbers
 
 
-def _as_float(name: str, value: Value) -> float:
+def _as_float(builtin_name: str, value: Value) -> float:
     if is_number(value):
         return float(value)
     if isinstance(value, INTEGER_TIME_TYPES):
         return float(int(value))
-    raise EvaluationError(f"invalid argument for {name} (type {go_type_name(value)})")
+    raise _invalid_argument_error(builtin_name, value)
 
 
 # -- bits ----------------------------------------------------------------------------------
 
 
-def _register_bit_operation(name: str, operation: Callable[[int, int], int]) -> None:
-    @builtin(name, signature(INT, INT, returns=INT))
+def _register_bit_operation(builtin_name: str, operation: Callable[[int, int], int]) -> None:
+    @builtin(builtin_name, signature(INT, INT, returns=INT))
     def apply(budget: Budget, a: Value, b: Value) -> int:
-        return wrap_to_int64(operation(_need_int(name, a), _need_int(name, b)))
+        return wrap_to_int64(
+            operation(_require_int(builtin_name, a), _require_int(builtin_name, b))
+        )
 
 
-def _need_int(name: str, value: Value) -> int:
+def _require_int(builtin_name: str, value: Value) -> int:
     if is_int(value):
         return int(value)
-    raise EvaluationError(f"cannot use {go_type_name(value)} as argument (type int) to call {name}")
+    raise EvaluationError(
+        f"cannot use {go_type_name(value)} as argument (type int) to call {builtin_name}"
+    )
 
 
 def _checked_shift(operation: Callable[[int, int], int]) -> Callable[[int, int], int]:
@@ -251,4 +269,4 @@ _register_bit_operation(
 @builtin("bitnot", signature(INT, returns=INT))
 def bit_not(budget: Budget, value: Value) -> int:
     """The bitwise complement."""
-    return ~_need_int("bitnot", value)
+    return ~_require_int("bitnot", value)

@@ -1,8 +1,7 @@
 """The registry of the expression language's builtin functions, and the helpers for declaring them.
 
-A *type rule* is a builtin's compile-time check: it takes the types of the arguments, and returns
-the result type or raises CheckFailed. A *loop* is a builtin such as `filter(xs, # > 1)`, which
-evaluates a *body* for each element `#`.
+Each builtin has an implementation and a compile-time check of its argument types. The language is a
+port of the Go library expr-lang, so type names and error messages are Go's.
 """
 
 from __future__ import annotations
@@ -17,6 +16,9 @@ from mqlite.expr.types import Signature, Type, TypeCheckError, function_type
 from mqlite.expr.values import Uint8, Value
 
 TypeRule: TypeAlias = Callable[[list[Type]], Type]
+"""A compile-time check that takes the types of a call's arguments. It returns the result type, or
+raises TypeCheckError."""
+
 Implementation: TypeAlias = Callable[..., Any]
 
 _VARIADIC_FUNCTION = Type("func(...interface {}) (interface {}, error)", "function")
@@ -24,7 +26,10 @@ _VARIADIC_FUNCTION = Type("func(...interface {}) (interface {}, error)", "functi
 
 @dataclass(frozen=True, slots=True)
 class LoopRule:
-    """The syntax and type rule of a builtin that evaluates a body for each element."""
+    """The syntax and typing of a builtin that loops over a collection.
+
+    In `filter(xs, # > 1)`, the loop's body is `# > 1`, and `#` is the current element.
+    """
 
     compute_result_type: Callable[[Type, Type | None], Type]
     """Computes the result type from the collection's type and the body's type. The body's type is
@@ -35,28 +40,28 @@ class LoopRule:
     """The types of the variables that the body may use besides `#`, by name: "index" for `#index`,
     and "acc" for `#acc`."""
     argument_kinds: tuple[str, ...] = ("value", "predicate")
-    """The kind of each argument, for the parser: "value" for an ordinary expression, and
-    "predicate" for the body. A trailing question mark makes the argument optional."""
+    """How the parser reads each argument: "value" is an ordinary expression, and "predicate" is the
+    parser's word for the body, boolean or not. A trailing "?" makes the argument optional."""
 
 
 @dataclass(frozen=True, slots=True)
 class BuiltinFunction:
-    """A builtin: its static type check and its implementation.
-
-    The arguments must match one of the `signatures`, or pass the `type_rule` function, which
-    returns the result type or raises CheckFailed. At run time `call` receives the evaluation's
-    Budget and the arguments, which may have any type.
-    """
+    """A builtin: its implementation and its compile-time type check."""
 
     name: str
     call: Implementation
+    """The implementation. It takes the evaluation's `Budget` and then the arguments, which may have
+    any type."""
     signatures: tuple[Signature, ...] = ()
+    """The overloads, one of which the arguments must match."""
     type_rule: TypeRule | None = None
+    """The check for a builtin whose argument types cannot be written as `signatures`."""
     displayed_type: Type | None = None
     """The function type that error messages show for the builtin itself. If it is None, the `type`
     property derives one."""
     loop: LoopRule | None = None
-    """Set for a builtin that takes a body. Its `call` then returns a generator; see `loops`."""
+    """Set only for a loop, such as `filter`. A loop's `call` takes a `LoopRun` instead, and returns
+    a generator."""
 
     def accepts_argument_count(self, count: int) -> bool:
         """Returns whether `call` accepts this many arguments.
@@ -95,7 +100,7 @@ def signature(*parameters: Type, returns: Type) -> Signature:
 
 
 def builtin(name: str, *signatures: Signature) -> Callable[[Implementation], Implementation]:
-    """Declare a builtin with fixed signatures."""
+    """Declares a builtin with fixed signatures."""
 
     def declare(call: Implementation) -> Implementation:
         BUILTINS[name] = BuiltinFunction(name, call, signatures)
@@ -107,7 +112,7 @@ def builtin(name: str, *signatures: Signature) -> Callable[[Implementation], Imp
 def builtin_with_type_rule(
     name: str, type_rule: TypeRule
 ) -> Callable[[Implementation], Implementation]:
-    """Declare a builtin whose argument types are checked by a function instead of signatures."""
+    """Declares a builtin whose argument types are checked by a function instead of signatures."""
 
     def declare(call: Implementation) -> Implementation:
         BUILTINS[name] = BuiltinFunction(name, call, type_rule=type_rule)
@@ -123,26 +128,27 @@ def go_kind(type: Type) -> str:
 
 
 def check_argument_count(count: int, types: list[Type]) -> None:
-    """Raises CheckFailed unless there are exactly `count` arguments."""
+    """Raises TypeCheckError unless there are exactly `count` arguments."""
     if len(types) != count:
         raise TypeCheckError(f"invalid number of arguments (expected {count}, got {len(types)})")
 
 
 def single_argument_rule(
-    problem: str, *kinds: str, returns: Type | Callable[[Type], Type]
+    error_template: str, *accepted_kinds: str, returns: Type | Callable[[Type], Type]
 ) -> TypeRule:
-    """Returns a type rule for a single argument, which must have one of the `kinds` or an unknown
-    type.
+    """Returns a type rule for a builtin with one argument, whose type must have one of the
+    `accepted_kinds` or be unknown.
 
-    `returns` is the result type, or a function that derives it from the argument's type. `problem` is
-    the error message, with `{}` for the argument's type.
+    `error_template` has `{}` in place of the rejected type. `returns` is the result type, or a
+    function that derives it from the argument's type.
     """
 
     def type_rule(types: list[Type]) -> Type:
         check_argument_count(1, types)
-        if not types[0].is_unknown and go_kind(types[0]) not in kinds:
-            raise TypeCheckError(problem.format(format_type(types[0])))
-        return returns if isinstance(returns, Type) else returns(types[0])
+        argument_type = types[0]
+        if not argument_type.is_unknown and go_kind(argument_type) not in accepted_kinds:
+            raise TypeCheckError(error_template.format(format_type(argument_type)))
+        return returns if isinstance(returns, Type) else returns(argument_type)
 
     return type_rule
 
@@ -154,7 +160,7 @@ def format_type(type: Type) -> str:
 
 
 def array_elements(value: Value) -> list[Value]:
-    """Returns the elements of any type of array as a new list."""
+    """Returns the elements of any type of array as a new list. `bytes` is Go's `[]uint8`."""
     if isinstance(value, bytes):
         return [Uint8(byte) for byte in value]
     return list(value)

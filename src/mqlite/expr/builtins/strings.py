@@ -1,12 +1,8 @@
 """The expression language's builtin functions on strings.
 
-As in Go, a string is a sequence of bytes that may be invalid UTF-8. Two helpers deal with that.
-`to_bytes_if_any_invalid` converts all its arguments to bytes if any of them is invalid, so that a search
-compares bytes. `redecode_utf8` decodes a new string again, because invalid pieces may have
-combined into a valid character.
-
-The `budget` argument limits the cost of an evaluation: `budget.read` charges for scanning a string,
-and `budget.build` for creating one.
+They behave like those of expr-lang, the Go library that defines the language. So a string may hold
+invalid UTF-8, and a search in such a string compares bytes. Each function charges its work and
+memory to `budget`, which raises if the evaluation costs too much.
 """
 
 from __future__ import annotations
@@ -31,28 +27,28 @@ from mqlite.expr.values import NIL_STRINGS, Value, go_type_name, require_string
 
 from .registry import builtin, signature
 
-_ONE_STRING = signature(STRING, returns=STRING)
-_TWO_STRINGS = signature(STRING, STRING, returns=STRING)
+_ONE_STRING_SIGNATURE = signature(STRING, returns=STRING)
+_TWO_STRINGS_SIGNATURE = signature(STRING, STRING, returns=STRING)
 
-_MAX_SHORT_ARGUMENT = 64
+_MAX_SHORT_ARGUMENT_LENGTH = 64
 """The longest argument that is passed to `str.strip` or `str.rfind`. These methods can take time
 proportional to the length of the text times the length of the argument. For a longer argument,
 `trim` and `_find_last` use a method that takes linear time."""
 
-# Greek letters with an iota subscript. Go maps each to a single capital, but `str.upper` expands it
-# to two characters.
+# The code points of Greek letters with an iota subscript, and of their capitals. Go maps each
+# letter to a single capital, but `str.upper` expands it to two characters.
 _IOTA_CAPITALS = {
     **{code: code + 8 for start in (0x1F80, 0x1F90, 0x1FA0) for code in range(start, start + 8)},
     **{0x1FB3: 0x1FBC, 0x1FC3: 0x1FCC, 0x1FF3: 0x1FFC},
 }
 
 
-@builtin("trim", _ONE_STRING, _TWO_STRINGS)
+@builtin("trim", _ONE_STRING_SIGNATURE, _TWO_STRINGS_SIGNATURE)
 def trim(budget: Budget, text: Value, chars: Value = WHITE_SPACE) -> str:
     """The text without white space, or without the given characters, at its ends."""
     text, chars = require_string(text), require_string(chars)
     budget.build(len(text))
-    if len(chars) <= _MAX_SHORT_ARGUMENT:
+    if len(chars) <= _MAX_SHORT_ARGUMENT_LENGTH:
         return str(text.strip(chars))
     budget.build(len(chars))
     is_unwanted = set(chars).__contains__
@@ -61,11 +57,11 @@ def trim(budget: Budget, text: Value, chars: Value = WHITE_SPACE) -> str:
 
 
 def _register_affix_trim(name: str, remove: Callable[[Any, Any], str | bytes]) -> None:
-    @builtin(name, _TWO_STRINGS, _ONE_STRING)
+    @builtin(name, _TWO_STRINGS_SIGNATURE, _ONE_STRING_SIGNATURE)
     def apply(budget: Budget, text: Value, affix: Value = " ") -> str:
-        whole, part = to_bytes_if_any_invalid(require_string(text), require_string(affix))
-        budget.read(whole)
-        return _as_str(remove(whole, part))
+        haystack, needle = to_bytes_if_any_invalid(require_string(text), require_string(affix))
+        budget.read(haystack)
+        return _as_str(remove(haystack, needle))
 
 
 _register_affix_trim("trimPrefix", lambda text, prefix: text.removeprefix(prefix))
@@ -76,13 +72,13 @@ def _as_str(text: str | bytes) -> str:
     return decode_go_string(text) if isinstance(text, bytes) else text
 
 
-@builtin("upper", _ONE_STRING)
+@builtin("upper", _ONE_STRING_SIGNATURE)
 def upper(budget: Budget, text: Value) -> str:
     """The text in upper case, mapped one character at a time."""
     return _change_case(budget, require_string(text), str.upper, _upper_char)
 
 
-@builtin("lower", _ONE_STRING)
+@builtin("lower", _ONE_STRING_SIGNATURE)
 def lower(budget: Budget, text: Value) -> str:
     """The text in lower case, mapped one character at a time."""
     return _change_case(budget, require_string(text), str.lower, _lower_char)
@@ -141,10 +137,11 @@ def _split(budget: Budget, text: str, separator: str, count: int, *, keep_separa
     """Splits a text into at most `count` pieces; a negative count means no limit. An empty
     separator splits it into characters."""
     if count == 0:
+        # Go's nil slice: an empty array that also equals nil.
         return NIL_STRINGS
     budget.read(text)
     if not separator:
-        return _characters(budget, text, count)
+        return _split_into_characters(budget, text, count)
     haystack, needle = to_bytes_if_any_invalid(text, separator)
     budget.visit(haystack.count(needle) + 1)
     pieces = haystack.split(needle, count - 1 if count > 0 else -1)
@@ -153,7 +150,7 @@ def _split(budget: Budget, text: str, separator: str, count: int, *, keep_separa
     return tuple(map(_as_str, pieces))
 
 
-def _characters(budget: Budget, text: str, count: int) -> tuple[str, ...]:
+def _split_into_characters(budget: Budget, text: str, count: int) -> tuple[str, ...]:
     budget.visit(len(text))
     if count < 0 or count >= len(text):
         return tuple(text)
@@ -174,6 +171,7 @@ def replace(budget: Budget, text: Value, old: Value, new: Value, count: Value = 
     occurrences = haystack.count(needle)
     replace_count = occurrences if limit < 0 else min(occurrences, limit)
     budget.build(len(haystack) + replace_count * len(replacement))
+    # Invalid bytes that are now adjacent may form a valid character, so decode the result again.
     return redecode_utf8(_as_str(haystack.replace(needle, replacement, replace_count)))
 
 
@@ -187,8 +185,8 @@ def repeat(budget: Budget, text: Value, count: Value) -> str:
         )
     if times > MEMORY_BUDGET:
         raise EvaluationError("memory budget exceeded")
-    # The byte offset of the text's end is its size in bytes.
-    budget.grow(byte_offset(text, len(text)) * times)
+    size_in_bytes = byte_offset(text, len(text))
+    budget.grow(size_in_bytes * times)
     return redecode_utf8(text * times)
 
 
@@ -202,6 +200,7 @@ def repeat(budget: Budget, text: Value, count: Value) -> str:
 def join(budget: Budget, parts: Value, separator: Value = "") -> str:
     """The strings of an array, joined by the separator."""
     separator = require_string(separator)
+    # A plain tuple is Go's `[]string`. A subclass of tuple is another Go type, and is rejected.
     if type(parts) is not tuple and not isinstance(parts, list):
         raise EvaluationError(f"invalid argument for join (type {go_type_name(parts)})")
     budget.visit(len(parts))
@@ -214,39 +213,41 @@ _INDEX_SIGNATURE = signature(STRING, STRING, returns=INT)
 
 
 @builtin("indexOf", _INDEX_SIGNATURE)
-def index_of(budget: Budget, text: Value, part: Value) -> int:
+def index_of(budget: Budget, text: Value, substring: Value) -> int:
     """The byte offset of the first occurrence, or -1."""
-    return _position(budget, require_string(text), require_string(part), last=False)
+    return _find_byte_offset(
+        budget, require_string(text), require_string(substring), from_end=False
+    )
 
 
 @builtin("lastIndexOf", _INDEX_SIGNATURE)
-def last_index_of(budget: Budget, text: Value, part: Value) -> int:
+def last_index_of(budget: Budget, text: Value, substring: Value) -> int:
     """The byte offset of the last occurrence, or -1."""
-    return _position(budget, require_string(text), require_string(part), last=True)
+    return _find_byte_offset(budget, require_string(text), require_string(substring), from_end=True)
 
 
-def _position(budget: Budget, text: str, part: str, *, last: bool) -> int:
+def _find_byte_offset(budget: Budget, text: str, substring: str, *, from_end: bool) -> int:
     budget.read(text)
-    haystack, needle = to_bytes_if_any_invalid(text, part)
-    index = _find_last(haystack, needle) if last else haystack.find(needle)
+    haystack, needle = to_bytes_if_any_invalid(text, substring)
+    index = _find_last(haystack, needle) if from_end else haystack.find(needle)
     # A search in a `str` gives a character index, which must be converted. A search in bytes
     # already gives a byte offset, and 0 and -1 are the same either way.
     return byte_offset(text, index) if isinstance(haystack, str) and index > 0 else index
 
 
-def _find_last(text: AnyStr, part: AnyStr) -> int:
-    if len(part) <= _MAX_SHORT_ARGUMENT:
-        return text.rfind(part)
-    from_end = text[::-1].find(part[::-1])
-    return -1 if from_end < 0 else len(text) - len(part) - from_end
+def _find_last(haystack: AnyStr, needle: AnyStr) -> int:
+    if len(needle) <= _MAX_SHORT_ARGUMENT_LENGTH:
+        return haystack.rfind(needle)
+    reversed_index = haystack[::-1].find(needle[::-1])
+    return -1 if reversed_index < 0 else len(haystack) - len(needle) - reversed_index
 
 
-def _register_affix_test(name: str, has: Callable[[Any, Any], bool]) -> None:
+def _register_affix_test(name: str, has_affix: Callable[[Any, Any], bool]) -> None:
     @builtin(name, signature(STRING, STRING, returns=BOOL))
     def apply(budget: Budget, text: Value, affix: Value) -> bool:
-        whole, part = to_bytes_if_any_invalid(require_string(text), require_string(affix))
-        budget.read(whole)
-        return has(whole, part)
+        haystack, needle = to_bytes_if_any_invalid(require_string(text), require_string(affix))
+        budget.read(haystack)
+        return has_affix(haystack, needle)
 
 
 _register_affix_test("hasPrefix", lambda text, prefix: text.startswith(prefix))

@@ -1,8 +1,9 @@
 """The expression language's builtin functions for times, durations and time zones.
 
-`@typed_by(name, rule)` and `@builtin(name, signatures)` register a function with its compile-time
-type check. `budget.visit` charges work to the evaluation. A *layout* is Go's kind of date format,
-such as "2006-01-02".
+The decorators register each function with its compile-time type check. The functions check their
+arguments again, because some types are known only at run time. They charge their work and memory to
+`budget`, which raises if the evaluation costs too much. Behavior and error messages follow
+expr-lang, the Go library that defines the language.
 """
 
 from __future__ import annotations
@@ -11,25 +12,27 @@ import time
 
 from mqlite.expr.budget import Budget
 from mqlite.expr.errors import EvaluationError
-from mqlite.expr.gotime.layout import DATE_LAYOUTS, TimeParseError, parse_time
-from mqlite.expr.gotime.time_types import LOCAL, Duration, Time, TimeZone, load_zone, parse_duration
+from mqlite.expr.gotime.durations import Duration, parse_duration
+from mqlite.expr.gotime.time_parsing import DATE_LAYOUTS, TimeParseError, parse_time
+from mqlite.expr.gotime.time_types import Time
+from mqlite.expr.gotime.zones import LOCAL, TimeZone, load_zone
 from mqlite.expr.types import DURATION, STRING, TIME, TIME_ZONE, Type, TypeCheckError
 from mqlite.expr.values import Value, require_string
 from mqlite.runtime.quoting import quote
 
 from .registry import builtin, builtin_with_type_rule, check_argument_count, signature
 
-# The work charged for parsing a date and for loading a zone, in units of one element visit.
-_PARSING_COST = 20
-_ZONE_COST = 50
+# Work that is charged to the budget. For comparison, examining one array element costs 1.
+_DATE_PARSING_COST = 20
+_ZONE_LOADING_COST = 50
 
 
-def _now_type(types: list[Type]) -> Type:
+def _now_type_rule(types: list[Type]) -> Type:
     check_argument_count(0, types)
     return TIME
 
 
-@builtin_with_type_rule("now", _now_type)
+@builtin_with_type_rule("now", _now_type_rule)
 def now(budget: Budget) -> Time:
     """The current wall-clock time, in the host's zone."""
     return Time(time.time_ns(), LOCAL)
@@ -49,18 +52,18 @@ def duration(budget: Budget, text: Value) -> Duration:
 @builtin("timezone", signature(STRING, returns=TIME_ZONE))
 def timezone(budget: Budget, name: Value) -> TimeZone:
     """Loads a time zone by its IANA name."""
-    budget.visit(_ZONE_COST)
-    return _zone(require_string(name))
+    budget.visit(_ZONE_LOADING_COST)
+    return _require_zone(require_string(name))
 
 
-def _zone(name: str) -> TimeZone:
+def _require_zone(name: str) -> TimeZone:
     try:
         return load_zone(name)
     except LookupError:
         raise EvaluationError(f"unknown time zone {name}") from None
 
 
-def _date_type(types: list[Type]) -> Type:
+def _date_type_rule(types: list[Type]) -> Type:
     if not types:
         raise TypeCheckError("invalid number of arguments (expected at least 1, got 0)")
     if len(types) > 3:
@@ -68,30 +71,35 @@ def _date_type(types: list[Type]) -> Type:
     return TIME
 
 
-@builtin_with_type_rule("date", _date_type)
-def date(budget: Budget, first: Value, *arguments: Value) -> Time:
-    """Parses a time: `date(text, layout, zone)`, where the layout and zone are optional.
+@builtin_with_type_rule("date", _date_type_rule)
+def date(budget: Budget, text_or_zone: Value, *arguments: Value) -> Time:
+    """Parses a time. The forms are `date(text, layout, zone_name)`, where the last two arguments
+    are optional, and `date(zone, text, layout)`, where the layout is optional.
 
-    Without a layout, each of `DATE_LAYOUTS` is tried. The zone may also come first, as a
-    `TimeZone`.
+    A layout is Go's kind of date format, such as "2006-01-02". Without one, each of `DATE_LAYOUTS`
+    is tried.
     """
     zone: TimeZone | None = None
-    if isinstance(first, TimeZone):
+    if isinstance(text_or_zone, TimeZone):
         if not arguments:
             raise EvaluationError("runtime error: index out of range [0] with length 0")
-        zone, first, arguments = first, arguments[0], arguments[1:]
-    text = require_string(first)
-    layout_and_zone = list(map(require_string, arguments))
-    if len(layout_and_zone) == 2:
-        zone = _zone(layout_and_zone[1])
-    budget.visit(_PARSING_COST + len(text) + sum(map(len, layout_and_zone)))
-    for layout in layout_and_zone[:1] or DATE_LAYOUTS:
+        zone = text_or_zone
+        text = require_string(arguments[0])
+        arguments = arguments[1:]
+    else:
+        text = require_string(text_or_zone)
+    options = list(map(require_string, arguments))
+    layout = options[0] if options else None
+    zone_name = options[1] if len(options) == 2 else None
+    if zone_name is not None:
+        zone = _require_zone(zone_name)
+    budget.visit(_DATE_PARSING_COST + len(text) + sum(map(len, options)))
+    layouts_to_try = DATE_LAYOUTS if layout is None else (layout,)
+    for candidate in layouts_to_try:
         try:
-            return parse_time(text, layout, zone)
+            return parse_time(text, candidate, zone)
         except TimeParseError:
             continue
-    if layout_and_zone:
-        raise EvaluationError(
-            f"parsing time {quote(text)} as {quote(layout_and_zone[0])}: cannot parse"
-        )
+    if layout is not None:
+        raise EvaluationError(f"parsing time {quote(text)} as {quote(layout)}: cannot parse")
     raise EvaluationError(f"invalid date {text}")

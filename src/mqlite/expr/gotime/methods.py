@@ -1,7 +1,7 @@
-"""The methods that an expression may call on times, durations and zones.
+"""The methods that a filter expression may call on times, durations and zones.
 
-Only the methods in these tables are reachable, so an expression cannot call arbitrary Python
-attributes.
+They mirror those of Go's `time` package, from which the expression language takes these types. Only
+the methods in these tables are reachable, so an expression cannot call arbitrary Python attributes.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ from mqlite.expr.text import encode_go_string
 from mqlite.expr.types import Signature, Type
 from mqlite.expr.values import MAX_INT, MIN_INT, Int64, wrap_to_int64
 
+from .durations import NS_PER_MICROSECOND, NS_PER_MILLISECOND, NS_PER_SECOND, Duration
 from .layout import RFC3339_NANO, STRING_LAYOUT, format_time
 from .time_types import (
-    LOCAL,
-    NS_PER_SECOND,
-    UTC,
-    ZERO_TIME_EPOCH_SECONDS,
-    Duration,
+    SECONDS_PER_DAY,
     Month,
     Time,
-    TimeZone,
     Weekday,
     days_from_civil,
 )
+from .zones import LOCAL, UTC, TimeZone
+
+# Go's zero time, 0001-01-01T00:00:00Z, in nanoseconds since the epoch.
+_ZERO_TIME_NS = -62_135_596_800 * NS_PER_SECOND
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,17 +41,18 @@ class Method:
 
 def method_signature(receiver: Type, name: str) -> Signature | None:
     """Looks up a method's signature by the receiver's static type."""
-    method = _METHODS.get(receiver.kind, {}).get(name)
+    method = _METHODS_BY_KIND.get(receiver.kind, {}).get(name)
     return None if method is None else method.signature
 
 
 def find_method(value: object, name: str) -> Method | None:
     """Looks up a method by the receiver's value at run time."""
-    kind = _KINDS.get(type(value))
-    return None if kind is None else _METHODS[kind].get(name)
+    kind = _KIND_BY_CLASS.get(type(value))
+    return None if kind is None else _METHODS_BY_KIND[kind].get(name)
 
 
-_KINDS: dict[type, str] = {
+# The `Type.kind` that the type checker uses for each class of value.
+_KIND_BY_CLASS: dict[type, str] = {
     Time: "time",
     Duration: "duration",
     Month: "month",
@@ -60,14 +61,19 @@ _KINDS: dict[type, str] = {
 }
 
 
-def _method(call: Callable[..., Any], result: Type, *parameters: Type, results: int = 1) -> Method:
-    """Declares a method. The arguments are its implementation, its result type, and then its
-    parameter types.
+def _method(
+    call: Callable[..., Any],
+    *,
+    takes: tuple[Type, ...] = (),
+    returns: Type,
+    go_return_count: int = 1,
+) -> Method:
+    """Declares a method. `takes` lists the parameter types, without the receiver.
 
-    `results` is the number of values that the method returns in Go. The implementation returns only
-    the first value. The type check rejects a call of a method that returns more than two.
+    If the method returns several values in Go, an expression gets only the first. The type check
+    rejects a call of a method that returns more than two.
     """
-    return Method(Signature(parameters, result, results), call)
+    return Method(Signature(takes, returns, go_return_count), call)
 
 
 # -- time ----------------------------------------------------------------------------------
@@ -75,29 +81,31 @@ def _method(call: Callable[..., Any], result: Type, *parameters: Type, results: 
 
 def _add_date(time: Time, years: int, months: int, days: int) -> Time:
     civil = time.civil()
-    date = days_from_civil(civil.year + years, civil.month + months, civil.day + days)
-    seconds = date * 86_400 + civil.hour * 3600 + civil.minute * 60 + civil.second
-    return Time.from_local(seconds, time.nanosecond, time.zone)
+    epoch_days = days_from_civil(civil.year + years, civil.month + months, civil.day + days)
+    second_of_day = civil.hour * 3600 + civil.minute * 60 + civil.second
+    wall_seconds = epoch_days * SECONDS_PER_DAY + second_of_day
+    return Time.from_wall_clock(wall_seconds, time.nanosecond, time.zone)
 
 
-def _past_last_multiple(time: Time, step: Duration) -> int:
+def _ns_since_last_multiple(time: Time, step: Duration) -> int:
     """Returns the nanoseconds since the last multiple of `step`, counting from Go's zero time."""
-    return (time.ns - ZERO_TIME_EPOCH_SECONDS * NS_PER_SECOND) % step.ns
+    return (time.ns - _ZERO_TIME_NS) % step.ns
 
 
 def _truncate_time(time: Time, step: Duration) -> Time:
-    return time if step.ns <= 0 else Time(time.ns - _past_last_multiple(time, step), time.zone)
+    return time if step.ns <= 0 else Time(time.ns - _ns_since_last_multiple(time, step), time.zone)
 
 
 def _round_time(time: Time, step: Duration) -> Time:
     if step.ns <= 0:
         return time
-    remainder = _past_last_multiple(time, step)
+    remainder = _ns_since_last_multiple(time, step)
     shift = -remainder if remainder + remainder < step.ns else step.ns - remainder
     return Time(time.ns + shift, time.zone)
 
 
 def _compare(time: Time, other: Time) -> int:
+    """Returns -1, 0 or 1 if `time` is before, equal to or after `other`."""
     return (time.ns > other.ns) - (time.ns < other.ns)
 
 
@@ -105,80 +113,86 @@ def _rfc3339_bytes(time: Time) -> bytes:
     return format_time(time, RFC3339_NANO).encode()
 
 
-def _go_string(time: Time) -> str:
-    """Formats a time as the Go source code that would create it."""
+def _format_as_go_source(time: Time) -> str:
     civil = time.civil()
-    parts = (civil.year, f"time.{Month(civil.month)}", civil.day, civil.hour, civil.minute)
-    arguments = ", ".join(str(part) for part in (*parts, civil.second, time.nanosecond))
-    zone = {"UTC": "time.UTC", "Local": "time.Local"}.get(time.zone.name)
-    return f"time.Date({arguments}, {zone or f'time.Location({time.zone.name!r})'})"
+    date_fields = (civil.year, f"time.{Month(civil.month)}", civil.day)
+    time_fields = (civil.hour, civil.minute, civil.second, time.nanosecond)
+    arguments = ", ".join(map(str, date_fields + time_fields))
+    if time.zone.name in ("UTC", "Local"):
+        return f"time.Date({arguments}, time.{time.zone.name})"
+    return f"time.Date({arguments}, time.Location({time.zone.name!r}))"
 
 
 _TIME_METHODS: dict[str, Method] = {
-    "Year": _method(lambda t: wrap_to_int64(t.civil().year), types.INT),
-    "Month": _method(lambda t: Month(t.civil().month), types.MONTH),
-    "Day": _method(lambda t: t.civil().day, types.INT),
-    "Hour": _method(lambda t: t.civil().hour, types.INT),
-    "Minute": _method(lambda t: t.civil().minute, types.INT),
-    "Second": _method(lambda t: t.civil().second, types.INT),
-    "Nanosecond": _method(lambda t: t.nanosecond, types.INT),
-    "YearDay": _method(Time.year_day, types.INT),
-    "Weekday": _method(Time.weekday, types.WEEKDAY),
+    "Year": _method(lambda t: wrap_to_int64(t.civil().year), returns=types.INT),
+    "Month": _method(lambda t: Month(t.civil().month), returns=types.MONTH),
+    "Day": _method(lambda t: t.civil().day, returns=types.INT),
+    "Hour": _method(lambda t: t.civil().hour, returns=types.INT),
+    "Minute": _method(lambda t: t.civil().minute, returns=types.INT),
+    "Second": _method(lambda t: t.civil().second, returns=types.INT),
+    "Nanosecond": _method(lambda t: t.nanosecond, returns=types.INT),
+    "YearDay": _method(Time.year_day, returns=types.INT),
+    "Weekday": _method(Time.weekday, returns=types.WEEKDAY),
     # In Go this returns the year and the week, and an expression gets only the first value.
-    "ISOWeek": _method(Time.iso_year, types.INT, results=2),
-    "Zone": _method(lambda t: t.zone.at(t.seconds).abbreviation, types.STRING, results=2),
-    "Unix": _method(lambda t: Int64.wrapped(t.seconds), types.INT64),
-    "UnixMilli": _method(lambda t: Int64.wrapped(t.ns // 1_000_000), types.INT64),
-    "UnixMicro": _method(lambda t: Int64.wrapped(t.ns // 1_000), types.INT64),
-    "UnixNano": _method(lambda t: Int64.wrapped(t.ns), types.INT64),
-    "Before": _method(lambda t, other: t.ns < other.ns, types.BOOL, types.TIME),
-    "After": _method(lambda t, other: t.ns > other.ns, types.BOOL, types.TIME),
-    "Equal": _method(lambda t, other: t.ns == other.ns, types.BOOL, types.TIME),
-    "Compare": _method(_compare, types.INT, types.TIME),
-    "Add": _method(Time.plus, types.TIME, types.DURATION),
-    "Sub": _method(Time.minus, types.DURATION, types.TIME),
-    "AddDate": _method(_add_date, types.TIME, types.INT, types.INT, types.INT),
-    "Truncate": _method(_truncate_time, types.TIME, types.DURATION),
-    "Round": _method(_round_time, types.TIME, types.DURATION),
-    "In": _method(lambda t, zone: Time(t.ns, zone), types.TIME, types.TIME_ZONE),
-    "UTC": _method(lambda t: Time(t.ns, UTC), types.TIME),
-    "Local": _method(lambda t: Time(t.ns, LOCAL), types.TIME),
-    "Location": _method(lambda t: t.zone, types.TIME_ZONE),
-    "Format": _method(format_time, types.STRING, types.STRING),
-    "String": _method(lambda t: format_time(t, STRING_LAYOUT), types.STRING),
-    "GoString": _method(_go_string, types.STRING),
-    "IsZero": _method(lambda t: t.ns == ZERO_TIME_EPOCH_SECONDS * NS_PER_SECOND, types.BOOL),
-    "IsDST": _method(lambda t: t.zone.at(t.seconds).is_dst, types.BOOL),
-    "MarshalText": _method(_rfc3339_bytes, types.BYTES, results=2),
+    "ISOWeek": _method(Time.iso_year, returns=types.INT, go_return_count=2),
+    "Zone": _method(
+        lambda t: t.zone.state_at(t.epoch_seconds).abbreviation,
+        returns=types.STRING,
+        go_return_count=2,
+    ),
+    "Unix": _method(lambda t: Int64.wrapped(t.epoch_seconds), returns=types.INT64),
+    "UnixMilli": _method(lambda t: Int64.wrapped(t.ns // NS_PER_MILLISECOND), returns=types.INT64),
+    "UnixMicro": _method(lambda t: Int64.wrapped(t.ns // NS_PER_MICROSECOND), returns=types.INT64),
+    "UnixNano": _method(lambda t: Int64.wrapped(t.ns), returns=types.INT64),
+    "Before": _method(lambda t, other: t.ns < other.ns, takes=(types.TIME,), returns=types.BOOL),
+    "After": _method(lambda t, other: t.ns > other.ns, takes=(types.TIME,), returns=types.BOOL),
+    "Equal": _method(lambda t, other: t.ns == other.ns, takes=(types.TIME,), returns=types.BOOL),
+    "Compare": _method(_compare, takes=(types.TIME,), returns=types.INT),
+    "Add": _method(Time.plus, takes=(types.DURATION,), returns=types.TIME),
+    "Sub": _method(Time.minus, takes=(types.TIME,), returns=types.DURATION),
+    "AddDate": _method(_add_date, takes=(types.INT, types.INT, types.INT), returns=types.TIME),
+    "Truncate": _method(_truncate_time, takes=(types.DURATION,), returns=types.TIME),
+    "Round": _method(_round_time, takes=(types.DURATION,), returns=types.TIME),
+    "In": _method(lambda t, zone: Time(t.ns, zone), takes=(types.TIME_ZONE,), returns=types.TIME),
+    "UTC": _method(lambda t: Time(t.ns, UTC), returns=types.TIME),
+    "Local": _method(lambda t: Time(t.ns, LOCAL), returns=types.TIME),
+    "Location": _method(lambda t: t.zone, returns=types.TIME_ZONE),
+    "Format": _method(format_time, takes=(types.STRING,), returns=types.STRING),
+    "String": _method(lambda t: format_time(t, STRING_LAYOUT), returns=types.STRING),
+    "GoString": _method(_format_as_go_source, returns=types.STRING),
+    "IsZero": _method(lambda t: t.ns == _ZERO_TIME_NS, returns=types.BOOL),
+    "IsDST": _method(lambda t: t.zone.state_at(t.epoch_seconds).is_dst, returns=types.BOOL),
+    "MarshalText": _method(_rfc3339_bytes, returns=types.BYTES, go_return_count=2),
     # The next two methods exist only so that calls succeed. They return text instead of Go's binary
     # encoding, which has no use in a filter.
-    "MarshalBinary": _method(_rfc3339_bytes, types.BYTES, results=2),
-    "GobEncode": _method(_rfc3339_bytes, types.BYTES, results=2),
-    "MarshalJSON": _method(lambda t: b'"' + _rfc3339_bytes(t) + b'"', types.BYTES, results=2),
+    "MarshalBinary": _method(_rfc3339_bytes, returns=types.BYTES, go_return_count=2),
+    "GobEncode": _method(_rfc3339_bytes, returns=types.BYTES, go_return_count=2),
+    "MarshalJSON": _method(
+        lambda t: b'"' + _rfc3339_bytes(t) + b'"', returns=types.BYTES, go_return_count=2
+    ),
     "AppendFormat": _method(
-        lambda t, head, layout: head + encode_go_string(format_time(t, layout)),
-        types.BYTES,
-        types.BYTES,
-        types.STRING,
+        lambda t, prefix, layout: prefix + encode_go_string(format_time(t, layout)),
+        takes=(types.BYTES, types.STRING),
+        returns=types.BYTES,
     ),
     # These return three values in Go, so the type check rejects a call if it knows that the
     # receiver is a time.
-    "Date": _method(lambda t: t.civil().year, types.INT, results=3),
-    "Clock": _method(lambda t: t.civil().hour, types.INT, results=3),
+    "Date": _method(lambda t: t.civil().year, returns=types.INT, go_return_count=3),
+    "Clock": _method(lambda t: t.civil().hour, returns=types.INT, go_return_count=3),
 }
 
 # -- duration ------------------------------------------------------------------------------
 
 
-def _toward_zero(ns: int, unit: int) -> int:
-    """Divides `ns` by `unit`, truncating toward zero as Go does."""
-    return -(-ns // unit) if ns < 0 else ns // unit
+def _divide_toward_zero(dividend: int, divisor: int) -> int:
+    """Divides as Go does. Python's `//` alone would round toward negative infinity."""
+    return -(-dividend // divisor) if dividend < 0 else dividend // divisor
 
 
 def _truncate_duration(duration: Duration, step: Duration) -> Duration:
     if step.ns <= 0:
         return duration
-    return Duration(_toward_zero(duration.ns, step.ns) * step.ns)
+    return Duration(_divide_toward_zero(duration.ns, step.ns) * step.ns)
 
 
 def _round_duration(duration: Duration, step: Duration) -> Duration:
@@ -190,35 +204,38 @@ def _round_duration(duration: Duration, step: Duration) -> Duration:
     return Duration(max(MIN_INT, min(MAX_INT, signed)))
 
 
-def _in_units(unit: int) -> Callable[[Duration], float]:
-    """Returns a function that converts a duration to a float number of units, each `unit`
-    nanoseconds long. Like Go, the function converts the whole units and the remainder separately,
-    so that the result is rounded in the same way."""
+def _make_unit_converter(ns_per_unit: int) -> Callable[[Duration], float]:
+    """Returns a function that converts a duration to a float number of units, such as hours."""
 
-    def units(duration: Duration) -> float:
-        whole = _toward_zero(duration.ns, unit)
-        return float(whole) + float(duration.ns - whole * unit) / unit
+    def convert(duration: Duration) -> float:
+        # Like Go, convert the whole units and the remainder separately, to get the same rounding.
+        whole = _divide_toward_zero(duration.ns, ns_per_unit)
+        return float(whole) + float(duration.ns - whole * ns_per_unit) / ns_per_unit
 
-    return units
+    return convert
 
 
 _DURATION_METHODS: dict[str, Method] = {
-    "Hours": _method(_in_units(3600 * NS_PER_SECOND), types.FLOAT),
-    "Minutes": _method(_in_units(60 * NS_PER_SECOND), types.FLOAT),
-    "Seconds": _method(_in_units(NS_PER_SECOND), types.FLOAT),
-    "Milliseconds": _method(lambda d: Int64(_toward_zero(d.ns, 1_000_000)), types.INT64),
-    "Microseconds": _method(lambda d: Int64(_toward_zero(d.ns, 1_000)), types.INT64),
-    "Nanoseconds": _method(lambda d: Int64(d.ns), types.INT64),
-    "Abs": _method(lambda d: Duration(min(abs(d.ns), MAX_INT)), types.DURATION),
-    "Truncate": _method(_truncate_duration, types.DURATION, types.DURATION),
-    "Round": _method(_round_duration, types.DURATION, types.DURATION),
-    "String": _method(str, types.STRING),
+    "Hours": _method(_make_unit_converter(3600 * NS_PER_SECOND), returns=types.FLOAT),
+    "Minutes": _method(_make_unit_converter(60 * NS_PER_SECOND), returns=types.FLOAT),
+    "Seconds": _method(_make_unit_converter(NS_PER_SECOND), returns=types.FLOAT),
+    "Milliseconds": _method(
+        lambda d: Int64(_divide_toward_zero(d.ns, NS_PER_MILLISECOND)), returns=types.INT64
+    ),
+    "Microseconds": _method(
+        lambda d: Int64(_divide_toward_zero(d.ns, NS_PER_MICROSECOND)), returns=types.INT64
+    ),
+    "Nanoseconds": _method(lambda d: Int64(d.ns), returns=types.INT64),
+    "Abs": _method(lambda d: Duration(min(abs(d.ns), MAX_INT)), returns=types.DURATION),
+    "Truncate": _method(_truncate_duration, takes=(types.DURATION,), returns=types.DURATION),
+    "Round": _method(_round_duration, takes=(types.DURATION,), returns=types.DURATION),
+    "String": _method(str, returns=types.STRING),
 }
 
-_METHODS: dict[str, dict[str, Method]] = {
+_METHODS_BY_KIND: dict[str, dict[str, Method]] = {
     "time": _TIME_METHODS,
     "duration": _DURATION_METHODS,
-    "month": {"String": _method(str, types.STRING)},
-    "weekday": {"String": _method(str, types.STRING)},
-    "location": {"String": _method(str, types.STRING)},
+    "month": {"String": _method(str, returns=types.STRING)},
+    "weekday": {"String": _method(str, returns=types.STRING)},
+    "location": {"String": _method(str, returns=types.STRING)},
 }

@@ -1,0 +1,73 @@
+"""Functions that send an MCP tool's request to the broker and return the response's JSON text.
+
+Most tools post their request once and report any error as it is. The others name one of these
+functions as their `send_request`.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+import msgspec
+from mcp.server.mcpserver.exceptions import ToolError
+
+from mqlite.mcp.broker import MAX_QUOTED_CHARS, BrokerClient, tool_error
+from mqlite.mcp.shortening import JsonObject
+from mqlite.mcp.tool_definition import Tool, send_unchanged
+from mqlite.requests.queues import ListQueues
+from mqlite.wire.contract import RPC_BY_REQUEST_TYPE
+
+_EMPTY_RESPONSE: Final = "{}\n"
+_KEY_ID_PATTERN: Final = re.compile(r"[0-9a-f]{32}")
+
+
+class _ListedQueue(msgspec.Struct):
+    name: str
+    kind: str
+
+
+class _QueueListing(msgspec.Struct):
+    queues: list[_ListedQueue] | None
+
+
+async def create_queue_if_missing(broker: BrokerClient, tool: Tool, request: JsonObject) -> str:
+    """Sends CreateQueue only if the queue does not exist, because that request would reset an
+    existing queue's settings. If a topic or subscription has the name, the broker reports the
+    conflict."""
+    response_text = await broker.post(RPC_BY_REQUEST_TYPE[ListQueues], {})
+    try:
+        queues = msgspec.json.decode(response_text, type=_QueueListing).queues or []
+    except msgspec.ValidationError:
+        raise tool_error(
+            "internal", f"ListQueues returned no list of queues: {response_text[:MAX_QUOTED_CHARS]}"
+        ) from None
+    if any(queue.name == request["name"] and queue.kind == "queue" for queue in queues):
+        return _EMPTY_RESPONSE
+    return await send_unchanged(broker, tool, request)
+
+
+async def create_key_and_report_id(broker: BrokerClient, tool: Tool, request: JsonObject) -> str:
+    """Sends CreateKey, which creates an access key. An error includes the key's id, so that the
+    agent can find and revoke a key that was created despite the error."""
+    try:
+        return await send_unchanged(broker, tool, request)
+    except ToolError as failure:
+        # Do not quote a malformed id.
+        if not _KEY_ID_PATTERN.fullmatch(request["id"]):
+            raise
+        raise ToolError(f"{failure}; key id {request['id']}") from None
+
+
+async def list_attempts_including_uncounted(
+    broker: BrokerClient, tool: Tool, request: JsonObject
+) -> str:
+    """Sends ListAttempts, and asks it to include the runs that did not count as attempts, such as
+    snoozes. If the broker does not know the `uncounted` field, the request is repeated without
+    it."""
+    try:
+        return await send_unchanged(broker, tool, request | {"uncounted": True})
+    except ToolError as failure:
+        if "unknown field" not in str(failure):
+            raise
+    return await send_unchanged(broker, tool, request)
