@@ -24,8 +24,8 @@ from bench.harness import Result, print_table, queue_on_disk, ratio_of_rates, se
 from mqlite.clock import SystemClock
 from mqlite.engine.columns import sender_column_values
 from mqlite.engine.messages import settle_batch
-from mqlite.engine.messages.receive import LEASE_BATCH, LEASE_ONE
-from mqlite.engine.messages.send import INSERT_MESSAGES_PREFIX, UNGROUPED_PLACEHOLDERS
+from mqlite.engine.messages.claim_sql import LEASE_BATCH, LEASE_ONE
+from mqlite.engine.messages.insertion import INSERT_MESSAGES_PREFIX, UNGROUPED_PLACEHOLDERS
 from mqlite.engine.messages.settle import COMPLETE
 from mqlite.engine.state.receipts import INSERT_RECEIPT
 from mqlite.stores.sqlite.connection import LOG_LIMIT_BYTES

@@ -28,7 +28,7 @@ from bench.http_send import BODY, PATH, Load, process, with_asyncio, with_wrk
 from bench.in_process import LATER, NOW, Bare
 from mqlite.broker.rest.topics import queue_config_from_options
 from mqlite.engine.admin import topics
-from mqlite.engine.messages import deliveries, receive
+from mqlite.engine.messages import claim_sql, deliveries
 from mqlite.engine.messages.deliveries import SettlementItem
 from mqlite.engine.state import finished, removal
 from mqlite.requests.publishing import Publish
@@ -119,7 +119,7 @@ def in_the_program() -> Result:
                 bare.execute("BEGIN IMMEDIATE")
                 first = (1, NOW, BATCH, MAX_RESPONSE_BYTES)
                 claimed = bare.execute(
-                    receive.LEASE_BATCH.text, (LATER, token_hex(12), *first)
+                    claim_sql.LEASE_BATCH.text, (LATER, token_hex(12), *first)
                 ).fetchall()
                 bare.execute("COMMIT")
                 bare.execute("BEGIN IMMEDIATE")

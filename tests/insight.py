@@ -27,7 +27,7 @@ def gathered(store: Any) -> int:
 
 def merging(store: Any) -> bool:
     """Whether such operations wait, or are under way."""
-    caller = getattr(store, "_caller", None)
+    caller = getattr(store, "_inline_run_lock", None)
     busy: bool = store._thread_pool.is_busy or (caller is not None and caller.locked())
     return busy
 

@@ -16,7 +16,8 @@ import cluster
 import external
 from mqlite.engine.steps import Row
 from mqlite.stores.postgres import translation
-from mqlite.stores.postgres.connections import connect, parse_location
+from mqlite.stores.postgres.connections import connect
+from mqlite.stores.postgres.location import parse_location
 from mqlite.stores.postgres.statements import qualify_tables
 
 _schemas = count(1)

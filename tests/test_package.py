@@ -245,7 +245,7 @@ _DEFINITION = re.compile(
 
 def test_every_error_can_cross_to_another_process() -> None:
     """A `multiprocessing.Pool` waits for ever for one that it cannot unpickle."""
-    from mqlite.client.call import UnknownField
+    from mqlite.client.error_responses import UnknownField
 
     public = [getattr(mqlite, name) for name in mqlite.__all__]
     kinds = {k for k in public if isinstance(k, type) and issubclass(k, mqlite.MqliteError)}

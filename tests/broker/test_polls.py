@@ -18,7 +18,7 @@ from mqlite.broker.serve import serving
 from mqlite.broker.server.connection import HttpConnection
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
-from mqlite.engine.steps import CountMessageEvent
+from mqlite.engine.effects import CountMessageEvent
 from patience import PATIENCE_S, eventually
 
 BOTH_MODES = pytest.mark.parametrize("mode", [0, 1])

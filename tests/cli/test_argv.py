@@ -5,7 +5,8 @@ from __future__ import annotations
 import click
 import pytest
 
-from mqlite.cli.command import Flag, HelpRequested, parse_command_line
+from mqlite.cli.parsing.command_line import HelpRequested, parse_command_line
+from mqlite.cli.parsing.parameters import Flag
 
 OPTIONS: dict[str, click.Option] = {
     "max": click.Option(["--max"]),

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 import mqlite
-from mqlite.cli import messages
+from mqlite.cli import files
 from mqlite.cli.streams import CommandError
 from mqlite.cli.times import parse_future_time
 
@@ -358,9 +358,9 @@ def test_bodies_that_cannot_be_read(cli: Run, words: tuple[str, ...], problem: s
 def test_standard_input_is_never_cut(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"12345")))
     with pytest.raises(CommandError, match="over the limit of 4 bytes"):
-        messages.read_stdin(4)
+        files.read_stdin(4)
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"1234")))
-    assert messages.read_stdin(4) == b"1234"
+    assert files.read_stdin(4) == b"1234"
 
 
 def test_a_batch_is_sent_in_one_transaction(

@@ -24,11 +24,12 @@ from broker.support import Api
 from docs import pages
 from mqlite.broker.limits import Timeouts
 from mqlite.broker.serve import serving
-from mqlite.cli import configuration, connect, serve
+from mqlite.cli import configuration, environment, serve
+from mqlite.cli.config import schema
 from mqlite.cli.settings import IGNORED_KEYS, LoadedConfiguration, load_configuration
 from mqlite.cli.streams import CommandError
 from mqlite.durations import to_ms
-from mqlite.stores.postgres.connections import parse_location
+from mqlite.stores.postgres.location import parse_location
 from postgres import server
 
 from .conftest import Run
@@ -66,15 +67,15 @@ def test_the_example_has_every_key_with_its_default(write: Write) -> None:
     said = configuration.read_configuration(write(text.replace("# dead_letter", "dead_letter")))
     every = {
         f"{name}.{key}"
-        for name, section in configuration.SECTIONS.items()
+        for name, section in schema.SECTIONS.items()
         for key in section.__struct_fields__
         if name not in ("turso", "pgsql")
     }
     assert {*said.given, "http.tokens"} == every  # whose variable is not set
     said = configuration.read_configuration(write(text))
-    defaults = configuration.Configuration()
+    defaults = schema.Configuration()
     assert said.sqlite.db_name == "queue.db"
-    for name in configuration.SECTIONS:
+    for name in schema.SECTIONS:
         found, default = getattr(said, name), getattr(defaults, name)
         for key in found.__struct_fields__:
             assert getattr(found, key) == getattr(default, key) or key == "db_name"
@@ -268,15 +269,21 @@ def test_the_file_applies_where_the_environment_sets_nothing(
     found = settings(write, "maintenance: {dead_letter_retention: 36h}")
     before = dict(os.environ)
     with found.applied_to_environment():
-        assert (connect.database_from_env(), connect.sync_level_from_env()) == ("q.db", "FULL")
-        assert to_ms(connect.dlq_limits_from_env()["dlq_max_age"] or 0, "") == 36 * 3600 * 1000
+        assert (environment.database_from_env(), environment.sync_level_from_env()) == (
+            "q.db",
+            "FULL",
+        )
+        assert to_ms(environment.dlq_limits_from_env()["dlq_max_age"] or 0, "") == 36 * 3600 * 1000
     assert os.environ == before
     monkeypatch.setenv("MQLITE_DB", "other.db")
     monkeypatch.setenv("MQLITE_SYNC", " ")
     monkeypatch.setenv("MQLITE_DLQ_MAX_AGE", "1h")
     with found.applied_to_environment():
-        assert (connect.database_from_env(), connect.sync_level_from_env()) == ("other.db", "FULL")
-        assert connect.dlq_limits_from_env()["dlq_max_age"] == "1h"
+        assert (environment.database_from_env(), environment.sync_level_from_env()) == (
+            "other.db",
+            "FULL",
+        )
+        assert environment.dlq_limits_from_env()["dlq_max_age"] == "1h"
 
 
 @pytest.mark.parametrize(
@@ -325,8 +332,8 @@ pgsql:
   durability: balanced
 """)
     with load_configuration(file).applied_to_environment():
-        location = parse_location(connect.database_from_env())
-        assert connect.sync_level_from_env() == "NORMAL"
+        location = parse_location(environment.database_from_env())
+        assert environment.sync_level_from_env() == "NORMAL"
     assert location.pool_size == 5
     told = {name: location.parameters[name] for name in ("host", "user", "dbname", "password")}
     assert told == {
@@ -348,8 +355,8 @@ def test_balanced_durability_is_normal_and_dead_letters_are_kept(write: Write) -
     with load_configuration(
         write("sqlite: {db_name: q, durability: balanced}")
     ).applied_to_environment():
-        assert connect.sync_level_from_env() == "NORMAL"
-        assert set(connect.dlq_limits_from_env().values()) == {None}
+        assert environment.sync_level_from_env() == "NORMAL"
+        assert set(environment.dlq_limits_from_env().values()) == {None}
 
 
 def test_an_empty_tokens_variable_does_not_turn_authentication_off(

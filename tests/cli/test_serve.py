@@ -16,7 +16,8 @@ import pytest
 
 from broker.support import Api
 from mqlite import Client
-from mqlite.cli import connect, serve
+from mqlite.cli import serve
+from mqlite.cli.environment import dlq_limits_from_env
 from mqlite.cli.streams import CommandError
 from patience import PATIENCE_S, eventually, start
 
@@ -175,7 +176,7 @@ def test_the_metrics_flag_overrides_the_environment(monkeypatch: pytest.MonkeyPa
 
 def bounds() -> tuple[object, ...]:
     """Age, count and bytes."""
-    return tuple(connect.dlq_limits_from_env().values())
+    return tuple(dlq_limits_from_env().values())
 
 
 def test_retention_of_dead_letters(

@@ -9,7 +9,7 @@ from contract.looks import DAY, HOUR, MINUTE, SECOND, counts, info, one
 from contract.ways import SERVERS, World
 from mqlite import QueueConfig
 from mqlite.queue import MQ
-from mqlite.stores.postgres.connections import parse_location
+from mqlite.stores.postgres.location import parse_location
 
 EVERYTHING = {
     "lock_duration": "1m",

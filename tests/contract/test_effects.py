@@ -11,7 +11,7 @@ import mqlite
 from contract.looks import MINUTE, NOBODY, SECOND, dead_letter, info, one
 from contract.ways import World
 from mqlite import OutMessage
-from mqlite.engine.steps import CountMessageEvent
+from mqlite.engine.effects import CountMessageEvent
 
 Counted = Counter[tuple[str, str]]
 

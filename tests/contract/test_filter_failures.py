@@ -23,8 +23,8 @@ from mqlite import OutMessage
 from mqlite.embedded import sending
 from mqlite.embedded.dispatch import operation_for_transaction
 from mqlite.embedded.transaction import transaction, transaction_async
+from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.messages import routing
-from mqlite.engine.steps import CountMessageEvent
 from mqlite.expr import Budget
 from mqlite.expr.message import Filter
 from mqlite.queue import MQ

@@ -62,7 +62,7 @@ def test_history_is_bounded_in_samples_and_queues(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stats_history, "_SAMPLES_PER_QUEUE", 2)
-    monkeypatch.setattr(stats_history, "_QUEUES", 1)
+    monkeypatch.setattr(stats_history, "_MAX_TRACKED_QUEUES", 1)
     mq = world.mq
     for name in ("a", "b"):
         mq.create_queue(name)

@@ -11,8 +11,8 @@ import pytest
 
 from contract.looks import MINUTE, bodies, counts, one
 from contract.ways import World
-from mqlite.engine.messages import receive as engine, undo_claims
-from mqlite.engine.steps import CountMessageEvent
+from mqlite.engine.effects import CountMessageEvent
+from mqlite.engine.messages import deferred_receives, receive as engine, undo_claims
 from mqlite.errors import Canceled
 from patience import eventually
 
@@ -90,7 +90,7 @@ def test_an_undone_receive_deferred_defers_its_messages_again(world: World) -> N
     held = one(mq, "q")
     held.defer()
     world.core.receiving.undo_claim(
-        world.core.store.run(engine.receive_deferred("q", [held.seq_number]))
+        world.core.store.run(deferred_receives.receive_deferred("q", [held.seq_number]))
     )
     eventually(lambda: counts(mq, "q") == {"deferred": 1})
     assert mq.receive_deferred("q", [held.seq_number])[0].delivery_count == 2

@@ -9,7 +9,7 @@ import pytest
 import mqlite
 from mqlite import errors
 from mqlite.embedded import Embedded
-from mqlite.embedded.core import OpenOptions
+from mqlite.embedded.open_options import OpenOptions
 from mqlite.types.messages import PeekedMessage
 from mqlite.types.queues import QueueSettings
 

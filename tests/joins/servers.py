@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 import mqlite
 import postgres
-from mqlite.stores.postgres.connections import parse_location
+from mqlite.stores.postgres.location import parse_location
 
 from .modes import Alchemy, AsyncAlchemy, Caller, Django, Mode, OnLoop, django_database
 

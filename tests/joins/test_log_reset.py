@@ -13,7 +13,7 @@ import pytest
 from sqlalchemy import create_engine
 
 import mqlite
-from mqlite.stores.sqlite import caller_connections, external_commits
+from mqlite.stores.sqlite import connection_state, external_commits
 
 from .helpers import noticed
 from .modes import alchemy_caller, async_alchemy_caller, django_caller, sqlite3_caller
@@ -27,7 +27,7 @@ def affected(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def prepared_before(monkeypatch: pytest.MonkeyPatch) -> None:
     """Connections that another test has left behind are none of this test's."""
-    left = caller_connections._states.copy()
+    left = connection_state._states.copy()
     for known in left.values():
         monkeypatch.setattr(known, "is_configured", False)
 
@@ -132,10 +132,10 @@ def test_a_sqlite_without_the_bug_does_not_warn(
 
 def test_a_closed_connection_is_forgotten(path: Path, mq: mqlite.Embedded) -> None:
     gc.collect()
-    before = len(caller_connections._states)
+    before = len(connection_state._states)
     for _ in range(3):
         with closing(sqlite3.connect(path)) as connection:
             mqlite.configure(connection)
-            assert len(caller_connections._states) == before + 1
-            assert caller_connections.has_configured_connection()
-        assert len(caller_connections._states) == before
+            assert len(connection_state._states) == before + 1
+            assert connection_state.has_configured_connection()
+        assert len(connection_state._states) == before

@@ -16,7 +16,7 @@ from contract.looks import NOBODY, one
 from contract.ways import World
 from mqlite import OutMessage
 from mqlite.clock import ManualClock
-from mqlite.engine.steps import CountMessageEvent
+from mqlite.engine.effects import CountMessageEvent
 from mqlite.observation.effects import MAX_DELETED_QUEUES, MessageEventCounter
 from observation.looks import ended, events
 

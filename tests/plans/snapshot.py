@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from mqlite.engine.messages import settle_batch
-from mqlite.stores.postgres import autocommit_send, runner, scan_floors, statements
+from mqlite.stores.postgres import autocommit_send, catalog_version, scan_floors, statements
 from plans.statements import declared
 
 FILE = Path(__file__).with_name("postgres.sql")
@@ -35,7 +35,7 @@ def variants() -> dict[str, str]:
     found["settle_batch.DELETE_SIMPLE_MESSAGES, without a transaction"] = alone
     for apart in (False, True):
         found[f"autocommit_send, apart={apart}"] = autocommit_send.build_sql(
-            runner.CHECK_VERSION, separate_payload=apart
+            catalog_version.CHECK_VERSION, separate_payload=apart
         )
     return found
 

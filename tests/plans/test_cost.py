@@ -20,6 +20,7 @@ from mqlite.engine.maintenance.retention import DeadLetterLimits
 from mqlite.engine.messages import (
     browse,
     deadletters,
+    deferred_receives,
     deliveries,
     delivery_status,
     publishing,
@@ -31,6 +32,7 @@ from mqlite.engine.messages import (
     undo_claims,
 )
 from mqlite.engine.messages.browse import PeekCriteria
+from mqlite.engine.messages.views import delivery_listing
 from mqlite.engine.schedules import run_history, runs
 from mqlite.engine.state import delayed, finished, lease_expiry, ttl_expiry
 from mqlite.engine.steps import Operation
@@ -186,7 +188,7 @@ CASES: dict[str, tuple[Prepare, Act]] = {
         lambda _: receive.claim("q", 10, mode="receive_and_delete"),
     ),
     "claim after expiry": (ten_expired, lambda _: receive.claim("q", 10)),
-    "receive deferred": (ten_deferred, lambda seqs: receive.receive_deferred("q", seqs)),
+    "receive deferred": (ten_deferred, lambda seqs: deferred_receives.receive_deferred("q", seqs)),
     "give back": (ten_held, lambda held: undo_claims.give_back(1, held)),
     "complete and promote": (one_held, lambda held: settle.complete("q", *held)),
     "complete and keep": (one_held_and_kept, lambda held: settle.complete("kept", *held)),
@@ -213,7 +215,7 @@ CASES: dict[str, tuple[Prepare, Act]] = {
     "look at a message": (published, lambda id_: delivery_status.get_message("t", id_)),
     "look at failures": (
         failed,
-        lambda id_: deliveries.list_failures("t", "one", id_, 2**63 - 1, 10),
+        lambda id_: delivery_listing.list_failures("t", "one", id_, 2**63 - 1, 10),
     ),
     "redrive by id": (given_up, lambda id_: deliveries.redrive("t", "one", [id_])),
     "cancel": (ten_scheduled, lambda seqs: send.cancel("q", seqs[0])),

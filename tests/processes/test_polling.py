@@ -71,9 +71,9 @@ def test_a_quiet_receiver_keeps_polling_for_an_announced_commit(path, monkeypatc
         mq.create_queue("q")
         watch = mq.core.store._watch
         receiving = start(mq.receive, "q", wait="20s")
-        eventually(lambda: watch._idle)
+        eventually(lambda: watch._schedule.is_idle)
         mqlite.outbox(connection).send("q", "x")
-        eventually(lambda: watch._pause() == process_watcher.POLL_INTERVAL_S)
+        eventually(lambda: watch._schedule.interval_s() == process_watcher.POLL_INTERVAL_S)
         connection.commit()
         assert [message.text for message in receiving.result()] == ["x"]
-        eventually(lambda: watch._pause() > process_watcher.POLL_INTERVAL_S)
+        eventually(lambda: watch._schedule.interval_s() > process_watcher.POLL_INTERVAL_S)

@@ -21,7 +21,8 @@ import pytest
 import external
 import mqlite
 import postgres
-from mqlite.stores.postgres.connections import connect, parse_location
+from mqlite.stores.postgres.connections import connect
+from mqlite.stores.postgres.location import parse_location
 from processes.others import write_lock
 
 INSTALL = "pip install --group servers"

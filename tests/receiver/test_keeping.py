@@ -24,7 +24,7 @@ from mqlite.api.messages import Message
 from mqlite.clock import ManualClock
 from mqlite.queue import MQ
 from mqlite.receiver.deliveries import make_deliveries
-from mqlite.receiver.dispatcher.lease_renewal import Renewer
+from mqlite.receiver.dispatcher.renewer import Renewer
 from mqlite.requests.base import Request
 from mqlite.requests.settling import Renew, RenewBatch
 from mqlite.types.messages import RenewResult

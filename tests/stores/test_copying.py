@@ -25,7 +25,7 @@ from mqlite.requests.receiving import Receive
 from mqlite.stores import factory
 from mqlite.stores.factory import find_integrity_problems
 from mqlite.stores.postgres import copying as servers
-from mqlite.stores.postgres.connections import parse_location
+from mqlite.stores.postgres.location import parse_location
 from mqlite.stores.sqlite.file import migration_ledger
 from mqlite.types.activity import TaskSample, WorkerReport
 
@@ -255,7 +255,7 @@ def test_a_queue_is_not_copied_over_another(file: Path, target: str, clock: Manu
 def test_a_database_in_use_is_refused_as_source_or_target(
     file: Path, target: str, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(servers, "_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(servers, "_DISCONNECT_WAIT_S", 0.1)
     mqlite.open(file, clock=clock).close()
     with mqlite.open(target, clock=clock) as mq:
         mq.create_queue("q")

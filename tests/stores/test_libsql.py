@@ -22,6 +22,7 @@ from mqlite import OutMessage
 from mqlite.clock import ManualClock
 from mqlite.engine.messages import deliveries, receive, undo_claims
 from mqlite.engine.messages.send import send
+from mqlite.engine.messages.views import delivery_listing
 from mqlite.engine.steps import MergeSpec, Operation, OperationSteps
 from mqlite.stores.factory import find_integrity_problems
 from mqlite.stores.libsql.failures import TRANSACTION_LOST_ERRORS
@@ -652,7 +653,7 @@ def test_executemany_counts_all_its_rows(mq: mqlite.Embedded) -> None:
 def test_large_deliveries_are_listed_in_several_responses(mq: mqlite.Embedded) -> None:
     mq.subscribe("t", "s")
     sent = mq.send_batch("s", [bytes(1_000_000)] * 9)
-    listing = deliveries.list_deliveries("t", "s", dead=False, before=100, limit=100)
+    listing = delivery_listing.list_deliveries("t", "s", dead=False, before=100, limit=100)
     listed, _ = mq.core.store.run(listing)
     assert [each.message.seq_number for each in listed] == sent[::-1]
 

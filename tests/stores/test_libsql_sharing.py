@@ -17,8 +17,8 @@ import libsql
 import mqlite
 from libsql import HranaServer
 from mqlite.clock import ManualClock
+from mqlite.engine.effects import WakeWaiters
 from mqlite.engine.migrations import load_migrations
-from mqlite.engine.steps import WakeWaiters
 from mqlite.stores.libsql import schema, signals, watcher
 from patience import PATIENCE_S, eventually, start
 

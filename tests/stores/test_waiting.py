@@ -8,7 +8,8 @@ import threading
 import pytest
 
 from mqlite.clock import ManualClock, SystemClock
-from mqlite.engine.steps import Operation, OperationSteps, QueueDeleted
+from mqlite.engine.effects import QueueDeleted
+from mqlite.engine.steps import Operation, OperationSteps
 from mqlite.errors import Closed
 from mqlite.stores.sqlite import SqliteStore
 from mqlite.stores.waiters import ThreadWaiter, Waiters

@@ -9,15 +9,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from mqlite.engine.effects import CountMessageEvent, MessagesReady
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
-    CountMessageEvent,
-    Insert,
-    MessagesReady,
-    Operation,
-    OperationSteps,
-    Statement,
-)
+from mqlite.engine.steps import Insert, Operation, OperationSteps, Statement
 from mqlite.stores.sqlite import SqliteStore
 from patience import PATIENCE_S, Running, start
 

@@ -9,7 +9,7 @@ from sqlalchemy import URL, MetaData, create_engine, make_url
 import mqlite
 import postgres
 from mqlite.integrations import alembic
-from mqlite.stores.postgres.connections import parse_location
+from mqlite.stores.postgres.location import parse_location
 from mqlite.stores.urls import normalize_server_url, url_object_to_text
 
 LOGIN = {"user": "u", "password": "p@ s/?", "host": "h", "dbname": "d"}

@@ -19,7 +19,6 @@ import msgspec
 from mqlite.broker.auth import GrantedPermissions
 from mqlite.broker.celery_routes import (
     DECODING_ERRORS,
-    _may_overlap as _may_overlap,  # MOVED
     check_routing_table_write,
 )
 from mqlite.embedded.core import OpenDatabase

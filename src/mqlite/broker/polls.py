@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 
 from mqlite.broker.asgi import Receive
 from mqlite.broker.budget import RequestBudget, overloaded_error
-from mqlite.embedded.receiving import LongPollStopper
+from mqlite.embedded.long_poll_stopper import LongPollStopper
 from mqlite.errors import Canceled
 
 T = TypeVar("T")

@@ -18,12 +18,12 @@ from mqlite.broker.budget import RequestBudget, ResponseReservation
 from mqlite.broker.monitoring import Monitoring
 from mqlite.broker.polls import LongPollRunner
 from mqlite.broker.requestlog import LogFields
-from mqlite.embedded.receiving import LongPollStopper
-from mqlite.engine.content import ReserveMemory
+from mqlite.embedded.long_poll_stopper import LongPollStopper
 from mqlite.engine.messages import receive as claims, undo_claims
 from mqlite.engine.steps import Operation
 from mqlite.errors import MqliteError, Unavailable
 from mqlite.stores.tickets import ResultSink
+from mqlite.types.limits import ReserveMemory
 from mqlite.wire.contract import RequiredPermission
 
 if TYPE_CHECKING:

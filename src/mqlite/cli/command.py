@@ -19,13 +19,12 @@ from mqlite.cli.connect import CommandSession, MissingFilePolicy, choose_broker_
 from mqlite.cli.environment import override_env_vars
 from mqlite.cli.output import OUTPUT_FORMATS, Output
 from mqlite.cli.parsing.command_line import (
-    HelpRequested as HelpRequested,  # MOVED
-    parse_command_line as parse_command_line,  # MOVED
+    HelpRequested,
+    parse_command_line,
 )
 from mqlite.cli.parsing.parameter_types import OneOf
 from mqlite.cli.parsing.parameters import (
     CommandFunction,
-    Flag as Flag,  # MOVED
     ParameterDecorator,
     ValueOption,
     parameter_label,

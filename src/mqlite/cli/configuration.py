@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from mqlite.cli.config.schema import (
     DATABASE_SECTIONS,
-    SECTIONS as SECTIONS,  # MOVED
-    Configuration as Configuration,  # MOVED
+    SECTIONS,
+    Configuration,
     Rule,
     rules_by_key,
 )

@@ -14,12 +14,11 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Unpack
 import mqlite
 from mqlite.cli import streams
 from mqlite.cli.environment import (
-    database_from_env as database_from_env,  # MOVED
-    dlq_limits_from_env as dlq_limits_from_env,  # MOVED
+    database_from_env,
     max_message_bytes_from_env,
     max_result_bytes_from_env,
     read_env_var,
-    sync_level_from_env as sync_level_from_env,  # MOVED
+    sync_level_from_env,
 )
 from mqlite.cli.output import Output
 from mqlite.cli.streams import CommandError
@@ -30,7 +29,7 @@ from mqlite.transport.endpoint import holds_token, is_same_endpoint, without_cre
 
 if TYPE_CHECKING:
     from mqlite.embedded import AsyncEmbedded, Embedded
-    from mqlite.embedded.core import OpenOptions
+    from mqlite.embedded.open_options import OpenOptions
 
 
 MissingFilePolicy = Literal["create", "empty", "refuse"]

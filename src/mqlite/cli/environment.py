@@ -15,7 +15,7 @@ from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES
 from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
 
 if TYPE_CHECKING:
-    from mqlite.embedded.core import OpenOptions
+    from mqlite.embedded.open_options import OpenOptions
 
 
 T = TypeVar("T")

@@ -15,7 +15,7 @@ from mqlite.cli.command import session_command
 from mqlite.cli.connect import CommandSession
 from mqlite.cli.files import (
     read_file,
-    read_stdin as read_stdin,  # MOVED
+    read_stdin,
 )
 from mqlite.cli.output import ProgressLine, format_peeked_message
 from mqlite.cli.parsing.message_options import (

@@ -23,7 +23,7 @@ from mqlite.runtime.text_input import strip_quotes_and_whitespace
 
 if TYPE_CHECKING:
     from mqlite.broker.serve import ServeOptions
-    from mqlite.embedded.core import OpenOptions
+    from mqlite.embedded.open_options import OpenOptions
 
 LOGGER: Final = logging.getLogger("mqlite.broker")
 config_option: Final = option(

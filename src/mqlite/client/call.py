@@ -11,11 +11,6 @@ from typing import Any, Final, Generic, TypeVar, cast
 
 import msgspec
 
-from mqlite.client.error_responses import (
-    UnknownField as UnknownField,  # MOVED
-    decode_error_body as decode_error_body,  # MOVED
-    is_gateway_error as is_gateway_error,  # MOVED
-)
 from mqlite.errors import MessageTooLarge, MqliteError
 from mqlite.observation import decoding
 from mqlite.observation.schema import Observation

@@ -12,7 +12,7 @@ from typing import Any, Self, TypeVar, Unpack, cast
 
 from mqlite.client.call import ClientCall
 from mqlite.client.retries import Attempt, build_undo_attempt, plan_attempts, was_call_aborted
-from mqlite.client.sync_pool import BrokerConnectionPool as BrokerConnectionPool  # MOVED
+from mqlite.client.sync_pool import BrokerConnectionPool
 from mqlite.client.target import BaseBrokerClient, ClientConfig, ClientOptions
 from mqlite.clock import Clock
 from mqlite.queue import MQ

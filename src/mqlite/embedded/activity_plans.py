@@ -13,7 +13,13 @@ from msgspec.structs import replace
 
 from mqlite.embedded.core import OpenDatabase
 from mqlite.engine import catalog
-from mqlite.engine.activity import bulk_actions, failure_groups, task_counts, task_history
+from mqlite.engine.activity import (
+    bulk_actions,
+    bulk_selection,
+    failure_groups,
+    task_counts,
+    task_history,
+)
 from mqlite.engine.admin import inventory
 from mqlite.engine.messages import browse
 from mqlite.engine.names import check_nonempty_text, queue_not_found_error
@@ -126,7 +132,7 @@ def bulk_step(database: OpenDatabase, request: BulkStep) -> TransactionPlan[Bulk
         error=request.error,
         failure_group=request.group,
     )
-    selection = bulk_actions.BulkFilter(
+    selection = bulk_selection.BulkFilter(
         queue=request.queue,
         states=request.states,
         jobs_only=request.jobs_only or bool(request.workflow),

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 from mqlite.clock import ManualClock
 from mqlite.embedded.observing import Observer
 from mqlite.embedded.open_options import (
-    OpenOptions as OpenOptions,  # MOVED
+    OpenOptions,
     OpenSettings,
     validate_options,
 )

@@ -18,13 +18,10 @@ from mqlite.embedded.renewals import can_postpone, renew_or_postpone, renew_or_p
 from mqlite.embedded.request_tables import build_plan, operation_builders, write_value
 from mqlite.embedded.sending import SendOperationBuilder, SendOrPublish, target_name
 from mqlite.embedded.watches import watch, watch_async
-from mqlite.engine.content import ReserveMemory
 from mqlite.engine.jobs import (
     job_enqueueing,
 )
-from mqlite.engine.messages import (
-    receive,
-)
+from mqlite.engine.messages import deferred_receives, receive
 from mqlite.engine.state import stored_values
 from mqlite.engine.steps import Operation
 from mqlite.errors import InvalidArgument
@@ -42,6 +39,7 @@ from mqlite.requests import (
 from mqlite.requests.base import Request, WatchRequest
 from mqlite.stores.name_cache import Names
 from mqlite.stores.tickets import ResultSink
+from mqlite.types.limits import ReserveMemory
 
 T = TypeVar("T")
 
@@ -169,7 +167,7 @@ async def dispatch_async(
         context.record_claim(claimed)
         return claimed
     if isinstance(request, receiving.ReceiveDeferred):
-        claim = receive.receive_deferred(
+        claim = deferred_receives.receive_deferred(
             request.queue, request.seq_numbers, context.reserve_memory, remote=context.is_remote
         )
         claimed = await store.run_async(claim, on_abandoned=database.receiving.undo_claim)

@@ -31,12 +31,8 @@ from mqlite.errors import MqliteError
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.requests import maintenance
 from mqlite.requests.base import Request, make_async_method, make_sync_method
-from mqlite.runtime.interrupts import (
-    InterruptSafeContextManager,
-    ThreadCall,
-    run_in_new_thread,
-    run_uninterrupted,
-)
+from mqlite.runtime.context_managers import InterruptSafeContextManager
+from mqlite.runtime.interrupts import ThreadCall, run_in_new_thread, run_uninterrupted
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.types.messages import Received, RenewResult
 

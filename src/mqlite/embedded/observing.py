@@ -12,7 +12,7 @@ from mqlite.embedded.stats_history import MAX_SAMPLES, SAMPLE_INTERVAL_MS, Stats
 from mqlite.embedded.throughput import ThroughputEstimator
 from mqlite.engine.activity import traffic
 from mqlite.engine.admin import inventory
-from mqlite.engine.messages import browse
+from mqlite.engine.messages.views import queue_stats
 from mqlite.errors import Closed, InTransaction, WrongProcess
 from mqlite.observation.faults import classify_error
 from mqlite.observation.schema import (
@@ -61,7 +61,7 @@ class Observer:
         Raises Closed, InTransaction or WrongProcess.
         """
         try:
-            queue_count, subscription_count = self._store.run(browse.counts())
+            queue_count, subscription_count = self._store.run(queue_stats.counts())
         except _CALLER_ERRORS:
             raise
         except Exception:  # The store has already counted and logged the failure.

@@ -15,7 +15,6 @@ from mqlite.engine import filters
 from mqlite.engine.admin import (
     topics as engine_topics,
 )
-from mqlite.engine.content import ReserveMemory
 from mqlite.engine.messages import (
     browse,
     deadletters as engine_deadletters,
@@ -29,7 +28,7 @@ from mqlite.requests import (
     schedules,
     topics,
 )
-from mqlite.types.limits import DEFAULT_PEEK_MESSAGES, MAX_PEEK_MESSAGES
+from mqlite.types.limits import DEFAULT_PEEK_MESSAGES, MAX_PEEK_MESSAGES, ReserveMemory
 from mqlite.types.messages import MESSAGE_STATES, PeekedMessages
 from mqlite.types.queues import FilterTest
 from mqlite.types.schedules import DEFAULT_NEXT_RUNS, MAX_NEXT_RUNS

@@ -15,8 +15,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from mqlite.embedded.long_poll_stopper import LongPollStopper as LongPollStopper  # MOVED
-from mqlite.engine.content import ReserveMemory
+from mqlite.embedded.long_poll_stopper import LongPollStopper
 from mqlite.engine.messages import batching, receive, undo_claims
 from mqlite.engine.sizes import size_of
 from mqlite.engine.steps import Operation
@@ -26,7 +25,7 @@ from mqlite.runtime.locks import new_lock
 from mqlite.stores.store import Store
 from mqlite.stores.tickets import ResultSink
 from mqlite.stores.waiters import ThreadWaiter
-from mqlite.types.limits import MAX_RECEIVE_BATCH, MAX_WAIT_MS
+from mqlite.types.limits import MAX_RECEIVE_BATCH, MAX_WAIT_MS, ReserveMemory
 
 if TYPE_CHECKING:
     from mqlite.engine.messages.claimed import ClaimedMessages

@@ -22,7 +22,6 @@ from mqlite.engine.admin import (
     queues as engine_queues,
     topics as engine_topics,
 )
-from mqlite.engine.content import ReserveMemory
 from mqlite.engine.jobs import (
     checkpoint_listing,
     job_retry,
@@ -32,13 +31,13 @@ from mqlite.engine.jobs import (
 )
 from mqlite.engine.messages import (
     batching,
-    browse,
+    deferred_receives,
     deliveries,
     delivery_status,
-    receive,
     send,
     undo_claims,
 )
+from mqlite.engine.messages.views import queue_stats
 from mqlite.engine.schedules import run_history, runs, schedules as engine_schedules
 from mqlite.engine.state import delayed, failure_history, stored_values
 from mqlite.engine.steps import BlockingCall, Operation, TransactionPlan
@@ -62,6 +61,7 @@ from mqlite.requests import (
     values,
 )
 from mqlite.requests.base import Request
+from mqlite.types.limits import ReserveMemory
 from mqlite.types.schedules import DEFAULT_LISTED_RUNS, MAX_LISTED_RUNS
 
 _OperationBuilders = dict[type[Request[Any]], Callable[[Any], Operation[Any]]]
@@ -100,8 +100,8 @@ _OPERATION_BUILDERS: Final[_OperationBuilders] = {
     receiving.CancelReceive: lambda r: undo_claims.cancel_receive(
         r.queue, r.receive_attempt_id, repeated=r.repeated
     ),
-    receiving.ReceiveDeferred: lambda r: receive.receive_deferred(r.queue, r.seq_numbers),
-    receiving.Stats: lambda r: browse.stats(r.queue),
+    receiving.ReceiveDeferred: lambda r: deferred_receives.receive_deferred(r.queue, r.seq_numbers),
+    receiving.Stats: lambda r: queue_stats.stats(r.queue),
     receiving.Failures: lambda r: failure_history.failures(r.queue, r.seq_number),
     **settlements.OPERATION_BUILDERS,
     jobs.ListJobs: lambda r: job_search.list_jobs(

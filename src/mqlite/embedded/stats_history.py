@@ -19,7 +19,7 @@ SAMPLE_INTERVAL_MS: Final = 60_000
 MAX_SAMPLES: Final = 24 * 60
 """How many samples the series for the total over all queues keeps."""
 _SAMPLES_PER_QUEUE: Final = 6 * 60
-_QUEUES: Final = 100
+_MAX_TRACKED_QUEUES: Final = 100
 """At most this many queues get a history of their own, which takes 4 MB in total."""
 
 EVENTS_BY_METRIC: Final = {
@@ -126,7 +126,7 @@ class StatsHistory:
         }
         for queue_id in existing_queues:
             needs_series = queue_id in self._ids_with_events and queue_id not in tracked
-            if needs_series and len(tracked) < _QUEUES:
+            if needs_series and len(tracked) < _MAX_TRACKED_QUEUES:
                 tracked[queue_id] = _Series(_SAMPLES_PER_QUEUE)
         self._series_by_queue_id = tracked
         self._ids_by_name = {existing_queues[queue_id].name: queue_id for queue_id in tracked}

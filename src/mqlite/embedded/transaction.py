@@ -19,7 +19,7 @@ from mqlite.embedded.dispatch import operation_for_transaction
 from mqlite.embedded.sending import SendOperationBuilder
 from mqlite.requests.base import Request
 from mqlite.runtime import forks
-from mqlite.runtime.interrupts import InterruptSafeContextManager
+from mqlite.runtime.context_managers import InterruptSafeContextManager
 from mqlite.stores.name_cache import Names
 from mqlite.stores.store import Store
 from mqlite.stores.transactions.lifecycle import (

@@ -12,10 +12,11 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from mqlite.embedded.long_poll_stopper import LongPollStopper
+from mqlite.engine.effects import WakeWaiters
 from mqlite.engine.jobs import job_tracking
 from mqlite.engine.messages import readiness
-from mqlite.engine.state import job_state, stored_values
-from mqlite.engine.steps import Operation, WakeWaiters
+from mqlite.engine.state import job_ending, stored_values
+from mqlite.engine.steps import Operation
 from mqlite.errors import Closed
 from mqlite.requests.base import WatchRequest
 from mqlite.requests.jobs import CanceledJobs, GetJob
@@ -89,7 +90,7 @@ def _condition_of(request: WatchRequest[Any]) -> _Condition:
         return _Condition(
             # `is_outermost` means that the query is not part of another operation.
             query=job_tracking.get_job(request.id, is_outermost=True),
-            wake_on=[job_state.job_ended_signal(request.id)],
+            wake_on=[job_ending.job_ended_signal(request.id)],
             check_result=lambda job: job.finished,
         )
     if isinstance(request, GetValues):
@@ -108,7 +109,7 @@ def _condition_of(request: WatchRequest[Any]) -> _Condition:
         query = job_tracking.interrupted(request.queue)
     return _Condition(
         query,
-        wake_on=map(job_state.running_job_canceled_signal, request.queues or [request.queue]),
+        wake_on=map(job_ending.running_job_canceled_signal, request.queues or [request.queue]),
         check_result=lambda canceled_ids: bool(set(canceled_ids) - set(request.known)),
     )
 

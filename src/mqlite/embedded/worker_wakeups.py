@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 from mqlite.engine.messages import readiness
-from mqlite.engine.state import job_state
+from mqlite.engine.state import job_ending
 from mqlite.stores.store import Store
 from mqlite.stores.waiters import ThreadWaiter
 
@@ -112,7 +112,7 @@ class StoreWakeups:
         if waiter is None:
             waiter = self._new_waiter(queue_id=_NO_QUEUE, callback=self._wake_loop)
             self._cancellation_waiter = waiter
-            channels = [job_state.running_job_canceled_signal(queue).channel for queue in queues]
+            channels = [job_ending.running_job_canceled_signal(queue).channel for queue in queues]
             self._store.waiters.add_watcher(waiter, channels)
             return True
         was_woken = waiter.woken

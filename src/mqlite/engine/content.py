@@ -17,7 +17,6 @@ import msgspec
 
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, Insert, OperationSteps
-from mqlite.types.limits import ReserveMemory as ReserveMemory  # MOVED
 from mqlite.types.messages import MessageData, OutMessage
 
 MAX_INLINE_BYTES: Final = 1024

@@ -14,9 +14,10 @@ from typing import Final
 from mqlite.engine import content
 from mqlite.engine.admin import topics
 from mqlite.engine.catalog import queue_exists_sql
+from mqlite.engine.effects import CatalogChanged
 from mqlite.engine.state import admission, failure_history, fifo, waits
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import CatalogChanged, OperationSteps, Statement, operation
+from mqlite.engine.steps import OperationSteps, Statement, operation
 
 _MAX_ROWS_SHOWN: Final = 5
 

@@ -15,22 +15,7 @@ from typing import Any, Final, Generic, NamedTuple, ParamSpec, TypeVar
 import msgspec
 
 from mqlite.engine.effects import (
-    DUE_KINDS as DUE_KINDS,  # MOVED
-    LEASE_EXPIRY_DUE as LEASE_EXPIRY_DUE,  # MOVED
-    LIMIT_SLOT_DUE as LIMIT_SLOT_DUE,  # MOVED
-    SCHEDULE_RUN_DUE as SCHEDULE_RUN_DUE,  # MOVED
-    SCHEDULED_MESSAGE_DUE as SCHEDULED_MESSAGE_DUE,  # MOVED
-    TTL_EXPIRY_DUE as TTL_EXPIRY_DUE,  # MOVED
-    CatalogChanged as CatalogChanged,  # MOVED
-    CountMessageEvent as CountMessageEvent,  # MOVED
-    Effect as Effect,  # MOVED
-    FilterFailed as FilterFailed,  # MOVED
-    FilterFailureStage as FilterFailureStage,  # MOVED
-    MessagesReady as MessagesReady,  # MOVED
-    QueueDeleted as QueueDeleted,  # MOVED
-    QueuePaused as QueuePaused,  # MOVED
-    WakeWaiters as WakeWaiters,  # MOVED
-    WorkDue as WorkDue,  # MOVED
+    Effect,
 )
 from mqlite.engine.statements import Sql
 
@@ -103,7 +88,7 @@ class InsertSingleMessage(_Step, frozen=True):
     `RunsWithoutWriteLock` has returned true."""
 
     row: Row
-    """The message's column values, for the placeholders in `send.UNGROUPED_PLACEHOLDERS`."""
+    """The message's column values, for the placeholders in `insertion.UNGROUPED_PLACEHOLDERS`."""
     has_separate_payload: bool
     """Whether to store the body and properties in a row of their own."""
     fifo_group: str | None

@@ -14,9 +14,9 @@ import anyio.to_thread
 import msgspec
 from mcp.server.mcpserver.exceptions import ToolError
 
-from mqlite.client.call import decode_error_body, is_gateway_error
+from mqlite.client.error_responses import decode_error_body, is_gateway_error
 from mqlite.client.retries import Attempt
-from mqlite.client.sync import BrokerConnectionPool
+from mqlite.client.sync_pool import BrokerConnectionPool
 from mqlite.client.target import ClientConfig
 from mqlite.errors import InvalidArgument
 from mqlite.transport.http import AttemptResult, RequestNotSent, Response, ResponseNotReceived

@@ -23,9 +23,6 @@ from functools import partial
 from typing import Final, Generic, TypeVar
 
 from mqlite.runtime import forks
-from mqlite.runtime.context_managers import (
-    InterruptSafeContextManager as InterruptSafeContextManager,  # MOVED
-)
 from mqlite.runtime.locks import new_lock
 from mqlite.runtime.safe_logging import sanitize
 from mqlite.runtime.threads import new_daemon_thread

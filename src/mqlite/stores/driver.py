@@ -17,15 +17,22 @@ from msgspec.structs import replace
 from mqlite.clock import Clock
 from mqlite.engine import catalog
 from mqlite.engine.catalog import Queue, Topic
-from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
+from mqlite.engine.effects import (
     CatalogChanged,
     CountMessageEvent,
-    DeleteWithReceipts,
     Effect,
+    FilterFailed,
+    MessagesReady,
+    QueueDeleted,
+    QueuePaused,
+    WakeWaiters,
+    WorkDue,
+)
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    DeleteWithReceipts,
     ExecuteAndCount,
     ExecuteMany,
-    FilterFailed,
     FinalStatement,
     FollowUpsExpected,
     GetEarliestDueTime,
@@ -37,18 +44,13 @@ from mqlite.engine.steps import (
     InAppTransaction,
     Insert,
     MarkSafeToRetry,
-    MessagesReady,
     Operation,
     OperationSteps,
-    QueueDeleted,
-    QueuePaused,
     ResolveName,
     Row,
     RunsWithoutWriteLock,
     Statement,
     SupportsCombinedWrites,
-    WakeWaiters,
-    WorkDue,
 )
 from mqlite.stores.deadlines import UNKNOWN_DEADLINE
 from mqlite.stores.name_cache import Names

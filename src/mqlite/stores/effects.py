@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import asdict
 
-from mqlite.engine.steps import (
+from mqlite.engine.effects import (
     CountMessageEvent,
     Effect,
     FilterFailed,

@@ -19,7 +19,8 @@ from time import monotonic
 from typing import Any, TypeVar
 
 from mqlite.clock import Clock
-from mqlite.engine.steps import Effect, MaintenancePass, Operation
+from mqlite.engine.effects import Effect
+from mqlite.engine.steps import MaintenancePass, Operation
 from mqlite.errors import Closed
 from mqlite.observation.storage import MeasuredBlock, MeasuredWaiter
 from mqlite.runtime import forks

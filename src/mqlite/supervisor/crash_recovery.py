@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from mqlite.errors import LockLost, MqliteError
 from mqlite.receiver.attempt_reports import build_attempt_report
-from mqlite.receiver.dispatcher.lease_renewal import Renewer
+from mqlite.receiver.dispatcher.renewer import Renewer
 from mqlite.receiver.outcomes import release_with_reason
 from mqlite.receiver.reports import log
 from mqlite.receiver.state import Batch, Claim

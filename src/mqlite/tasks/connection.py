@@ -36,7 +36,6 @@ from mqlite.tasks.location import (
     AppLocation,
     HandleFactory,
     max_message_bytes_from_env,
-    size_limits as size_limits,  # MOVED
 )
 from mqlite.tasks.transactions import is_async_connection, is_mqlite_handle
 from mqlite.types.jobs import Job, OutJob

@@ -21,10 +21,6 @@ from mqlite.tasks.context import DecodeResult, TaskContext, TaskScope
 from mqlite.tasks.resumable import is_only_parked
 from mqlite.tasks.retries import MAX_ATTEMPTS, RetryPolicy
 from mqlite.tasks.rules import TaskRules
-from mqlite.tasks.unknown_tasks import (
-    DEFAULT_UNKNOWN_WAIT as DEFAULT_UNKNOWN_WAIT,  # MOVED
-    UnknownTasks as UnknownTasks,  # MOVED
-)
 from mqlite.types.queues import QueueSettings
 
 QUEUE_SETTINGS: Final[QueueSettings] = {

@@ -10,8 +10,8 @@ from kombu import Exchange, Queue
 
 import mqlite
 from mqlite import PermissionDenied
-from mqlite.broker.celery_access import _may_overlap
-from mqlite.integrations.celery.queues import _mark_key
+from mqlite.broker.celery_routes import _may_overlap
+from mqlite.integrations.celery.heartbeats import _mark_key
 from mqlite.wire.celery import ExchangeBinding
 from patience import PATIENCE_S
 

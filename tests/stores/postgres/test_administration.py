@@ -18,7 +18,7 @@ from cli.conftest import Run, cli
 from faults.brokers import TOKEN, BrokerProcess
 from mqlite.errors import SchemaMismatch
 from mqlite.stores.postgres.clock import DatabaseClock
-from mqlite.stores.postgres.connections import parse_location
+from mqlite.stores.postgres.location import parse_location
 from patience import eventually
 
 __all__ = ["cli"]

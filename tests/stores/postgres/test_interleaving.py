@@ -17,7 +17,8 @@ from contract.looks import HOUR, one
 from mqlite.clock import ManualClock
 from mqlite.engine.admin import queues, topics
 from mqlite.engine.maintenance import retention
-from mqlite.engine.messages import browse, deliveries, delivery_status
+from mqlite.engine.messages import browse, delivery_status
+from mqlite.engine.messages.views import delivery_listing
 from mqlite.engine.schedules import schedules
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Operation
@@ -138,7 +139,7 @@ def test_a_message_that_changes_its_state_is_listed_once(mq: mqlite.Embedded, li
     if listing == "peek":
         operation: Operation[Any] = browse.look("q", browse.PeekCriteria(), 0, 10)
     else:
-        operation = deliveries.list_deliveries("t", "q", dead=False, before=100, limit=10)
+        operation = delivery_listing.list_deliveries("t", "q", dead=False, before=100, limit=10)
 
     def start(moment: int) -> Generator[Any, Any, Any]:
         steps, answer = operation.create_steps(), None

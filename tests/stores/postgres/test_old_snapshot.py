@@ -47,7 +47,7 @@ def test_claims_do_not_visit_finished_messages(url, mq, monkeypatch, options):
     churn(mq)
     mq.send_batch("q", ["x"] * 50)
     monkeypatch.setattr(scan_floors, "_MIN_PAUSE_S", 0)
-    monkeypatch.setattr(scan_floors, "_PAUSE_FACTOR", 0)
+    monkeypatch.setattr(scan_floors, "_PROBE_PAUSE_FACTOR", 0)
     assert mq.receive("q", **options)
     monkeypatch.setattr(scan_floors, "_MIN_PAUSE_S", 3600)
     request = receive.claim(

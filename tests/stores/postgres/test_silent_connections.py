@@ -12,7 +12,8 @@ import pytest
 import mqlite
 import postgres
 from mqlite.stores.postgres import silence
-from mqlite.stores.postgres.connections import connect, parse_location
+from mqlite.stores.postgres.connections import connect
+from mqlite.stores.postgres.location import parse_location
 from patience import PATIENCE_S, eventually, start
 from pooler import pooler
 

@@ -24,10 +24,11 @@ import mqlite
 import postgres
 from contract.ways import together
 from mqlite.clock import ManualClock
-from mqlite.engine.state import job_state
+from mqlite.engine.state import job_ending
 from mqlite.requests.receiving import CancelReceive
 from mqlite.stores.postgres import store
-from mqlite.stores.postgres.connections import connect, parse_location
+from mqlite.stores.postgres.connections import connect
+from mqlite.stores.postgres.location import parse_location
 from mqlite.stores.postgres.statements import render
 from patience import PATIENCE_S, eventually, start
 from plans.hot import HOT, ROWID
@@ -272,7 +273,7 @@ def test_a_job_waiter_is_woken_without_a_notification() -> None:
     with mqlite.open(url) as mq:
         mq.create_queue("q")
         with mq.core.store.waiters.register_thread(
-            job_state.job_ended_signal("job").channel
+            job_ending.job_ended_signal("job").channel
         ) as place:
             eventually(lambda: place.woken)
 

@@ -25,7 +25,7 @@ def listening(monkeypatch):
     """Disables polling. Holds the server process of each connection that listens for the first queue."""
 
     def note(wakeups, connection):
-        if not wakeups._awaited.is_set():
+        if not wakeups._first_waiter_arrived.is_set():
             return  # a statement would keep the connection from its idle timeout
         if any(name.endswith("_1") for (name,) in connection.execute(CHANNELS)):
             pids.add(connection.info.backend_pid)

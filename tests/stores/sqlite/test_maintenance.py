@@ -18,19 +18,16 @@ import pytest
 import insight
 import mqlite
 from mqlite.clock import ManualClock, SystemClock
+from mqlite.engine.effects import CatalogChanged, CountMessageEvent, MessagesReady, WorkDue
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
-    CatalogChanged,
-    CountMessageEvent,
     GetEarliestDueTime,
     MaintenancePass,
-    MessagesReady,
     Operation,
     OperationSteps,
     Pause,
     Statement,
     TransactionPlan,
-    WorkDue,
 )
 from mqlite.errors import Canceled, NotFound, Unavailable
 from mqlite.observation.maintenance import MaintenanceMeter

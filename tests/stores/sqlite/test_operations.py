@@ -11,12 +11,11 @@ import pytest
 
 import insight
 from mqlite.engine.catalog import Queue
+from mqlite.engine.effects import CatalogChanged, CountMessageEvent
 from mqlite.engine.messages.renew import Renewal
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
-    CatalogChanged,
-    CountMessageEvent,
     ExecuteMany,
     FinalStatement,
     GetEarliestDueTime,

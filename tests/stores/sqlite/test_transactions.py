@@ -14,8 +14,9 @@ import pytest
 
 import insight
 import mqlite
+from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import CountMessageEvent, Operation, OperationSteps, Statement
+from mqlite.engine.steps import Operation, OperationSteps, Statement
 from mqlite.errors import (
     Closed,
     DatabaseLocked,

@@ -18,8 +18,11 @@ from mqlite.durations import format_rfc3339
 from mqlite.engine.ids import encode_row_uuid
 from mqlite.engine.messages import deliveries
 from mqlite.engine.messages.claimed import ClaimedMessages
-from mqlite.engine.messages.deliveries import DeliveryListEntry, SettlementItem, api_message_id
+from mqlite.engine.messages.deliveries import SettlementItem
+from mqlite.engine.messages.delivery_lookup import api_message_id
 from mqlite.engine.messages.undo_claims import make_undo_operation
+from mqlite.engine.messages.views import delivery_listing
+from mqlite.engine.messages.views.delivery_listing import DeliveryListEntry
 from mqlite.errors import Closed, LockLost, MqliteError
 from mqlite.types.messages import MessageData
 from mqlite.wire.blockqueue import inputs, notation, outputs
@@ -307,7 +310,7 @@ async def list_dead_letters(request: RestRequest) -> RestReply:
 
 async def _list_page(request: RestRequest, *, dead: bool) -> RestReply:
     rows, has_more = await request.run(
-        deliveries.list_deliveries(
+        delivery_listing.list_deliveries(
             *request.topic_and_subscriber,
             dead=dead,
             before=request.cursor_row_number("message"),
@@ -374,7 +377,7 @@ async def list_delivery_errors(request: RestRequest) -> RestReply:
     limit = request.page_size()
     # The extra row shows whether there is another page.
     queue_id, failures = await request.run(
-        deliveries.list_failures(*request.topic_subscriber_and_id, before_row, limit + 1)
+        delivery_listing.list_failures(*request.topic_subscriber_and_id, before_row, limit + 1)
     )
     page_items, cursor = split_page(
         failures,

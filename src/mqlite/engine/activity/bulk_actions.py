@@ -20,16 +20,16 @@ from msgspec.structs import replace
 
 from mqlite.engine.activity.bulk_selection import (
     BulkCursor,
-    BulkFilter as BulkFilter,  # MOVED
+    BulkFilter,
 )
 from mqlite.engine.catalog import Queue, require_queue
+from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.jobs import job_retry, job_search
-from mqlite.engine.messages import browse, deadletters, dependents
+from mqlite.engine.messages import browse, dependents, redriving
 from mqlite.engine.names import check_choice, check_name
-from mqlite.engine.state import chunks, delayed, fifo, job_retention, removal
+from mqlite.engine.state import chunks, delayed, job_retention, message_refs, removal
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
-    CountMessageEvent,
     GetQueueById,
     Operation,
     OperationSteps,
@@ -64,7 +64,7 @@ SELECT_QUEUES_FROM: Final = Sql.no_lock(
 )
 LOCK_MESSAGES: Final = Sql.for_update(
     f"""
-    SELECT {fifo.MESSAGE_REF_COLUMNS}, state FROM mqlite_messages
+    SELECT {message_refs.MESSAGE_REF_COLUMNS}, state FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? ORDER BY seq
     """
 )
@@ -295,13 +295,13 @@ def _apply(
     queue: Queue | None = yield GetQueueById(queue_id)
     if queue is None:
         return 0, no_dependents
-    dead_letters: list[fifo.MessageRef] = []
-    unfinished: list[fifo.MessageRef] = []
+    dead_letters: list[message_refs.MessageRef] = []
+    unfinished: list[message_refs.MessageRef] = []
     for row in (yield Statement(LOCK_MESSAGES, (json.dumps(seqs), queue_id))):
         state = row[-1]
         if state in states:
             refs = dead_letters if state == "dead_lettered" else unfinished
-            refs.append(fifo.message_ref_from_row(row))
+            refs.append(message_refs.message_ref_from_row(row))
     if action == "retry":
         return (yield from _retry(queue, dead_letters, unfinished, restore_dependents))
     yield from _cancel_or_delete(queue, dead_letters, unfinished, delete=action == "delete")
@@ -310,13 +310,13 @@ def _apply(
 
 def _retry(
     queue: Queue,
-    dead_letters: list[fifo.MessageRef],
-    scheduled: list[fifo.MessageRef],
+    dead_letters: list[message_refs.MessageRef],
+    scheduled: list[message_refs.MessageRef],
     restore_dependents: bool,
 ) -> OperationSteps[tuple[int, dependents.RestoreOutcome]]:
     """Puts the dead letters back into the queue, and makes the scheduled messages due now. Returns
     how many messages it retried, and what became of the dependents."""
-    redriven = yield from deadletters.redrive_messages(queue, [ref.seq for ref in dead_letters])
+    redriven = yield from redriving.redrive_messages(queue, [ref.seq for ref in dead_letters])
     seq_by_job_id = {
         ref.job_id: ref.seq for ref in dead_letters if ref.job_id and ref.seq in redriven
     }
@@ -333,8 +333,8 @@ def _retry(
 
 def _cancel_or_delete(
     queue: Queue,
-    dead_letters: list[fifo.MessageRef],
-    unfinished: list[fifo.MessageRef],
+    dead_letters: list[message_refs.MessageRef],
+    unfinished: list[message_refs.MessageRef],
     *,
     delete: bool,
 ) -> OperationSteps[None]:

@@ -15,7 +15,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from mqlite.engine.messages.browse import FAILED_CONDITIONS
+from mqlite.engine.messages.views.paging import FAILED_CONDITIONS
 from mqlite.engine.state import failure_causes
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (

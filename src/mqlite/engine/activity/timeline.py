@@ -18,7 +18,7 @@ from mqlite.engine.catalog import Queue, require_queue
 from mqlite.engine.jobs.job_tracking import job_not_found_error
 from mqlite.engine.messages.receive import UNLIMITED_DELIVERIES
 from mqlite.engine.names import check_name
-from mqlite.engine.state import failure_history, removal
+from mqlite.engine.state import failure_history, removal, text_truncation
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, GetQueueById, OperationSteps, Statement, operation
 from mqlite.errors import InvalidArgument, NotFound
@@ -294,7 +294,7 @@ def _ends_with_rejection(history: list[_HistoryRow], error: str) -> bool:
     counted = [row for row in history if row.outcome_code not in UNCOUNTED_OUTCOME_BY_CODE]
     if not counted or _outcome_of(counted[-1]) != "rejected":
         return False
-    return counted[-1].error == failure_history.truncate_for_storage(error)
+    return counted[-1].error == text_truncation.truncate_for_storage(error)
 
 
 def _report_from_heartbeats(

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.names import check_nonempty_text
-from mqlite.engine.state import failure_history, job_state
+from mqlite.engine.state import failure_history, job_ending, text_truncation
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -48,7 +48,7 @@ SELECT_WITH_LATEST_RECORD: Final = Sql.no_lock("""
         SELECT l.id FROM mqlite_failures AS l WHERE l.seq = m.seq ORDER BY l.id DESC LIMIT 1)
      WHERE m.seq IN (SELECT value FROM json_each(?)) AND m.queue_id = ? AND m.job_id <> ''
 """)
-"""Selects those of the given messages that have a job, as `_MessageRow`s."""
+"""Selects those of the given messages that have a job, as `_StartedMessageRow`s."""
 DELETE_OLDEST: Final = Sql.write("""
     DELETE FROM mqlite_failures WHERE seq = ? AND rejected > 1 AND id <= (
         SELECT id FROM mqlite_failures WHERE seq = ? AND rejected > 1 ORDER BY id DESC LIMIT 1 OFFSET ?)
@@ -57,7 +57,7 @@ DELETE_OLDEST: Final = Sql.write("""
 how many to keep."""
 
 
-class _MessageRow(NamedTuple):
+class _StartedMessageRow(NamedTuple):
     """A message, and its latest row in `mqlite_failures`. The `latest_` fields are None if it has
     no such row."""
 
@@ -106,17 +106,17 @@ def _record_runs(
     message_rows = yield Statement(SELECT_WITH_LATEST_RECORD, (json.dumps(seqs), queue_id))
     now: int = yield GET_TIME
     new_rows = []
-    for message in map(_MessageRow._make, message_rows):
+    for message in map(_StartedMessageRow._make, message_rows):
         report = reports.get((message.seq, message.lock_token))
         if report is None:
             continue
-        reason = yield from failure_history.truncate_to_fit_disk(report.reason)
+        reason = yield from text_truncation.truncate_to_fit_disk(report.reason)
         report_json = json.dumps(failure_history.attempt_summary_values(report))
         if _repeats_latest_row(message, outcome, reason, report_json):
             continue
         if _is_unknown_task(reason):
             # Show the reason as the job's error too.
-            yield ExecuteMany(job_state.SET_ERROR, [(reason, json.dumps([message.seq]))])
+            yield ExecuteMany(job_ending.SET_ERROR, [(reason, json.dumps([message.seq]))])
         error_type = location = traceback = ""  # Only failures have these.
         new_rows.append(
             (
@@ -139,7 +139,7 @@ def _record_runs(
 
 
 def _repeats_latest_row(
-    message: _MessageRow, outcome: AttemptOutcome, reason: str, report_json: str
+    message: _StartedMessageRow, outcome: AttemptOutcome, reason: str, report_json: str
 ) -> bool:
     """Whether the message's latest row already covers this run."""
     if _is_unknown_task(reason):

@@ -10,9 +10,9 @@ from typing import Any, Final
 
 import msgspec
 
-from mqlite.engine.messages import browse
+from mqlite.engine.messages.views import queue_stats
 from mqlite.engine.state import delayed, lease_expiry, ttl_expiry
-from mqlite.engine.state.fifo import count_in_state_sql
+from mqlite.engine.state.state_ranges import count_in_state_sql
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, OperationSteps, Row, Statement, operation
 from mqlite.types.messages import MESSAGE_STATES
@@ -32,7 +32,7 @@ COUNT_LOCKED: Final = Sql.no_lock("""
 the first of them was enqueued."""
 _OLDEST_ACTIVE_COLUMNS: Final = ", ".join(
     f"({sql.text.replace('?', 'q.id')})"
-    for index_range, sql in browse.SELECT_OLDEST_CANDIDATES.items()
+    for index_range, sql in queue_stats.SELECT_OLDEST_CANDIDATES.items()
     if index_range != "locked"
 )
 """One subquery for each index that holds active messages. Each gives the enqueue time of a message

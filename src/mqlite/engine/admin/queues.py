@@ -23,18 +23,16 @@ from mqlite.engine.catalog import (
     queue_from_row,
     require_queue,
 )
+from mqlite.engine.effects import CatalogChanged, QueueDeleted, QueuePaused
 from mqlite.engine.names import check_choice, check_name, check_range
 from mqlite.engine.schedules import schedules
 from mqlite.engine.state import fifo, job_limits
-from mqlite.engine.state.fifo import INDEX_RANGE_CONDITIONS
+from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
     MARK_SAFE_TO_RETRY,
-    CatalogChanged,
     OperationSteps,
-    QueueDeleted,
-    QueuePaused,
     ResolveName,
     Statement,
     operation,

@@ -19,16 +19,16 @@ import msgspec
 
 from mqlite.engine.admin import queues
 from mqlite.engine.catalog import Queue, Topic, require_backing_queue, require_topic, resolve_queue
+from mqlite.engine.effects import CatalogChanged
 from mqlite.engine.filters import compile_or_raise
 from mqlite.engine.names import check_name, check_nonempty_text
 from mqlite.engine.schedules import schedules
 from mqlite.engine.sizes import check_text
-from mqlite.engine.state.fifo import count_in_state_sql
+from mqlite.engine.state.state_ranges import count_in_state_sql
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
     MARK_SAFE_TO_RETRY,
-    CatalogChanged,
     GetQueueById,
     OperationSteps,
     ResolveName,

@@ -16,7 +16,7 @@ from mqlite.engine.catalog import require_queue
 from mqlite.engine.messages import settle
 from mqlite.engine.names import check_choice, check_name
 from mqlite.engine.state import follow_ups, waits
-from mqlite.engine.state.failure_history import MAX_BYTES_ON_FULL_DISK
+from mqlite.engine.state.text_truncation import MAX_BYTES_ON_FULL_DISK
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -54,7 +54,7 @@ CHECK_LEASED: Final = Sql.no_lock(
 )
 """Checks the lease without a lock, for use in an application's own PostgreSQL transaction. That may
 stay open for long, so it must not lock the message. `set_config` records the lease for a trigger,
-which checks it again at the commit; see `stores/postgres/schema.py`."""
+which checks it again at the commit; see `stores/postgres/schema/triggers.py`."""
 _SAVE_TEMPLATE: Final = """
     INSERT INTO mqlite_checkpoints (kind, name, state, saved_at, fatal, value, job_id) {}
     ON CONFLICT (job_id, name, kind) DO UPDATE

@@ -18,6 +18,7 @@ from typing import Final
 
 from mqlite.engine import columns
 from mqlite.engine.catalog import Queue
+from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, CountMessageEvent, WorkDue
 from mqlite.engine.jobs import job_predecessors
 from mqlite.engine.jobs.unique_keys import DIGEST_SEPARATOR, UniqueKey, lock_keys_statement
 from mqlite.engine.messages import dependents
@@ -29,16 +30,7 @@ from mqlite.engine.state import (
     removal,
 )
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
-    GET_TIME,
-    SCHEDULED_MESSAGE_DUE,
-    CountMessageEvent,
-    ExecuteMany,
-    GetQueueById,
-    OperationSteps,
-    Statement,
-    WorkDue,
-)
+from mqlite.engine.steps import GET_TIME, ExecuteMany, GetQueueById, OperationSteps, Statement
 
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
-from mqlite.engine.state import job_state
+from mqlite.engine.state import job_ending
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import OperationSteps, Statement
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES, Job
@@ -25,7 +25,7 @@ MAX_BYTES_PER_LISTING: Final = 32 * 1024 * 1024
 """The most bytes that one listing or search reads. Whole bodies count, because SQLite loads a whole
 body even to return its beginning."""
 
-_BODY_START_SQL: Final = job_state.JOB_ARGUMENTS_SQL.format("j")
+_BODY_START_SQL: Final = job_ending.JOB_ARGUMENTS_SQL.format("j")
 """SQL for the first `MAX_ARGUMENT_BYTES` of the message body of the job `j`, and one more byte,
 which shows that the body is longer."""
 STORED_ARGUMENTS_SQL: Final = f"""

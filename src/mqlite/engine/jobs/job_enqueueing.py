@@ -21,7 +21,7 @@ from mqlite.engine.catalog import Queue, require_queue
 from mqlite.engine.jobs import job_tracking, unique_jobs
 from mqlite.engine.jobs.job_insertion import MAX_SUBJECT_CHARS, insert_jobs, job_send_times
 from mqlite.engine.jobs.job_validation import check_jobs
-from mqlite.engine.messages import send
+from mqlite.engine.messages import insertion, send
 from mqlite.engine.state import superseded
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
@@ -125,7 +125,9 @@ def _insert_in_one_statement(job: OutJob, now: int, call_id: int) -> OperationSt
     send_times = job_send_times(job, now)
     subject = job.message.subject[:MAX_SUBJECT_CHARS]
     job_columns = (job.id, subject, job.retain_ms or DEFAULT_RETAIN_MS, call_id)
-    seq = yield from send.insert_without_write_lock(queue, job.message, send_times, job_columns)
+    seq = yield from insertion.insert_without_write_lock(
+        queue, job.message, send_times, job_columns
+    )
     is_scheduled = send_times.visible_at > now
     return Job(
         id=job.id,

@@ -19,8 +19,8 @@ from mqlite.engine.jobs import job_predecessors
 from mqlite.engine.jobs.debouncing import debounce_delay_ms
 from mqlite.engine.jobs.job_predecessors import WorkflowPosition
 from mqlite.engine.jobs.unique_keys import key_without_job_id
-from mqlite.engine.messages import send
-from mqlite.engine.state import job_state, removal
+from mqlite.engine.messages import insertion, send
+from mqlite.engine.state import job_phases, job_state, removal
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     ExecuteMany,
@@ -86,14 +86,14 @@ def insert_jobs(
         if (positions[job.id].blocker_count or job.limit)
         and job_send_times(job, now).visible_at == now
     ]
-    yield from job_state.set_phases_of_due_jobs(due_seqs_to_check)
+    yield from job_phases.set_phases_of_due_jobs(due_seqs_to_check)
     yield from _cancel_jobs_that_cannot_run(jobs_by_seq, positions, stored_predecessors)
 
 
-def job_send_times(job: OutJob, now: int) -> send.SendTimes:
+def job_send_times(job: OutJob, now: int) -> insertion.SendTimes:
     """Returns when the job's message is enqueued and becomes visible, and its time to live."""
     visible_at = max(job.scheduled_at_ms, now + job.delay_ms + debounce_delay_ms(job))
-    return send.SendTimes(now, visible_at, job.ttl_ms)
+    return insertion.SendTimes(now, visible_at, job.ttl_ms)
 
 
 def _insert_messages(
@@ -109,11 +109,11 @@ def _insert_messages(
                 "run one job at a time"
             )
     messages = [
-        send.JobMessage(queues[job.queue], job.message, job_send_times(job, now), job.id)
+        insertion.JobMessage(queues[job.queue], job.message, job_send_times(job, now), job.id)
         for job in new_jobs
     ]
     contents = yield from content.store_contents([job.message for job in new_jobs])
-    return (yield from send.insert_job_messages(messages, contents))
+    return (yield from insertion.insert_job_messages(messages, contents))
 
 
 def _job_rows(

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from mqlite.engine.jobs import job_tracking
-from mqlite.engine.state import follow_ups, job_state, workflows
+from mqlite.engine.state import follow_ups, job_ending, workflows
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     IN_APP_TRANSACTION,
@@ -100,7 +100,7 @@ def place_in_workflows(
             merged_workflows.merge(seq, *(each.workflow for each in predecessors))
             depth = 1 + max(each.depth for each in predecessors)
             # A failure handler (`if_failed`) waits only for its predecessors to end, in any way.
-            unblocking_phases = job_state.FINAL_PHASES if job.if_failed else ("completed",)
+            unblocking_phases = job_ending.FINAL_PHASES if job.if_failed else ("completed",)
             blocker_count = sum(each.phase not in unblocking_phases for each in predecessors)
         positions[job.id] = WorkflowPosition(
             "open", workflow=seq, depth=depth, blocker_count=blocker_count

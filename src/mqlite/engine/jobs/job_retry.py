@@ -16,7 +16,7 @@ from mqlite.engine.catalog import Queue
 from mqlite.engine.jobs import job_tracking
 from mqlite.engine.jobs.dependent_restoring import restore_dependents
 from mqlite.engine.jobs.fatal_waits import reset_fatal_waits
-from mqlite.engine.messages import deadletters
+from mqlite.engine.messages import redriving
 from mqlite.engine.messages.dependents import RestoreOutcome
 from mqlite.engine.names import check_name
 from mqlite.engine.state import (
@@ -92,7 +92,7 @@ def _try_redrive(job_id: str, seq: int, queue_id: int) -> OperationSteps[bool]:
     queue: Queue | None = yield GetQueueById(queue_id)
     if queue is None:
         return False
-    redriven_seqs = yield from deadletters.redrive_messages(queue, [seq])
+    redriven_seqs = yield from redriving.redrive_messages(queue, [seq])
     return bool(redriven_seqs)
 
 
@@ -131,6 +131,6 @@ def _redrive_children(
     for queue_id, seq_by_child_id in sorted(children_by_queue_id.items()):
         queue: Queue | None = yield GetQueueById(queue_id)
         if queue is not None:
-            redriven_seqs = yield from deadletters.redrive_messages(queue, seq_by_child_id.values())
+            redriven_seqs = yield from redriving.redrive_messages(queue, seq_by_child_id.values())
             redriven |= {id_: seq for id_, seq in seq_by_child_id.items() if seq in redriven_seqs}
     return redriven

@@ -20,9 +20,9 @@ import msgspec
 from mqlite.engine.catalog import SELECT_QUEUES, require_queue, resolve_queue
 from mqlite.engine.jobs import job_arguments
 from mqlite.engine.jobs.job_tracking import JOB_COLUMNS, JOBS_WITH_MESSAGES, job_from_row
-from mqlite.engine.messages import browse
+from mqlite.engine.messages.views import paging
 from mqlite.engine.names import check_choice, check_name
-from mqlite.engine.state import fifo
+from mqlite.engine.state import state_ranges
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import OperationSteps, Statement, operation
 from mqlite.types.integers import MAX_INT64
@@ -260,10 +260,10 @@ def _message_index_query(
     else:
         queue_ids = [queue_id for queue_id, *_ in (yield Statement(SELECT_QUEUES))]
     message_state = _MESSAGE_STATE_BY_JOB_STATE[job_filter.state]
-    index_ranges = [*fifo.index_ranges((message_state,))]
+    index_ranges = [*state_ranges.index_ranges((message_state,))]
     max_seq = before_seq - 1
     return tuple(
-        Statement(browse.SELECT_LATEST[index_range], (queue_id, max_seq, size))
+        Statement(paging.SELECT_LATEST[index_range], (queue_id, max_seq, size))
         for queue_id in queue_ids
         for index_range in index_ranges
     )

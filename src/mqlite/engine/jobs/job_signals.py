@@ -13,7 +13,7 @@ from typing import Final
 
 from mqlite.engine.jobs import job_tracking
 from mqlite.engine.names import check_name
-from mqlite.engine.state import job_state
+from mqlite.engine.state import job_phases
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -73,7 +73,7 @@ def signal(job_id: str, name: str, value: bytes | None, call_id: int) -> Operati
     [(signal_count,)] = yield Statement(COUNT_SIGNALS, (job_id,))
     if signal_count > MAX_STEPS:
         raise MessageTooLarge(f"job {job_id!r} already has {MAX_STEPS} signals, which is the limit")
-    was_woken = yield from job_state.resume_parked_jobs([job_id])
+    was_woken = yield from job_phases.resume_parked_jobs([job_id])
     if was_woken:
         job = (yield from job_tracking.find_jobs([job_id]))[job_id]
     return job

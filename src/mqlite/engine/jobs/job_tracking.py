@@ -20,7 +20,12 @@ from mqlite.engine.messages import settle
 from mqlite.engine.messages.deliveries import cancel_unfinished_message
 from mqlite.engine.messages.readiness import check_queue_names
 from mqlite.engine.names import check_name
-from mqlite.engine.state import canceled_steps, failure_history, fifo, removal
+from mqlite.engine.state import (
+    canceled_steps,
+    message_refs,
+    removal,
+    text_truncation,
+)
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -80,7 +85,7 @@ COUNT_CHILDREN: Final = Sql.no_lock("""
 """Counts a job's unfinished child jobs. A negative `place` marks a dependency as a child, not a
 predecessor. The `+ 0` keeps the planner from choosing a worse index."""
 SELECT_UNFINISHED: Final = Sql.for_update(f"""
-    SELECT {fifo.MESSAGE_REF_COLUMNS}, queue_id FROM mqlite_messages
+    SELECT {message_refs.MESSAGE_REF_COLUMNS}, queue_id FROM mqlite_messages
      WHERE seq = (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = ? AND j.forget_at = 0)
        AND state <> 'dead_lettered'
 """)
@@ -162,7 +167,7 @@ def cancel_job(job_id: str, reason: str) -> OperationSteps[Job]:
     message_rows = yield Statement(SELECT_UNFINISHED, (job_id,))
     had_ended = not message_rows
     for row in message_rows:  # at most one
-        message = fifo.message_ref_from_row(row)
+        message = message_refs.message_ref_from_row(row)
         queue_id = row[-1]
         queue: Queue | None = yield GetQueueById(queue_id)
         if queue is None:
@@ -216,5 +221,5 @@ def report_progress(
     leased_rows = yield Statement(settle.SELECT_LEASED, (seq, queue.id, token, now))
     if not leased_rows:
         raise settle.lock_lost_error(seq)
-    stored_note = failure_history.truncate_for_storage(note)
+    stored_note = text_truncation.truncate_for_storage(note)
     yield FinalStatement(ExecuteMany(SET_PROGRESS, [(float(progress), stored_note, seq)]))

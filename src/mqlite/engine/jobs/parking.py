@@ -15,21 +15,26 @@ from functools import partial
 from typing import Final
 
 from mqlite.engine.catalog import Queue
+from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, CountMessageEvent, WorkDue
 from mqlite.engine.jobs import checkpoints, child_jobs
 from mqlite.engine.messages import send, settle
 from mqlite.engine.names import check_choice, check_name, check_range
-from mqlite.engine.state import fifo, job_limits, lease_expiry, receipts, superseded, waits
+from mqlite.engine.state import (
+    job_limits,
+    lease_release,
+    message_refs,
+    receipts,
+    superseded,
+    waits,
+)
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
     MARK_SAFE_TO_RETRY,
-    SCHEDULED_MESSAGE_DUE,
-    CountMessageEvent,
     ExecuteMany,
     Operation,
     OperationSteps,
     Statement,
-    WorkDue,
     operation,
 )
 from mqlite.types.jobs import OutJob
@@ -129,7 +134,7 @@ def _park(
     message_row = yield from settle.lock_leased_row(queue, seq, token, now, request_digest)
     if message_row is None:  # the receipt exists, so an earlier try has parked the job
         return
-    job_id = fifo.message_ref_from_row(message_row).job_id
+    job_id = message_refs.message_ref_from_row(message_row).job_id
     if not job_id:
         raise checkpoints.not_a_job_error(seq)
 
@@ -152,7 +157,7 @@ def _park(
         yield from _park_job_and_message(queue, seq, wait_id, due_at, now)
     else:
         yield ExecuteMany(CLEAR_TTL, [(seq,)])
-        yield from lease_expiry.release(queue, [(seq, token)], now)
+        yield from lease_release.release(queue, [(seq, token)], now)
     yield receipts.final_insert_statement(seq, request_digest, now)
 
 

@@ -16,13 +16,11 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from mqlite.engine.catalog import Queue
+from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.jobs import debouncing
 from mqlite.engine.jobs.key_holders import KeyHolderLookup
 from mqlite.engine.jobs.unique_keys import KeyHolder, UniqueKey, key_with_job_id
-from mqlite.engine.steps import (
-    CountMessageEvent,
-    OperationSteps,
-)
+from mqlite.engine.steps import OperationSteps
 from mqlite.types.jobs import OutJob
 
 

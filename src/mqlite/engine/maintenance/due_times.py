@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from mqlite.engine.steps import (
+from mqlite.engine.effects import (
     LEASE_EXPIRY_DUE,
     LIMIT_SLOT_DUE,
     SCHEDULE_RUN_DUE,

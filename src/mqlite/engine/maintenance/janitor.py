@@ -14,7 +14,8 @@ from typing import Final
 
 from mqlite.engine import content
 from mqlite.engine.state import canceled_steps, chunks, failure_history, finished, removal
-from mqlite.engine.state.fifo import INDEX_RANGE_CONDITIONS, MESSAGE_REF_COLUMNS, MessageRef
+from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
+from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,

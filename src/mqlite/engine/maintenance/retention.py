@@ -12,17 +12,11 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from mqlite.engine.catalog import Queue, all_queues
+from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.state import chunks, removal
-from mqlite.engine.state.fifo import MESSAGE_REF_COLUMNS, MessageRef
+from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
-    GET_TIME,
-    CountMessageEvent,
-    OperationSteps,
-    Statement,
-    TransactionPlan,
-    operation,
-)
+from mqlite.engine.steps import GET_TIME, OperationSteps, Statement, TransactionPlan, operation
 from mqlite.types.integers import MAX_INT64
 
 CHUNK_ROWS: Final = 1000

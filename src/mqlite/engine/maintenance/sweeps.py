@@ -11,6 +11,13 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from mqlite.engine.activity import task_history, workers
+from mqlite.engine.effects import (
+    LEASE_EXPIRY_DUE,
+    LIMIT_SLOT_DUE,
+    SCHEDULE_RUN_DUE,
+    SCHEDULED_MESSAGE_DUE,
+    TTL_EXPIRY_DUE,
+)
 from mqlite.engine.maintenance import janitor, retention
 from mqlite.engine.maintenance.retention import DeadLetterLimits
 from mqlite.engine.schedules import runs
@@ -25,16 +32,7 @@ from mqlite.engine.state import (
     stored_values,
     ttl_expiry,
 )
-from mqlite.engine.steps import (
-    LEASE_EXPIRY_DUE,
-    LIMIT_SLOT_DUE,
-    SCHEDULE_RUN_DUE,
-    SCHEDULED_MESSAGE_DUE,
-    TTL_EXPIRY_DUE,
-    MaintenancePass,
-    Operation,
-    TransactionPlan,
-)
+from mqlite.engine.steps import MaintenancePass, Operation, TransactionPlan
 
 SECOND_MS: Final = 1000
 

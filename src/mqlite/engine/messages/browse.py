@@ -21,24 +21,17 @@ from msgspec.structs import astuple
 
 from mqlite.engine import columns, filters
 from mqlite.engine.catalog import Queue, require_queue, resolve_queue
-from mqlite.engine.content import ReserveMemory
 from mqlite.engine.messages.views.paging import (
-    FAILED_CONDITIONS as FAILED_CONDITIONS,  # MOVED
-    SELECT_LATEST as SELECT_LATEST,
+    FAILED_CONDITIONS,
     find_seqs,
     read_page,
-)
-from mqlite.engine.messages.views.queue_stats import (  # MOVED
-    SELECT_OLDEST_CANDIDATES as SELECT_OLDEST_CANDIDATES,
-    counts as counts,
-    stats as stats,
 )
 from mqlite.engine.names import check_nonempty_text
 from mqlite.engine.sizes import (
     size_with_dead_letter_text,
 )
-from mqlite.engine.state import failure_causes, job_state, removal
-from mqlite.engine.state.fifo import index_ranges
+from mqlite.engine.state import failure_causes, job_phases, removal
+from mqlite.engine.state.state_ranges import index_ranges
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -50,7 +43,7 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.types.integers import MAX_INT64
-from mqlite.types.limits import MAX_RESPONSE_BYTES
+from mqlite.types.limits import MAX_RESPONSE_BYTES, ReserveMemory
 from mqlite.types.messages import MESSAGE_STATES, Hold, PeekedMessage, PeekedMessages
 
 if TYPE_CHECKING:
@@ -64,7 +57,7 @@ _FILTER_SECONDS: Final = 0.2
 """The processor time that a filter expression may spend on one chunk."""
 
 SELECT_MESSAGES: Final = Sql.no_lock(f"""
-    SELECT {columns.PEEK_COLUMNS}, {job_state.JOB_PHASE_SQL}, head, (
+    SELECT {columns.PEEK_COLUMNS}, {job_phases.JOB_PHASE_SQL}, head, (
                SELECT h.seq FROM mqlite_messages AS h
                 WHERE h.queue_id = mqlite_messages.queue_id AND h.line = mqlite_messages.line
                   AND h.head = 1),

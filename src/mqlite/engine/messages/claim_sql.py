@@ -17,7 +17,7 @@ from mqlite.engine.messages.restoring import DELETED_MESSAGE_COLUMNS
 from mqlite.engine.sizes import (
     MESSAGE_SIZE_SQL,
 )
-from mqlite.engine.state.fifo import MESSAGE_REF_COLUMNS
+from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     Row,

@@ -5,8 +5,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.messages.restoring import DeletedMessage
-from mqlite.engine.steps import CountMessageEvent, OperationSteps
+from mqlite.engine.steps import OperationSteps
 from mqlite.types.messages import Lease, MessageData
 
 

@@ -17,21 +17,20 @@ from typing import Final, NamedTuple
 
 from mqlite.durations import MAX_MS
 from mqlite.engine.catalog import Queue, require_queue
+from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.messages import dependents
 from mqlite.engine.messages.redriving import (
     LOCK_CHOSEN_DEAD,
     LockedDeadLetter,
     move_to_queue,
     redrive_in_place,
-    redrive_messages as redrive_messages,  # MOVED
 )
 from mqlite.engine.messages.views.queue_stats import COUNT_BY_STATE
 from mqlite.engine.state import chunks, removal
-from mqlite.engine.state.fifo import MESSAGE_REF_COLUMNS
+from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
-    CountMessageEvent,
     Operation,
     OperationSteps,
     Pause,

@@ -14,7 +14,7 @@ from typing import Final
 
 from mqlite.engine import columns
 from mqlite.engine.catalog import require_queue
-from mqlite.engine.content import ReserveMemory
+from mqlite.engine.effects import LEASE_EXPIRY_DUE, WorkDue
 from mqlite.engine.messages.claim_sql import (
     LEASE_BY_SEQ,
     SEQ_INDEX,
@@ -27,27 +27,16 @@ from mqlite.engine.sizes import (
     count_rows_fitting_response,
     split_into_read_batches,
 )
-from mqlite.engine.state import (
-    job_state,
-    lease_expiry,
-)
+from mqlite.engine.state import job_phases, lease_tokens
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
-    GET_PROCESS_MARK,
-    GET_TIME,
-    LEASE_EXPIRY_DUE,
-    OperationSteps,
-    Statement,
-    WorkDue,
-    operation,
-)
+from mqlite.engine.steps import GET_PROCESS_MARK, GET_TIME, OperationSteps, Statement, operation
 from mqlite.errors import InvalidArgument
-from mqlite.types.limits import MAX_DEFERRED_BATCH
+from mqlite.types.limits import MAX_DEFERRED_BATCH, ReserveMemory
 
 SELECT_DEFERRED: Final = Sql.for_update(f"""
     SELECT seq, {MESSAGE_SIZE_SQL} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'deferred'
-       AND coalesce({job_state.JOB_PHASE_SQL}, 'open') = 'open'
+       AND coalesce({job_phases.JOB_PHASE_SQL}, 'open') = 'open'
 """)
 """Locks the rows of deferred messages, and selects their sizes. The engine also defers the messages
 of jobs that are blocked or wait for a limit. The last condition leaves those out."""
@@ -100,7 +89,7 @@ def _lease_by_seq(
     # The token identifies this process, so that its leases can be reclaimed when it ends.
     process_mark = None if remote else (yield GET_PROCESS_MARK)
     # The statement completes each message's token with a suffix from its sequence number.
-    token_prefix = lease_expiry.new_lease_token(process_mark)[:-TOKEN_SUFFIX_CHARS]
+    token_prefix = lease_tokens.new_lease_token(process_mark)[:-TOKEN_SUFFIX_CHARS]
     rows = yield Statement(LEASE_BY_SEQ, (deadline, token_prefix, json.dumps(seqs)))
     by_seq = {message.seq_number: message for message in map(columns.message_from_row, rows)}
     claimed.extend(by_seq[seq] for seq in seqs)

@@ -14,37 +14,27 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from mqlite.engine.catalog import Queue, require_backing_queue, require_queue
-from mqlite.engine.content import ReserveMemory
+from mqlite.engine.effects import LEASE_EXPIRY_DUE, CountMessageEvent, WorkDue
 from mqlite.engine.ids import decode_row_uuid
 from mqlite.engine.messages import receive, redriving, settle
 from mqlite.engine.messages.claimed import ClaimedMessages
 from mqlite.engine.messages.delivery_lookup import (
     HAS_UUID_LENGTH,
     FoundDelivery,
-    api_message_id as api_message_id,  # MOVED
     find_delivery_by_seq,
     require_delivery,
 )
-from mqlite.engine.messages.views.delivery_listing import (  # MOVED
-    DeliveryListEntry as DeliveryListEntry,
-    list_deliveries as list_deliveries,
-    list_failures as list_failures,
+from mqlite.engine.state import (
+    message_refs,
+    removal,
+    retries,
+    text_truncation,
 )
-from mqlite.engine.state import failure_history, fifo, removal, retries
-from mqlite.engine.state.fifo import MessageRef
+from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
-    GET_TIME,
-    LEASE_EXPIRY_DUE,
-    CountMessageEvent,
-    FinalStatement,
-    OperationSteps,
-    Row,
-    Statement,
-    WorkDue,
-    operation,
-)
+from mqlite.engine.steps import GET_TIME, FinalStatement, OperationSteps, Row, Statement, operation
 from mqlite.errors import Finished, LockLost, MqliteError, NotFound, Paused
+from mqlite.types.limits import ReserveMemory
 
 MAX_LEASE_MS: Final = 12 * 3600 * 1000
 DEFAULT_ERROR: Final = "delivery negatively acknowledged"
@@ -129,7 +119,7 @@ def _fail(
 ) -> OperationSteps[int | None]:
     now: int = yield GET_TIME
     row = yield from _lock_leased_row(queue, message_id, token, now)
-    error_text = yield from failure_history.truncate_to_fit_disk(error)
+    error_text = yield from text_truncation.truncate_to_fit_disk(error)
     [retry_at] = yield from retries.retry_or_dead_letter(
         queue, [row], now, delay_ms=delay_ms, visible_at=now, error=error_text or DEFAULT_ERROR
     )
@@ -208,7 +198,7 @@ def acknowledge_batch(
     now: int = yield GET_TIME
     leased_rows = yield from _lock_leased_rows(queue, items, now)
     if leased_rows:
-        refs = [fifo.message_ref_from_row(row) for row in leased_rows.values()]
+        refs = [message_refs.message_ref_from_row(row) for row in leased_rows.values()]
         yield from removal.finish_messages(queue, refs, "completed")
         yield CountMessageEvent("completed", queue.id, len(leased_rows))
     results: list[MqliteError | None] = []
@@ -240,7 +230,7 @@ def fail_batch(
         if row is None:
             unmatched_indexes.append(index)
         else:
-            error_text = yield from failure_history.truncate_to_fit_disk(item.error)
+            error_text = yield from text_truncation.truncate_to_fit_disk(item.error)
             groups[item.delay_ms, error_text or DEFAULT_ERROR][index] = row
 
     results: list[int | MqliteError | None] = [None] * len(items)
@@ -317,7 +307,7 @@ def _cancel(queue: Queue, delivery: FoundDelivery, reason: str) -> OperationStep
 
 def cancel_unfinished_message(queue: Queue, ref: MessageRef, reason: str) -> OperationSteps[None]:
     """Cancels a message that is known to be neither finished nor a dead letter."""
-    stored_reason = yield from failure_history.truncate_to_fit_disk(reason)
+    stored_reason = yield from text_truncation.truncate_to_fit_disk(reason)
     yield from removal.finish_messages(queue, [ref], "canceled", stored_reason)
     yield CountMessageEvent("canceled", queue.id)
 

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.ids import decode_row_uuid, encode_row_uuid, is_uuid
-from mqlite.engine.state.fifo import MESSAGE_REF_COLUMNS, MessageRef
+from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     OperationSteps,

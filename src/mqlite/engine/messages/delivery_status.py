@@ -24,8 +24,8 @@ from mqlite.engine.messages.delivery_lookup import (
     MESSAGE_ID_CONDITION,
     WAITING_STATES,
 )
-from mqlite.engine.state import failure_history
-from mqlite.engine.state.fifo import MessageRef
+from mqlite.engine.state import text_truncation
+from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, GetQueueById, OperationSteps, Statement, operation
 from mqlite.errors import NotFound
@@ -94,7 +94,7 @@ def cancel_message(
                     delivery,
                     state="canceled",
                     finished_at_ms=now,
-                    reason=failure_history.truncate_for_storage(reason),
+                    reason=text_truncation.truncate_for_storage(reason),
                 )
     still_stored = yield from _list_deliveries(stored_topic, message_id)
     status_by_seq = {each.seq_number: each for each in still_stored} | canceled

@@ -18,21 +18,17 @@ from mqlite.durations import MAX_MS
 from mqlite.engine import columns, content
 from mqlite.engine.catalog import Queue
 from mqlite.engine.content import ContentColumns
-from mqlite.engine.state import fifo
-from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
+from mqlite.engine.effects import (
     SCHEDULED_MESSAGE_DUE,
     TTL_EXPIRY_DUE,
     CountMessageEvent,
     Effect,
-    FinalStatement,
-    Insert,
-    InsertSingleMessage,
     MessagesReady,
-    OperationSteps,
-    Row,
     WorkDue,
 )
+from mqlite.engine.state import fifo
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import FinalStatement, Insert, InsertSingleMessage, OperationSteps, Row
 from mqlite.errors import InvalidArgument
 from mqlite.types.messages import OutMessage
 

@@ -12,8 +12,8 @@ import json
 from collections.abc import Sequence
 from typing import Final
 
-from mqlite.engine.state.failure_history import MAX_BYTES_ON_FULL_DISK
-from mqlite.engine.state.fifo import MessageRef
+from mqlite.engine.state.message_refs import MessageRef
+from mqlite.engine.state.text_truncation import MAX_BYTES_ON_FULL_DISK
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, HasDiskSpace, OperationSteps, Statement
 from mqlite.errors import Unavailable

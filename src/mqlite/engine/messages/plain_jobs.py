@@ -14,7 +14,7 @@ from typing import Final
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.messages import job_results
-from mqlite.engine.state import failure_history, job_state, receipts, removal
+from mqlite.engine.state import failure_history, job_ending, receipts, removal
 from mqlite.engine.state.worker_leases import lease_is_live_sql
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
@@ -57,7 +57,7 @@ _IS_PLAIN_MESSAGE: Final = f"""
 
 def _set_completed_sql(*, result: str, attempt_summary: str) -> str:
     """Returns the SET clause that completes a job. Both arguments are SQL expressions."""
-    return job_state.end_job_set_clause(
+    return job_ending.end_job_set_clause(
         phase="'completed'",
         error="''",
         now="?3",
@@ -155,7 +155,7 @@ def complete(
             entries[seq] = (token, result.decode() or None, attempt_summary)
     if not entries:
         return []
-    keep_arguments = yield from job_state.keep_arguments_match_value(len(entries))
+    keep_arguments = yield from job_ending.keep_arguments_match_value(len(entries))
     statement = Statement(COMPLETE, (json.dumps(entries), queue.id, now, keep_arguments))
     statement_does_all = yield SUPPORTS_COMBINED_WRITES  # true for the PostgreSQL version
     rows = yield (FinalStatement(statement) if statement_does_all else statement)
@@ -168,5 +168,5 @@ def complete(
         yield ExecuteMany(receipts.INSERT_RECEIPT, receipt_rows)
         yield removal.delete_rows_by_seq_step([seq for seq, _ in completed])
     for _, job_id in rows:
-        yield job_state.job_ended_signal(job_id)  # wakes the callers that wait for the job
+        yield job_ending.job_ended_signal(job_id)  # wakes the callers that wait for the job
     return completed

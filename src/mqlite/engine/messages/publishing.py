@@ -16,6 +16,7 @@ from types import MappingProxyType
 from mqlite.durations import MAX_MS
 from mqlite.engine import content
 from mqlite.engine.catalog import Queue, Topic, require_topic
+from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.ids import message_id_for_idempotency_key
 from mqlite.engine.messages import send
 from mqlite.engine.messages.insertion import SendTimes, insert_messages
@@ -30,14 +31,7 @@ from mqlite.engine.messages.publish_payloads import (
 from mqlite.engine.messages.routing import Routes, compute_routes
 from mqlite.engine.sizes import check_fan_out, check_text
 from mqlite.engine.state import dedup
-from mqlite.engine.steps import (
-    GET_TIME,
-    CountMessageEvent,
-    GetQueueById,
-    Operation,
-    OperationSteps,
-    Statement,
-)
+from mqlite.engine.steps import GET_TIME, GetQueueById, Operation, OperationSteps, Statement
 from mqlite.errors import DedupConflict, InvalidArgument, NoSubscription
 from mqlite.runtime.uuids import new_uuid
 from mqlite.types.messages import Publication, Published

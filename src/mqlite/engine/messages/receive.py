@@ -14,25 +14,28 @@ from typing import Final
 
 from mqlite.engine import columns
 from mqlite.engine.catalog import Queue, require_queue
-from mqlite.engine.content import ReserveMemory
+from mqlite.engine.effects import (
+    LEASE_EXPIRY_DUE,
+    TTL_EXPIRY_DUE,
+    CountMessageEvent,
+    MessagesReady,
+    WorkDue,
+)
 from mqlite.engine.messages import receive_attempts
-from mqlite.engine.messages.claim_sql import (  # MOVED
+from mqlite.engine.messages.claim_sql import (
     ANY_READY,
-    DELETE_BATCH as DELETE_BATCH,
-    LEASE_BATCH as LEASE_BATCH,
-    LEASE_BY_SEQ as LEASE_BY_SEQ,
-    LEASE_ONE as LEASE_ONE,
+    LEASE_BATCH,
+    LEASE_ONE,
     LOCK_NEXT_READY_ROWS,
     MORE_READY_INDEX,
-    SELECT_BATCH_BYTES as SELECT_BATCH_BYTES,
-    SELECT_OBSTACLES as SELECT_OBSTACLES,
+    SELECT_BATCH_BYTES,
+    SELECT_OBSTACLES,
     SEQ_INDEX,
     TOKEN_SUFFIX_CHARS,
     VISIBLE_AT_INDEX,
     sort_in_claim_order,
 )
 from mqlite.engine.messages.claimed import ClaimedMessages as ClaimedMessages, count_deliveries
-from mqlite.engine.messages.deferred_receives import receive_deferred as receive_deferred  # MOVED
 from mqlite.engine.messages.receive_and_delete import delete_ready_messages
 from mqlite.engine.names import index_key_of
 from mqlite.engine.sizes import (
@@ -40,7 +43,8 @@ from mqlite.engine.sizes import (
 )
 from mqlite.engine.state import (
     follow_up_runner,
-    lease_expiry,
+    lease_release,
+    lease_tokens,
     retries,
     standbys,
     worker_leases,
@@ -50,21 +54,16 @@ from mqlite.engine.steps import (
     FOLLOW_UPS_EXPECTED,
     GET_PROCESS_MARK,
     GET_TIME,
-    LEASE_EXPIRY_DUE,
     MARK_SAFE_TO_RETRY,
     RUNS_WITHOUT_WRITE_LOCK,
-    TTL_EXPIRY_DUE,
-    CountMessageEvent,
     FinalStatement,
     GetEarliestDueTime,
-    MessagesReady,
     OperationSteps,
     Row,
     Statement,
-    WorkDue,
     operation,
 )
-from mqlite.types.limits import MAX_RESPONSE_BYTES
+from mqlite.types.limits import MAX_RESPONSE_BYTES, ReserveMemory
 from mqlite.types.messages import ReceiveMode
 
 UNLIMITED_DELIVERIES: Final = 1_000_000
@@ -153,7 +152,7 @@ def claim(
 
     # The token identifies this process, so that its leases can be reclaimed when it ends.
     process_mark = None if remote else (yield GET_PROCESS_MARK)
-    token = lease_expiry.new_lease_token(process_mark)
+    token = lease_tokens.new_lease_token(process_mark)
     if for_worker:
         token = worker_leases.add_worker_mark(token)
     deadline = now + (lease_ms or queue.config.lock_duration_ms)
@@ -305,5 +304,5 @@ def _limit_last_deliveries(
     ]
     if len(last_delivery_indexes) > max_last_deliveries:
         first_excess = last_delivery_indexes[max_last_deliveries]
-        yield from lease_expiry.release(queue, claimed.leases()[first_excess:], now)
+        yield from lease_release.release(queue, claimed.leases()[first_excess:], now)
         del claimed[first_excess:]

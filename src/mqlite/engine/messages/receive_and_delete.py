@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from mqlite.engine.catalog import Queue
-from mqlite.engine.content import ReserveMemory
+from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.messages import restoring
 from mqlite.engine.messages.claim_sql import (
     DELETE_BATCH,
@@ -24,19 +24,11 @@ from mqlite.engine.messages.claimed import ClaimedMessages, count_deliveries
 from mqlite.engine.sizes import (
     size_of,
 )
-from mqlite.engine.state import (
-    job_state,
-    removal,
-)
-from mqlite.engine.state.fifo import MessageRef
-from mqlite.engine.steps import (
-    CountMessageEvent,
-    ExecuteMany,
-    OperationSteps,
-    Row,
-    Statement,
-)
+from mqlite.engine.state import job_ending, removal
+from mqlite.engine.state.message_refs import MessageRef
+from mqlite.engine.steps import ExecuteMany, OperationSteps, Row, Statement
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES
+from mqlite.types.limits import ReserveMemory
 from mqlite.types.messages import MessageData
 
 _REF_COLUMNS: Final = slice(restoring.DELETED_MESSAGE_COLUMN_COUNT, MORE_READY_INDEX)
@@ -101,4 +93,4 @@ def _copy_attempts_and_arguments_to_jobs(messages: Sequence[MessageData]) -> Exe
         (message.delivery_count, message.body[: MAX_ARGUMENT_BYTES + 1], message.seq_number)
         for message in messages
     ]
-    return ExecuteMany(job_state.COPY_ATTEMPTS, rows)
+    return ExecuteMany(job_ending.COPY_ATTEMPTS, rows)

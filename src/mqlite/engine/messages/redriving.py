@@ -15,19 +15,11 @@ from typing import Final, NamedTuple
 
 from mqlite.engine import columns
 from mqlite.engine.catalog import Queue
-from mqlite.engine.state import failure_history, fifo, job_state, removal, superseded
-from mqlite.engine.state.fifo import MESSAGE_REF_COLUMNS, MessageRef
+from mqlite.engine.effects import TTL_EXPIRY_DUE, CountMessageEvent, MessagesReady, WorkDue
+from mqlite.engine.state import failure_history, fifo, job_phases, removal, superseded
+from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
-    GET_TIME,
-    TTL_EXPIRY_DUE,
-    CountMessageEvent,
-    MessagesReady,
-    OperationSteps,
-    Row,
-    Statement,
-    WorkDue,
-)
+from mqlite.engine.steps import GET_TIME, OperationSteps, Row, Statement
 
 LOCK_CHOSEN_DEAD: Final = Sql.for_update(f"""
     SELECT {MESSAGE_REF_COLUMNS}, enqueued_at, group_id FROM mqlite_messages
@@ -117,7 +109,7 @@ def redrive_in_place(
     yield from _make_claimable(queue, letters, ungrouped_count)
 
     seq_by_job_id = {ref.job_id: ref.seq for ref in refs if ref.job_id}
-    yield from job_state.reopen_failed_jobs(queue, seq_by_job_id)
+    yield from job_phases.reopen_failed_jobs(queue, seq_by_job_id)
     successor_by_superseded_id = yield from superseded.find_successor_ids([*seq_by_job_id.values()])
     yield from superseded.cancel_superseded_jobs(successor_by_superseded_id)
     return successor_by_superseded_id.keys()
@@ -147,7 +139,7 @@ def move_to_queue(
     yield from _make_claimable(target, letters, ungrouped_count)
 
     new_seq_by_job_id = {job_id: seq for job_id, seq in copies if job_id}
-    yield from job_state.reopen_failed_jobs(target, new_seq_by_job_id)
+    yield from job_phases.reopen_failed_jobs(target, new_seq_by_job_id)
     yield from failure_history.delete_history_if_failed(refs)
     yield from superseded.cancel_superseded_jobs(successor_by_superseded_id)
     return successor_by_superseded_id.keys()

@@ -13,20 +13,13 @@ from collections.abc import Sequence
 from typing import Final
 
 from mqlite.engine.catalog import require_queue
+from mqlite.engine.effects import LEASE_EXPIRY_DUE, WorkDue
 from mqlite.engine.messages.settle import HOLDS_LIVE_LEASE, lock_lost_error
 from mqlite.engine.names import check_nonempty_text
 from mqlite.engine.state import job_limits
 from mqlite.engine.state.worker_leases import is_worker_token, lease_is_live_sql
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
-    GET_TIME,
-    LEASE_EXPIRY_DUE,
-    FinalStatement,
-    OperationSteps,
-    Statement,
-    WorkDue,
-    operation,
-)
+from mqlite.engine.steps import GET_TIME, FinalStatement, OperationSteps, Statement, operation
 from mqlite.errors import InvalidArgument
 from mqlite.types.limits import MAX_RENEW_BATCH
 from mqlite.types.messages import Lease, RenewResult

@@ -18,19 +18,12 @@ import msgspec
 from mqlite.engine import columns, content
 from mqlite.engine.catalog import Queue
 from mqlite.engine.content import ContentColumns
+from mqlite.engine.effects import TTL_EXPIRY_DUE, CountMessageEvent, MessagesReady, WorkDue
 from mqlite.engine.messages import publish_payloads
 from mqlite.engine.state import fifo, finished
-from mqlite.engine.state.fifo import MessageRef
+from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
-    TTL_EXPIRY_DUE,
-    CountMessageEvent,
-    ExecuteMany,
-    MessagesReady,
-    OperationSteps,
-    Row,
-    WorkDue,
-)
+from mqlite.engine.steps import ExecuteMany, OperationSteps, Row
 from mqlite.types.messages import MessageData
 
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from mqlite.engine.catalog import Subscription, Topic
+from mqlite.engine.effects import FilterFailed, FilterFailureStage
 from mqlite.engine.filters import (
     FilterCompileError,
     build_filter_budget,
@@ -19,7 +20,6 @@ from mqlite.engine.filters import (
     loggable_error_text,
 )
 from mqlite.engine.sizes import check_fan_out
-from mqlite.engine.steps import FilterFailed, FilterFailureStage
 from mqlite.types.messages import OutMessage
 
 if TYPE_CHECKING:

@@ -15,30 +15,24 @@ from typing import Final
 
 from mqlite.engine import content
 from mqlite.engine.catalog import Queue, Topic, require_queue
-from mqlite.engine.messages.insertion import (  # MOVED
-    INSERT_MESSAGES_PREFIX as INSERT_MESSAGES_PREFIX,
-    STATE_AND_TIME_COLUMN_LIST as STATE_AND_TIME_COLUMN_LIST,
-    UNGROUPED_PLACEHOLDERS as UNGROUPED_PLACEHOLDERS,
-    JobMessage as JobMessage,
-    SendTimes as SendTimes,
-    insert_job_messages as insert_job_messages,
+from mqlite.engine.effects import CountMessageEvent, FilterFailureStage
+from mqlite.engine.messages.insertion import (
+    SendTimes,
     insert_messages,
-    insert_without_write_lock as insert_without_write_lock,
+    insert_without_write_lock,
 )
 from mqlite.engine.messages.routing import Routes, compute_routes
 from mqlite.engine.names import check_nonempty_text, queue_not_found_error
 from mqlite.engine.sizes import check_metadata, metadata_length
 from mqlite.engine.state import dedup, removal
 from mqlite.engine.state.dedup import DedupResult
-from mqlite.engine.state.fifo import MESSAGE_REF_COLUMNS, MessageRef
+from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
     MARK_SAFE_TO_RETRY,
     MAX_ROWS_PER_INSERT,
     RUNS_WITHOUT_WRITE_LOCK,
-    CountMessageEvent,
-    FilterFailureStage,
     GetQueueById,
     Operation,
     OperationSteps,

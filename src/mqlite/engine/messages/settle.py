@@ -15,22 +15,23 @@ from __future__ import annotations
 from typing import Final
 
 from mqlite.engine.catalog import Queue, Topic
+from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.messages import job_results
 from mqlite.engine.names import check_nonempty_text
 from mqlite.engine.state import (
     failure_history,
-    fifo,
-    lease_expiry,
+    lease_release,
+    message_refs,
     receipts,
     removal,
     retries,
     superseded,
+    text_truncation,
 )
 from mqlite.engine.state.worker_leases import lease_is_live_sql
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
-    CountMessageEvent,
     ExecuteAndCount,
     ExecuteMany,
     OperationSteps,
@@ -88,7 +89,7 @@ def complete(
             if receipts.is_completed(stored_receipts, queue.id, seq, token):
                 return  # a retry of a request that has succeeded
             raise lock_lost_error(seq)
-        ref = fifo.message_ref_from_row(rows[0])
+        ref = message_refs.message_ref_from_row(rows[0])
         short_results = None
         if result:
             # A long result is stored now. A short one is returned, and stored as the job ends.
@@ -129,7 +130,7 @@ def abandon(
     row = yield from lock_leased_row(queue, seq, token, now, request_digest)
     if row is None:
         return False
-    stored_error = yield from failure_history.truncate_to_fit_disk(error)
+    stored_error = yield from text_truncation.truncate_to_fit_disk(error)
     [retry_at] = yield from retries.retry_or_dead_letter(
         queue,
         [row],
@@ -153,9 +154,9 @@ def release(queue_name: str, seq: int, token: str, delay_ms: int = 0) -> Operati
     now: int = yield GET_TIME
     request_digest = receipts.digest(queue.id, seq, token, "released")
     if delay_ms > 0:
-        released = yield from lease_expiry.release_later(queue, (seq, token), now, delay_ms)
+        released = yield from lease_release.release_later(queue, (seq, token), now, delay_ms)
     else:
-        released = yield from lease_expiry.release(queue, [(seq, token)], now)
+        released = yield from lease_release.release(queue, [(seq, token)], now)
     if not released:
         yield from _require_receipt(seq, request_digest, now)
         return
@@ -180,14 +181,14 @@ def reject(
     row = yield from lock_leased_row(queue, seq, token, now, request_digest)
     if row is None:
         return
-    reason = yield from failure_history.truncate_to_fit_disk(reason, MAX_TEXT_BYTES)
-    description = yield from failure_history.truncate_to_fit_disk(description, MAX_TEXT_BYTES)
-    ref = fifo.message_ref_from_row(row)
+    reason = yield from text_truncation.truncate_to_fit_disk(reason, MAX_TEXT_BYTES)
+    description = yield from text_truncation.truncate_to_fit_disk(description, MAX_TEXT_BYTES)
+    ref = message_refs.message_ref_from_row(row)
     if report is not None:
-        error = failure_history.truncate_for_storage(
+        error = text_truncation.truncate_for_storage(
             f"{reason}: {description}" if description else reason
         )
-        delivery_count = row[fifo.MESSAGE_REF_COLUMN_COUNT]
+        delivery_count = row[message_refs.MESSAGE_REF_COLUMN_COUNT]
         failed = [(ref, delivery_count)]
         yield from failure_history.record_failures(failed, now, error, report, rejected=True)
     yield from removal.dead_letter(
@@ -208,7 +209,7 @@ def defer(queue_name: str, seq: int, token: str) -> OperationSteps[None]:
     if row is None:
         return
     yield ExecuteMany(DEFER, [(seq,)])
-    if fifo.message_ref_from_row(row).job_id:
+    if message_refs.message_ref_from_row(row).job_id:
         # Cancel the job if a later job with the same debounce key has replaced it.
         yield from superseded.cancel_if_superseded([seq])
     yield CountMessageEvent("deferred", queue.id)

@@ -14,17 +14,17 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from mqlite.engine.catalog import Queue, resolve_queue
+from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.messages import job_results, plain_jobs
 from mqlite.engine.messages.settle import IS_SIMPLE_MESSAGE
 from mqlite.engine.names import check_nonempty_text
 from mqlite.engine.state import job_limits, receipts, removal
-from mqlite.engine.state.fifo import MESSAGE_REF_COLUMNS, MessageRef
-from mqlite.engine.state.lease_expiry import release
+from mqlite.engine.state.lease_release import release
+from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.state.worker_leases import is_worker_token, lease_is_live_sql
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
-    CountMessageEvent,
     DeleteWithReceipts,
     ExecuteMany,
     FinalStatement,

@@ -21,7 +21,7 @@ from mqlite.engine.messages.receive_attempts import ReceiveAttempt
 from mqlite.engine.messages.restoring import DeletedMessage
 from mqlite.engine.names import check_nonempty_text, possible_index_keys
 from mqlite.engine.sizes import size_of
-from mqlite.engine.state import lease_expiry, receipts
+from mqlite.engine.state import lease_release, lease_tokens, receipts
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -50,7 +50,7 @@ def make_undo_operation(claimed: ClaimedMessages) -> Operation[int] | None:
     if claimed.attempt_id:
         return undo_attempt(claimed.queue_id, claimed.attempt_id, claimed.batch_id)
     if claimed.deleted_messages:
-        undo_id = lease_expiry.new_lease_token("")  # serves only as a random id
+        undo_id = lease_tokens.new_lease_token("")  # serves only as a random id
         restore = put_back(claimed.queue_id, claimed.deleted_messages, undo_id)
         restore.estimated_bytes = sum(map(size_of, claimed))
         return restore
@@ -68,7 +68,7 @@ def give_back(
         return 0
     now: int = yield GET_TIME
     return (
-        yield from lease_expiry.release(queue, leases, now, "deferred" if deferred else "active")
+        yield from lease_release.release(queue, leases, now, "deferred" if deferred else "active")
     )
 
 
@@ -147,4 +147,4 @@ def _undo_recorded(
     yield from receive_attempts.delete_attempt(queue, attempt_id)
     if attempt.taken:  # the messages of a receive-and-delete
         return (yield from restoring.restore(queue, attempt.taken))
-    return (yield from lease_expiry.release(queue, attempt.locked, now))
+    return (yield from lease_release.release(queue, attempt.locked, now))

@@ -19,7 +19,7 @@ from mqlite.engine import catalog
 from mqlite.engine.ids import encode_row_uuid
 from mqlite.engine.schedules import schedules
 from mqlite.engine.schedules.schedules import ScheduleRef
-from mqlite.engine.state import failure_history
+from mqlite.engine.state import text_truncation
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -119,7 +119,7 @@ def record_run(
     """Inserts a run, or updates one that was queued to start later. Returns the stored run."""
     schedule_row_id = schedules.row_id(schedule)
     finished_at = 0 if status in ("queued", "running") else now
-    error = failure_history.truncate_for_storage(error)
+    error = text_truncation.truncate_for_storage(error)
     rows = yield Statement(
         UPSERT_RUN, (schedule_row_id, scheduled_for, status, message_id, now, finished_at, error)
     )

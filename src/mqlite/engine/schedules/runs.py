@@ -19,6 +19,7 @@ import msgspec
 from mqlite.durations import MAX_MS, format_rfc3339
 from mqlite.engine import catalog
 from mqlite.engine.catalog import Queue, Topic
+from mqlite.engine.effects import SCHEDULE_RUN_DUE, WorkDue
 from mqlite.engine.ids import encode_row_uuid
 from mqlite.engine.jobs import job_enqueueing
 from mqlite.engine.messages import publishing, send
@@ -28,14 +29,12 @@ from mqlite.engine.schedules.schedules import ScheduleRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
-    SCHEDULE_RUN_DUE,
     BlockingCall,
     Operation,
     OperationSteps,
     ResolveName,
     Statement,
     TransactionPlan,
-    WorkDue,
     operation,
 )
 from mqlite.errors import (

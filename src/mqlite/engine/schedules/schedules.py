@@ -17,22 +17,14 @@ import msgspec
 
 from mqlite.cron import Cron
 from mqlite.engine.catalog import Queue, Topic
+from mqlite.engine.effects import SCHEDULE_RUN_DUE, WorkDue
 from mqlite.engine.ids import decode_row_uuid, encode_row_uuid
 from mqlite.engine.jobs.job_validation import check_jobs
 from mqlite.engine.messages import send
 from mqlite.engine.names import check_choice, check_nonempty_text, queue_not_found_error
 from mqlite.engine.sizes import count_rows_fitting_response
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
-    GET_TIME,
-    SCHEDULE_RUN_DUE,
-    OperationSteps,
-    ResolveName,
-    Row,
-    Statement,
-    WorkDue,
-    operation,
-)
+from mqlite.engine.steps import GET_TIME, OperationSteps, ResolveName, Row, Statement, operation
 from mqlite.errors import InvalidArgument, NameConflict, NotFound, VersionConflict
 from mqlite.types.jobs import OutJob
 from mqlite.types.limits import MAX_NAME_BYTES

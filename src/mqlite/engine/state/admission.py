@@ -16,27 +16,7 @@ from collections.abc import Collection, Iterable, Sequence
 from itertools import starmap
 
 from mqlite.engine.state import follow_ups, slot_changes, slot_queries
-from mqlite.engine.state.entry_positions import (
-    MOVE_AHEAD as MOVE_AHEAD,  # MOVED
-    SELECT_QUEUE_FRONT as SELECT_QUEUE_FRONT,  # MOVED
-)
-from mqlite.engine.state.slot_changes import (
-    ACTIVATE as ACTIVATE,  # MOVED
-    DEFER as DEFER,  # MOVED
-    DELETE_SLOTS as DELETE_SLOTS,  # MOVED
-    INSERT_SLOT as INSERT_SLOT,  # MOVED
-    SET_PHASE as SET_PHASE,  # MOVED
-    SET_STANDBY as SET_STANDBY,  # MOVED
-)
 from mqlite.engine.state.slot_queries import (
-    DELETE_EXPIRED_SLOTS as DELETE_EXPIRED_SLOTS,  # MOVED
-    LOCK_DEFERRED_OR_ACTIVE as LOCK_DEFERRED_OR_ACTIVE,  # MOVED
-    SELECT_FIRST_WAITING_IN_LATER_QUEUES as SELECT_FIRST_WAITING_IN_LATER_QUEUES,  # MOVED
-    SELECT_NEXT_WAITING_JOB as SELECT_NEXT_WAITING_JOB,  # MOVED
-    SELECT_UNSTARTED as SELECT_UNSTARTED,  # MOVED
-    SELECT_USAGE as SELECT_USAGE,  # MOVED
-    SELECT_WAITING as SELECT_WAITING,  # MOVED
-    SELECT_WAITING_IN_QUEUE as SELECT_WAITING_IN_QUEUE,  # MOVED
     LimitKeyState,
     WaitingJob,
 )

@@ -16,10 +16,11 @@ from typing import Final
 import msgspec
 
 from mqlite.engine.catalog import Queue
+from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.names import MAX_INDEXED_CHARS, index_key_of
 from mqlite.engine.state.json_batches import split_into_json_safe_batches
 from mqlite.engine.statements import LockKeySpec, Sql
-from mqlite.engine.steps import CountMessageEvent, ExecuteMany, OperationSteps, Row, Statement
+from mqlite.engine.steps import ExecuteMany, OperationSteps, Row, Statement
 from mqlite.runtime.lazy_imports import hashlib
 from mqlite.types.messages import OutMessage
 

@@ -14,20 +14,16 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from mqlite.engine.catalog import require_queue
-from mqlite.engine.state import follow_ups, job_phases
-from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
-    GET_TIME,
+from mqlite.engine.effects import (
     SCHEDULED_MESSAGE_DUE,
     TTL_EXPIRY_DUE,
     CountMessageEvent,
-    ExecuteMany,
     MessagesReady,
-    OperationSteps,
-    Statement,
     WorkDue,
-    operation,
 )
+from mqlite.engine.state import follow_ups, job_phases
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
 
 CHUNK_ROWS: Final = 500
 """The most messages that one transaction activates, so that other writers never wait long."""

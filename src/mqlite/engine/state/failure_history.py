@@ -16,9 +16,8 @@ from typing import Final
 from mqlite.engine.catalog import require_queue
 from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.state.text_truncation import (
-    MAX_BYTES_ON_FULL_DISK as MAX_BYTES_ON_FULL_DISK,  # MOVED
-    truncate_for_storage as truncate_for_storage,  # MOVED
-    truncate_to_fit_disk as truncate_to_fit_disk,  # MOVED
+    truncate_for_storage,
+    truncate_to_fit_disk,
 )
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Row, Statement, operation

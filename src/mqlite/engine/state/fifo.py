@@ -13,27 +13,14 @@ import json
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
+from mqlite.engine.effects import MessagesReady
 from mqlite.engine.state import follow_ups
 from mqlite.engine.state.json_batches import split_into_json_safe_batches
-from mqlite.engine.state.message_refs import (
-    MESSAGE_REF_COLUMN_COUNT as MESSAGE_REF_COLUMN_COUNT,  # MOVED
-    MESSAGE_REF_COLUMNS as MESSAGE_REF_COLUMNS,  # MOVED
-    MessageRef as MessageRef,  # MOVED
-    message_ref_from_row as message_ref_from_row,  # MOVED
-)
 from mqlite.engine.state.state_ranges import (
-    INDEX_RANGE_CONDITIONS as INDEX_RANGE_CONDITIONS,  # MOVED
-    count_in_state_sql as count_in_state_sql,  # MOVED
-    index_ranges as index_ranges,  # MOVED
+    INDEX_RANGE_CONDITIONS,
 )
 from mqlite.engine.statements import LockKeySpec, Sql
-from mqlite.engine.steps import (
-    IN_APP_TRANSACTION,
-    ExecuteMany,
-    MessagesReady,
-    OperationSteps,
-    Statement,
-)
+from mqlite.engine.steps import IN_APP_TRANSACTION, ExecuteMany, OperationSteps, Statement
 
 # On PostgreSQL, most of these statements first take an advisory lock on each group that they touch.
 # Their `LockKeySpec` gives the indexes of the parameters with the queue id and the group, or with a

@@ -13,6 +13,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from mqlite.engine.effects import WorkDue
 from mqlite.engine.state import (
     admission,
     fifo,
@@ -25,7 +26,7 @@ from mqlite.engine.state import (
     workflows,
 )
 from mqlite.engine.statements import LockKeySpec, Sql
-from mqlite.engine.steps import GET_TIME, OperationSteps, Row, Statement, WorkDue, operation
+from mqlite.engine.steps import GET_TIME, OperationSteps, Row, Statement, operation
 
 MAX_FOLLOW_UPS_PER_TRANSACTION: Final = 500
 

@@ -13,15 +13,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, Literal
 
+from mqlite.engine.effects import LIMIT_SLOT_DUE, WorkDue
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
-    GET_TIME,
-    LIMIT_SLOT_DUE,
-    ExecuteMany,
-    OperationSteps,
-    Statement,
-    WorkDue,
-)
+from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 
 FollowUpKind = Literal["group", "limit", "link", "followers", "superseded", "waits"]
 """The stored values of the constants below."""

@@ -18,20 +18,14 @@ from typing import Final, Literal, NamedTuple, get_args
 import msgspec
 
 from mqlite.engine import content
+from mqlite.engine.effects import WakeWaiters
 from mqlite.engine.state import (
     failure_history,
     job_phases,
     waits,
 )
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
-    GET_TIME,
-    ExecuteMany,
-    HasDiskSpace,
-    OperationSteps,
-    Statement,
-    WakeWaiters,
-)
+from mqlite.engine.steps import GET_TIME, ExecuteMany, HasDiskSpace, OperationSteps, Statement
 from mqlite.types.activity import AttemptReport
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES
 from mqlite.types.limits import MAX_WAIT_MS

@@ -19,18 +19,11 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from mqlite.engine.catalog import Queue
+from mqlite.engine.effects import LIMIT_SLOT_DUE, WorkDue
 from mqlite.engine.state import admission, follow_ups
 from mqlite.engine.state.worker_leases import held_by_worker_sql
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
-    GET_TIME,
-    LIMIT_SLOT_DUE,
-    ExecuteMany,
-    OperationSteps,
-    Statement,
-    WorkDue,
-    operation,
-)
+from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
 from mqlite.errors import InvalidArgument
 
 CHUNK_ROWS: Final = 100

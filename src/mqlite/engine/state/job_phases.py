@@ -19,6 +19,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from mqlite.engine.catalog import Queue
+from mqlite.engine.effects import TTL_EXPIRY_DUE, MessagesReady, WorkDue
 from mqlite.engine.state import (
     admission,
     job_dependents,
@@ -27,15 +28,7 @@ from mqlite.engine.state import (
     waits,
 )
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
-    GET_TIME,
-    TTL_EXPIRY_DUE,
-    ExecuteMany,
-    MessagesReady,
-    OperationSteps,
-    Statement,
-    WorkDue,
-)
+from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 
 JOB_PHASE_SQL: Final = """(
     SELECT j.phase FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq AND j.forget_at = 0)"""

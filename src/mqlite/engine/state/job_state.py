@@ -28,41 +28,8 @@ from mqlite.engine.state import (
 from mqlite.engine.state.job_dependents import (
     ALL_DEPENDENTS,
     FAILURE_HANDLERS,
-    LOCK_MESSAGES as LOCK_MESSAGES,  # MOVED
     ORDINARY_DEPENDENTS,
-    SELECT_FOLLOWERS as SELECT_FOLLOWERS,  # MOVED
-    SELECT_PENDING_DEPENDENCIES as SELECT_PENDING_DEPENDENCIES,  # MOVED
-    SELECT_PREDECESSOR_STATES as SELECT_PREDECESSOR_STATES,  # MOVED
-    SELECT_UNNEEDED_HANDLERS as SELECT_UNNEEDED_HANDLERS,  # MOVED
-    SELECT_WAITING as SELECT_WAITING,  # MOVED
-    SELECT_WORKFLOWS as SELECT_WORKFLOWS,  # MOVED
-    SUBTRACT_FROM_WAITING_FOR as SUBTRACT_FROM_WAITING_FOR,  # MOVED
     IfFailedRange,
-)
-from mqlite.engine.state.job_ending import (
-    COPY_ATTEMPTS as COPY_ATTEMPTS,  # MOVED
-    END_JOBS as END_JOBS,  # MOVED
-    EXTEND_RETENTION as EXTEND_RETENTION,  # MOVED
-    FINAL_PHASES as FINAL_PHASES,  # MOVED
-    JOB_ARGUMENTS_SQL as JOB_ARGUMENTS_SQL,  # MOVED
-    SET_ERROR as SET_ERROR,  # MOVED
-    end_job_set_clause as end_job_set_clause,  # MOVED
-    job_ended_signal as job_ended_signal,  # MOVED
-    keep_arguments_match_value as keep_arguments_match_value,  # MOVED
-    running_job_canceled_signal as running_job_canceled_signal,  # MOVED
-)
-from mqlite.engine.state.job_phases import (
-    ACTIVATE as ACTIVATE,  # MOVED
-    CLEAR_PROGRESS as CLEAR_PROGRESS,  # MOVED
-    CLEAR_PROGRESS_OF_ONE as CLEAR_PROGRESS_OF_ONE,  # MOVED
-    JOB_PHASE_SQL as JOB_PHASE_SQL,  # MOVED
-    REOPEN as REOPEN,  # MOVED
-    RESET_AFTER_FAILURE as RESET_AFTER_FAILURE,  # MOVED
-    RESTART_AGE as RESTART_AGE,  # MOVED
-    SET_PHASE_WHEN_DUE as SET_PHASE_WHEN_DUE,  # MOVED
-    reopen_failed_jobs as reopen_failed_jobs,  # MOVED
-    resume_parked_jobs as resume_parked_jobs,  # MOVED
-    set_phases_of_due_jobs as set_phases_of_due_jobs,  # MOVED
 )
 from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.steps import IN_APP_TRANSACTION, OperationSteps, Row, Statement

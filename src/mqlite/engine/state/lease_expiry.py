@@ -12,21 +12,14 @@ from collections import defaultdict
 from typing import Final
 
 from mqlite.engine.catalog import Queue
+from mqlite.engine.effects import LEASE_EXPIRY_DUE, CountMessageEvent, WorkDue
 from mqlite.engine.state import (
     follow_ups,
     removal,
     retries,
 )
-from mqlite.engine.state.lease_release import (
-    RELEASE as RELEASE,  # MOVED
-    RELEASE_LATER as RELEASE_LATER,  # MOVED
-    RELEASE_SEVERAL as RELEASE_SEVERAL,  # MOVED
-    release as release,  # MOVED
-    release_later as release_later,  # MOVED
-)
 from mqlite.engine.state.lease_tokens import (
     IN_PROCESS_TOKEN_PREFIX,
-    new_lease_token as new_lease_token,  # MOVED
 )
 from mqlite.engine.state.message_refs import message_ref_from_row
 from mqlite.engine.state.worker_leases import held_by_worker_sql
@@ -34,14 +27,11 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_EXPIRY_POSTPONED_UNTIL,
     GET_TIME,
-    LEASE_EXPIRY_DUE,
     MARK_SAFE_TO_RETRY,
-    CountMessageEvent,
     GetQueueById,
     OperationSteps,
     Row,
     Statement,
-    WorkDue,
     operation,
 )
 

@@ -17,6 +17,7 @@ from typing import Final, Literal
 
 from mqlite.engine import content
 from mqlite.engine.catalog import Queue
+from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.state import (
     canceled_steps,
     failure_history,
@@ -28,7 +29,7 @@ from mqlite.engine.state import (
 )
 from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import GET_TIME, CountMessageEvent, ExecuteMany, OperationSteps
+from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps
 from mqlite.types.activity import AttemptReport
 
 # The reasons for which a message becomes a dead letter.

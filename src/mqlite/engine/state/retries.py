@@ -11,6 +11,7 @@ from typing import Final
 
 from mqlite.durations import MAX_MS
 from mqlite.engine.catalog import Queue
+from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, MessagesReady, WorkDue
 from mqlite.engine.state import failure_history, job_phases, removal, superseded
 from mqlite.engine.state.message_refs import (
     MESSAGE_REF_COLUMN_COUNT,
@@ -19,14 +20,7 @@ from mqlite.engine.state.message_refs import (
     message_ref_from_row,
 )
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
-    SCHEDULED_MESSAGE_DUE,
-    ExecuteMany,
-    MessagesReady,
-    OperationSteps,
-    Row,
-    WorkDue,
-)
+from mqlite.engine.steps import ExecuteMany, OperationSteps, Row
 from mqlite.errors import InvalidArgument
 from mqlite.types.activity import AttemptReport
 from mqlite.types.queues import QueueConfig

@@ -16,6 +16,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from typing import Final
 
+from mqlite.engine.effects import MessagesReady
 from mqlite.engine.state.entry_positions import (
     QueueIdAndPriority,
     SortAtBySeq,
@@ -28,13 +29,7 @@ from mqlite.engine.state.slot_queries import (
     WaitingJob,
 )
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
-    GET_TIME,
-    ExecuteMany,
-    MessagesReady,
-    OperationSteps,
-    Statement,
-)
+from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 
 SLOT_RESERVATION_MS: Final = 1000
 """If a worker tried to claim a job that had no slot, the job's next slot is reserved for its queue

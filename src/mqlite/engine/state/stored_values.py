@@ -14,16 +14,10 @@ from functools import partial
 from typing import Final, NamedTuple, TypeVar
 from urllib.parse import quote, unquote
 
+from mqlite.engine.effects import WakeWaiters
 from mqlite.engine.names import check_name, check_range
 from mqlite.engine.statements import LockKeySpec, Sql
-from mqlite.engine.steps import (
-    GET_TIME,
-    Operation,
-    OperationSteps,
-    Statement,
-    WakeWaiters,
-    operation,
-)
+from mqlite.engine.steps import GET_TIME, Operation, OperationSteps, Statement, operation
 from mqlite.errors import MessageTooLarge, VersionConflict
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.values import MAX_KEYS, PAGE_BYTES, PAGE_ITEMS, StoredValue

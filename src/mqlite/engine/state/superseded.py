@@ -15,16 +15,11 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from mqlite.engine.catalog import Queue
+from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.state import follow_ups, removal, waits
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
-    IN_APP_TRANSACTION,
-    CountMessageEvent,
-    GetQueueById,
-    OperationSteps,
-    Statement,
-)
+from mqlite.engine.steps import IN_APP_TRANSACTION, GetQueueById, OperationSteps, Statement
 
 SELECT_SUCCESSORS: Final = Sql.no_lock("""
     SELECT j.job_id, (

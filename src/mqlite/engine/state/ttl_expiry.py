@@ -12,19 +12,11 @@ from collections.abc import Sequence
 from typing import Final
 
 from mqlite.engine.catalog import Queue
+from mqlite.engine.effects import TTL_EXPIRY_DUE, CountMessageEvent, WorkDue
 from mqlite.engine.state import chunks, follow_ups, removal
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
-    GET_TIME,
-    TTL_EXPIRY_DUE,
-    CountMessageEvent,
-    GetQueueById,
-    OperationSteps,
-    Statement,
-    WorkDue,
-    operation,
-)
+from mqlite.engine.steps import GET_TIME, GetQueueById, OperationSteps, Statement, operation
 
 CHUNK_ROWS: Final = 500
 """The most messages that one transaction expires, so that other writers never wait long."""

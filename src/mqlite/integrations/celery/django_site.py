@@ -83,15 +83,15 @@ def _has_mqlite_tables(raw_connection: sqlite3.Connection) -> bool:
 
 
 def _configure_locking(connection: Any, file: str) -> None:
-    from mqlite.stores.sqlite.caller_connections import mark_engine_configured
-    from mqlite.stores.sqlite.transactions import connection_setup, django_setup
+    from mqlite.stores.sqlite.connection_state import mark_engine_configured
+    from mqlite.stores.sqlite.transactions import connection_setup, django_setup, django_write_lock
 
     connections = sys.modules["django.db"].connections
     # Tell mqlite that this process has connections that lock early, even while none is open.
     # Django's connection handler stands in for the SQLAlchemy engine that the function expects.
     mark_engine_configured(connections)
     setattr(connection, _FILE_ATTRIBUTE, file)
-    default_context = django_setup.AliasContext(
+    default_context = django_write_lock.AliasContext(
         file=Path(file),
         is_queue_alias=False,
         list_thread_connections=partial(connections.all, initialized_only=True),

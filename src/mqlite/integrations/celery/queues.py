@@ -18,7 +18,6 @@ from mqlite.integrations.celery.database import SharedDatabase
 from mqlite.integrations.celery.declarations import QueueDeclaration
 from mqlite.integrations.celery.heartbeats import (
     QueueHeartbeats,
-    _mark_key as _mark_key,  # MOVED
 )
 from mqlite.integrations.celery.routing import RoutingTable
 from mqlite.requests.base import run_requests

@@ -31,9 +31,9 @@ from mqlite.integrations.django.database import (
     make_sqlite_name_absolute,
     sqlite_path_of,
 )
-from mqlite.stores.sqlite.caller_connections import mark_engine_configured
+from mqlite.stores.sqlite.connection_state import mark_engine_configured
 from mqlite.stores.sqlite.transactions.connection_setup import configure_app_locking
-from mqlite.stores.sqlite.transactions.django_setup import AliasContext
+from mqlite.stores.sqlite.transactions.django_write_lock import AliasContext
 
 
 class MqliteConfig(AppConfig):  # type: ignore[misc]  # Django has no types

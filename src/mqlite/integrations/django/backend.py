@@ -40,13 +40,10 @@ from mqlite.requests.base import RequestGenerator
 from mqlite.requests.settings import to_stored_settings
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.tasks import periodic
-from mqlite.tasks.connection import size_limits
-from mqlite.tasks.execution import (
-    QUEUE_SETTINGS,
-    UnknownTasks,
-    build_task_route,
-)
+from mqlite.tasks.execution import QUEUE_SETTINGS, build_task_route
+from mqlite.tasks.location import size_limits
 from mqlite.tasks.rules import TaskRules
+from mqlite.tasks.unknown_tasks import UnknownTasks
 from mqlite.types.queues import QueueInfo
 
 _APP: Final = "mqlite.integrations.django"

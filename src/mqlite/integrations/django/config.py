@@ -18,13 +18,10 @@ from mqlite.integrations.django.options import options_of, without_context_param
 from mqlite.receiver.options import ReceiverOptions, validate_receiver_options
 from mqlite.requests.checks import to_positive_ms
 from mqlite.requests.queues import create_queue
-from mqlite.stores.sqlite.transactions.django_setup import AtomicLock
-from mqlite.tasks.execution import (
-    DEFAULT_UNKNOWN_WAIT,
-    UnknownTasks,
-)
+from mqlite.stores.sqlite.transactions.django_write_lock import AtomicLock
 from mqlite.tasks.retries import MAX_ATTEMPTS
 from mqlite.tasks.rules import TaskRules
+from mqlite.tasks.unknown_tasks import DEFAULT_UNKNOWN_WAIT, UnknownTasks
 
 _DEFAULT_EXTRA_ATTEMPTS: Final = 2
 """By default, a task that does not set `retries` survives this many worker crashes."""

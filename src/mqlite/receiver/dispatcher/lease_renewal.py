@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from mqlite.api.messages import AsyncMessage, Message
 from mqlite.errors import InvalidArgument
 from mqlite.receiver.deliveries import AsyncDelivery, Delivery, make_deliveries
-from mqlite.receiver.dispatcher.renewer import Renewer as Renewer  # MOVED
+from mqlite.receiver.dispatcher.renewer import Renewer
 from mqlite.receiver.reports import OnError, Reporter
 from mqlite.receiver.state import Claim
 from mqlite.runtime.threads import new_daemon_thread

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from mqlite.engine.messages import receive
+from mqlite.engine.messages import claim_sql
 from mqlite.engine.sizes import MAX_READ_BATCH_BYTES
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Row, Statement
@@ -20,7 +20,7 @@ from mqlite.stores.libsql.failures import is_response_or_row_too_large, is_row_t
 from mqlite.stores.libsql.hrana import Query
 
 CLAIM_STATEMENTS: Final = frozenset(
-    {receive.LEASE_BATCH, receive.SELECT_BATCH_BYTES, receive.DELETE_BATCH}
+    {claim_sql.LEASE_BATCH, claim_sql.SELECT_BATCH_BYTES, claim_sql.DELETE_BATCH}
 )
 """The statements of a claim. Their last two parameters limit the number and total size of the
 messages."""
@@ -30,7 +30,7 @@ _FIRST_PAGE_ROWS: Final = 512
 
 def can_be_paged(sql: Sql) -> bool:
     """Whether the statement's result can be fetched in several smaller parts."""
-    return sql is receive.LEASE_BY_SEQ or sql.text.lstrip().startswith("SELECT")
+    return sql is claim_sql.LEASE_BY_SEQ or sql.text.lstrip().startswith("SELECT")
 
 
 class RowLimiter:
@@ -75,7 +75,7 @@ class RowLimiter:
         """Returns all rows of the query. `fetch_rows` must run every page in the same transaction,
         so that the pages are consistent."""
         rows: list[Row] = []
-        if query.sql == receive.LEASE_BY_SEQ.text:
+        if query.sql == claim_sql.LEASE_BY_SEQ.text:
             # This UPDATE cannot take an OFFSET, so split its list of sequence numbers instead.
             *lease_params, seqs_json = query.params
             seqs = msgspec.json.decode(seqs_json)

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from mqlite.clock import Clock
-from mqlite.engine.messages import receive
+from mqlite.engine.messages import claim_sql
 from mqlite.engine.steps import (
     DeleteWithReceipts,
     ExecuteMany,
@@ -279,7 +279,7 @@ class LibsqlRunner(Driver):
         if self.row_limiter.limit and step.sql not in CLAIM_STATEMENTS and can_be_paged(step.sql):
             return self.row_limiter.fetch_in_pages(query, self._fetch_rows)
         rows = self._fetch_rows(query)
-        if step.sql is receive.DELETE_BATCH:
+        if step.sql is claim_sql.DELETE_BATCH:
             self.row_limiter.deleted_message_count += len(rows)
         return rows
 

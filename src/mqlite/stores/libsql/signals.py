@@ -11,7 +11,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from mqlite.engine.steps import Effect, Row, WakeWaiters
+from mqlite.engine.effects import Effect, WakeWaiters
+from mqlite.engine.steps import Row
 from mqlite.stores.libsql.hrana import Query
 
 MAX_KEPT_SIGNALS: Final = 256

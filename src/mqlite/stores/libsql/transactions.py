@@ -8,7 +8,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from time import monotonic
 from typing import Final, NoReturn, TypeVar
 
-from mqlite.engine.steps import Effect, Operation, Row
+from mqlite.engine.effects import Effect
+from mqlite.engine.steps import Operation, Row
 from mqlite.stores.libsql.failures import TRANSACTION_LOST_ERRORS, raise_translated
 from mqlite.stores.libsql.hrana import Query
 from mqlite.stores.libsql.hrana_json import QueryResult

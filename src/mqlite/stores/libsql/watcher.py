@@ -15,8 +15,9 @@ from collections.abc import Sequence
 from time import monotonic
 from typing import Final
 
+from mqlite.engine.effects import WakeWaiters
 from mqlite.engine.maintenance import due_times
-from mqlite.engine.steps import Row, WakeWaiters
+from mqlite.engine.steps import Row
 from mqlite.errors import MqliteError
 from mqlite.runtime.interrupts import InterruptibleEvent, InterruptSafeLogger
 from mqlite.runtime.threads import new_daemon_thread

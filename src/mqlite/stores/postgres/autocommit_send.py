@@ -10,11 +10,13 @@ from functools import cache
 from typing import Any, Final
 
 from mqlite.engine import columns
-from mqlite.engine.messages import send
+from mqlite.engine.messages import insertion
 from mqlite.engine.steps import InsertSingleMessage
 from mqlite.types.messages import MESSAGE_TEXT_FIELDS
 
-_MESSAGE_COLUMN_LIST: Final = f"{send.STATE_AND_TIME_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST}"
+_MESSAGE_COLUMN_LIST: Final = (
+    f"{insertion.STATE_AND_TIME_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST}"
+)
 _MESSAGE_COLUMNS: Final = _MESSAGE_COLUMN_LIST.split(", ")
 """The columns whose values are in `InsertSingleMessage.row`, in that order."""
 _LEADING_PARAMETERS: Final = [

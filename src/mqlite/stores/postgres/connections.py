@@ -26,7 +26,6 @@ from mqlite.engine.steps import Row
 from mqlite.runtime import forks
 from mqlite.stores.postgres.location import (
     PostgresLocation,
-    parse_location as parse_location,  # MOVED
 )
 from mqlite.stores.postgres.silence import WatchedConnection, is_direct_connection
 from mqlite.stores.transactions.orm import strip_tracing_proxies

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 _POSTGRES_TYPES: Final = {"INTEGER": "int8", "TEXT": "text", "BLOB": "bytea", "REAL": "float8"}
 _MAX_ROWS_PER_FETCH: Final = 2_000
 _MAX_BYTES_PER_FETCH: Final = 16 * 1024 * 1024
-_TIMEOUT_S: Final = 2.0
+_DISCONNECT_WAIT_S: Final = 2.0
 """How long to wait for other programs to disconnect. The server still lists a connection for a
 moment after it was closed."""
 _DISCONNECT_POLL_S: Final = 0.05
@@ -173,7 +173,7 @@ def _exclusive_connection(database: str) -> Iterator[tuple[PostgresLocation, Con
     location = replace(parse_location(database), supports_prepared_statements=False)
     try:
         with connect(location) as connection:
-            deadline = time.monotonic() + _TIMEOUT_S
+            deadline = time.monotonic() + _DISCONNECT_WAIT_S
             while other_programs := connection.execute(
                 _SELECT_OTHER_PROGRAMS, (location.application_name_prefix,)
             ).fetchall():

@@ -16,8 +16,9 @@ import psycopg
 from psycopg import errors
 
 from mqlite.clock import Clock
+from mqlite.engine.effects import FilterFailed, MessagesReady, WakeWaiters
 from mqlite.engine.migrations import UNFINISHED_COPY_TABLE, load_migrations, unfinished_copy_error
-from mqlite.engine.steps import FilterFailed, MessagesReady, Operation, WakeWaiters
+from mqlite.engine.steps import Operation
 from mqlite.errors import (
     InvalidArgument,
     SchemaMismatch,

@@ -20,11 +20,10 @@ from psycopg.pq import TransactionStatus
 
 from mqlite.clock import Clock
 from mqlite.engine.catalog import Queue, Topic
+from mqlite.engine.effects import CatalogChanged, Effect
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
-    CatalogChanged,
     DeleteWithReceipts,
-    Effect,
     ExecuteMany,
     FinalStatement,
     Insert,
@@ -37,7 +36,7 @@ from mqlite.errors import MqliteError
 from mqlite.stores.driver import Driver, unknown_deadline
 from mqlite.stores.name_cache import CatalogCache
 from mqlite.stores.postgres import autocommit_send, catalog_version, columns, settings, statements
-from mqlite.stores.postgres.catalog_version import CHECK_VERSION as CHECK_VERSION  # MOVED
+from mqlite.stores.postgres.catalog_version import CHECK_VERSION
 from mqlite.stores.postgres.columns import Columns
 from mqlite.stores.postgres.failures import CatalogLockBusy, classify_commit_errors
 from mqlite.stores.postgres.locking.locker import TransactionLocker, open_transaction_error

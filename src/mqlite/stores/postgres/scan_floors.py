@@ -19,23 +19,24 @@ from time import monotonic
 from typing import Any, Final, NamedTuple
 
 from mqlite.engine import columns
-from mqlite.engine.messages import receive
+from mqlite.engine.effects import CountMessageEvent, Effect, MessagesReady, QueueDeleted
+from mqlite.engine.messages import claim_sql
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import CountMessageEvent, Effect, MessagesReady, QueueDeleted, Row
+from mqlite.engine.steps import Row
 from mqlite.stores.postgres.columns import format_array_literal
 from mqlite.stores.postgres.statements import qualify_tables
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.messages import MessageData
 
 QUEUE_ID_INDEX_BY_STATEMENT: Final = {
-    receive.LEASE_ONE: 2,
-    receive.LEASE_BATCH: 2,
-    receive.DELETE_BATCH: 0,
-    receive.SELECT_BATCH_BYTES: 0,
-    receive.SELECT_OBSTACLES: 0,
+    claim_sql.LEASE_ONE: 2,
+    claim_sql.LEASE_BATCH: 2,
+    claim_sql.DELETE_BATCH: 0,
+    claim_sql.SELECT_BATCH_BYTES: 0,
+    claim_sql.SELECT_OBSTACLES: 0,
 }
 """The statements that scan the ready index, and which of their parameters is the queue's id."""
-_SCANS_THAT_CLAIM_NOTHING: Final = (receive.SELECT_BATCH_BYTES, receive.SELECT_OBSTACLES)
+_SCANS_THAT_CLAIM_NOTHING: Final = (claim_sql.SELECT_BATCH_BYTES, claim_sql.SELECT_OBSTACLES)
 
 SLOW_CLAIM_SECONDS: Final = 0.001
 """A claim that takes this long triggers a probe."""
@@ -45,10 +46,10 @@ _IDLE_PAUSE_S: Final = 1.0
 """The minimum pause between probes while there are no floors."""
 _MIN_PAUSE_S: Final = 0.1
 """The minimum pause between regular probes while there are floors."""
-_PAUSE_FACTOR: Final = 20
+_PROBE_PAUSE_FACTOR: Final = 20
 """The pause between probes while there are floors, in multiples of a probe's duration."""
-_PAUSE_FACTOR_IF_EMPTY: Final = 4
-"""Replaces `_PAUSE_FACTOR` after a claim that found nothing. It is smaller, because that claim may
+_PROBE_PAUSE_FACTOR_IF_EMPTY: Final = 4
+"""Replaces `_PROBE_PAUSE_FACTOR` after a claim that found nothing. It is smaller, because that claim may
 have missed a message below a floor."""
 _MAX_PRIORITIES: Final = 32
 """The most priorities for which a probe finds the first message, or the last claim is
@@ -152,9 +153,9 @@ class ScanFloors:
         if self.ranges is None:
             return self._last_claim_was_slow and since_probe_s >= _IDLE_PAUSE_S
         if after_empty_claim:
-            pause_s = _PAUSE_FACTOR_IF_EMPTY * self._probe_duration_s
+            pause_s = _PROBE_PAUSE_FACTOR_IF_EMPTY * self._probe_duration_s
             return self.expected_message_count > 0 or since_probe_s >= pause_s
-        return since_probe_s >= max(_PAUSE_FACTOR * self._probe_duration_s, _MIN_PAUSE_S)
+        return since_probe_s >= max(_PROBE_PAUSE_FACTOR * self._probe_duration_s, _MIN_PAUSE_S)
 
     def probe(self, run_probe_query: Callable[[], list[Row]]) -> None:
         """Sets the floors if the probe passes many dead entries, and drops them otherwise."""

@@ -19,7 +19,8 @@ import psycopg
 from psycopg.errors import LockNotAvailable
 
 from mqlite.clock import Clock
-from mqlite.engine.steps import Effect, MaintenancePass, Operation
+from mqlite.engine.effects import Effect
+from mqlite.engine.steps import MaintenancePass, Operation
 from mqlite.errors import Unavailable
 from mqlite.observation.schema import Pool
 from mqlite.runtime import forks
@@ -110,7 +111,7 @@ class PostgresStore(RemoteStore):
         self._runners: dict[Connection, PostgresRunner] = {}
         self._scan_floors = ScanFloorsByQueue()
         """The index positions at which claims start, to skip the entries of finished messages."""
-        self._caller = new_lock()
+        self._inline_run_lock = new_lock()
         """Held while an operation runs inline: on the calling thread instead of in the thread pool.
         Only one operation at a time does so."""
         self._is_inline_run_interruptible = False
@@ -195,7 +196,7 @@ class PostgresStore(RemoteStore):
         if may_run_inline and not self._thread_pool.is_busy:
             # This is `acquire(False)`. After a direct call, a signal handler could raise before the
             # result is stored, and leak the lock. Python runs no handler while it unpacks a `map`.
-            (acquired,) = map(self._caller.acquire, (False,))
+            (acquired,) = map(self._inline_run_lock.acquire, (False,))
             if acquired:
                 self._is_inline_run_interruptible = is_interruptible
                 try:
@@ -203,7 +204,7 @@ class PostgresStore(RemoteStore):
                 except LockContended:
                     pass  # the thread pool runs it again, and can wait longer
                 finally:
-                    self._caller.release()
+                    self._inline_run_lock.release()
         return super()._dispatch(operation, deadline, on_abandoned)
 
     def _run_with_retries(
@@ -425,8 +426,8 @@ class PostgresStore(RemoteStore):
         # might be closing the store in the middle of that operation, which then cannot finish.
         if self._is_inline_run_interruptible:
             timeout = min(timeout, _INTERRUPTED_SEND_WAIT_S)
-        if try_acquire(self._caller, timeout):
-            self._caller.release()
+        if try_acquire(self._inline_run_lock, timeout):
+            self._inline_run_lock.release()
 
     def _release(self) -> None:
         self._wakeups.stop()  # after the last commit, so that its notification is still sent

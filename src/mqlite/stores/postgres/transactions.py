@@ -14,8 +14,9 @@ import psycopg
 from psycopg import errors
 from psycopg.pq import TransactionStatus
 
+from mqlite.engine.effects import Effect
 from mqlite.engine.state import follow_up_runner
-from mqlite.engine.steps import Effect, Operation
+from mqlite.engine.steps import Operation
 from mqlite.errors import MqliteError
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.postgres.connections import Connection

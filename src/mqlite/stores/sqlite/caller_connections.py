@@ -16,11 +16,6 @@ from typing import Any, Final, NamedTuple, TypeVar
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.interrupts import reraise_if_interrupt
 from mqlite.runtime.lazy_imports import asyncio
-from mqlite.stores.sqlite.connection_state import (
-    _states as _states,  # MOVED
-    has_configured_connection as has_configured_connection,  # MOVED
-    mark_engine_configured as mark_engine_configured,  # MOVED
-)
 from mqlite.stores.transactions.orm import (
     UnwrappedConnection,
     class_packages_of,

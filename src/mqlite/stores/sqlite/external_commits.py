@@ -12,8 +12,9 @@ import sqlite3
 from time import monotonic
 from typing import Final
 
+from mqlite.engine.effects import Effect
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import Effect, Operation, OperationSteps, Statement
+from mqlite.engine.steps import Operation, OperationSteps, Statement
 from mqlite.stores.effects import decode
 from mqlite.stores.sqlite.connection import LOG_RESET_WARNING, has_log_reset_bug
 from mqlite.stores.sqlite.connection_state import has_configured_connection

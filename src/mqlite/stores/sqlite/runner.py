@@ -16,10 +16,9 @@ from itertools import chain
 from typing import Any, Final
 
 from mqlite.clock import Clock
+from mqlite.engine.effects import CatalogChanged, Effect
 from mqlite.engine.steps import (
     MAX_ROWS_PER_INSERT,
-    CatalogChanged,
-    Effect,
     ExecuteAndCount,
     ExecuteMany,
     FinalStatement,

@@ -8,7 +8,7 @@ After a commit, a process signals the bucket of each channel that it has affecte
 from __future__ import annotations
 
 from mqlite.clock import Clock
-from mqlite.engine.steps import WakeWaiters
+from mqlite.engine.effects import WakeWaiters
 from mqlite.stores.deadlines import MaintenanceDueTimes
 from mqlite.stores.sqlite.processes import wakeups
 from mqlite.stores.sqlite.write.committer import Committer

@@ -15,7 +15,8 @@ from contextvars import ContextVar
 from time import perf_counter
 from typing import Any, Final, Self, TypeVar
 
-from mqlite.engine.steps import Effect, Operation
+from mqlite.engine.effects import Effect
+from mqlite.engine.steps import Operation
 from mqlite.errors import InTransaction, MqliteError, TransactionClosed, WrongProcess
 from mqlite.observation.storage import StorageMeter
 from mqlite.runtime import forks

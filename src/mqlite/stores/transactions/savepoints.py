@@ -10,21 +10,18 @@ from __future__ import annotations
 
 from typing import Final, TypeVar
 
-from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
+from mqlite.engine.effects import (
     CountMessageEvent,
     Effect,
     FilterFailed,
-    FinalStatement,
     MessagesReady,
-    Operation,
-    OperationSteps,
     QueueDeleted,
     QueuePaused,
-    Statement,
     WakeWaiters,
     WorkDue,
 )
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import FinalStatement, Operation, OperationSteps, Statement
 from mqlite.errors import InvalidArgument
 from mqlite.stores import effects
 

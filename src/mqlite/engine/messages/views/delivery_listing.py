@@ -11,16 +11,16 @@ from typing import Final, NamedTuple
 
 from mqlite.engine import columns
 from mqlite.engine.catalog import require_backing_queue
-from mqlite.engine.content import ReserveMemory
 from mqlite.engine.messages.delivery_lookup import (
     DEAD_LETTERED_AT_SQL,
     WAITING_STATES,
     require_delivery,
 )
 from mqlite.engine.messages.views.paging import find_seqs, read_page
-from mqlite.engine.state import failure_history, fifo
+from mqlite.engine.state import failure_history, state_ranges
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import OperationSteps, operation
+from mqlite.types.limits import ReserveMemory
 from mqlite.types.messages import Failure, MessageData
 
 SELECT_LISTED: Final = Sql.no_lock(f"""
@@ -59,7 +59,7 @@ def list_deliveries(
     queue = yield from require_backing_queue(topic, subscription)
     states = ("dead_lettered",) if dead else (*WAITING_STATES, "locked")
     # `find_seqs` takes index ranges with a value to look up in each. A state's range needs none.
-    sources = dict.fromkeys(fifo.index_ranges(states), "")
+    sources = dict.fromkeys(state_ranges.index_ranges(states), "")
     # The one number beyond `limit` shows whether another page follows.
     seqs = yield from find_seqs(queue, sources, before - 1, limit + 1, newest_first=True)
     rows, covered_count = yield from read_page(SELECT_LISTED, seqs[:limit], reserve)

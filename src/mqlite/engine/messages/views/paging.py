@@ -14,19 +14,19 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from mqlite.engine.catalog import Queue
-from mqlite.engine.content import ReserveMemory
 from mqlite.engine.sizes import (
     SIZE_WITH_DEAD_LETTER_TEXT_SQL,
     count_rows_fitting_response,
     split_into_read_batches,
 )
-from mqlite.engine.state.fifo import INDEX_RANGE_CONDITIONS
+from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     OperationSteps,
     Row,
     Statement,
 )
+from mqlite.types.limits import ReserveMemory
 
 SEQ_SORT_EXPRESSIONS: Final = dict.fromkeys(INDEX_RANGE_CONDITIONS, "seq") | {"locked": "+seq"}
 """For the index range of each message state, the SQL expression that sorts it by sequence number.

@@ -9,7 +9,11 @@ from typing import Final
 
 from mqlite.engine.catalog import require_queue
 from mqlite.engine.messages.views.paging import SEQ_SORT_EXPRESSIONS
-from mqlite.engine.state.fifo import INDEX_RANGE_CONDITIONS, count_in_state_sql, index_ranges
+from mqlite.engine.state.state_ranges import (
+    INDEX_RANGE_CONDITIONS,
+    count_in_state_sql,
+    index_ranges,
+)
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 from typing import Final
 
-from mqlite.engine.steps import LIMIT_SLOT_DUE, Effect, WakeWaiters, WorkDue
+from mqlite.engine.effects import LIMIT_SLOT_DUE, Effect, WakeWaiters, WorkDue
 
 _FOLLOW_UP_ID: Final = 0  # no queue has this id
 FOLLOW_UP_WAKE_CODE: Final = str(_FOLLOW_UP_ID)

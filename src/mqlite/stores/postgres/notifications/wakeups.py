@@ -17,7 +17,7 @@ from typing import Final
 
 import psycopg
 
-from mqlite.engine.steps import Effect, QueueDeleted, QueuePaused, WakeWaiters
+from mqlite.engine.effects import Effect, QueueDeleted, QueuePaused, WakeWaiters
 from mqlite.errors import Unavailable
 from mqlite.runtime.interrupts import InterruptibleEvent, InterruptSafeLogger
 from mqlite.runtime.threads import new_daemon_thread
@@ -79,7 +79,7 @@ class Wakeups:
         so that it can subscribe to a new channel or stop."""
         self._wanted_channels: set[str] = set()
         """The channels of all ids that have had a waiter. The listener subscribes to them."""
-        self._awaited = InterruptibleEvent()
+        self._first_waiter_arrived = InterruptibleEvent()
         """Set when this process gets its first waiter. `stop` sets it too, to wake the listener."""
         self._is_polling_only = False
         """Whether the listener has found that notifications do not arrive."""
@@ -110,10 +110,10 @@ class Wakeups:
             thread.start()
 
     def stop(self) -> None:
-        self._sender.must_interrupt_listener = self._awaited.is_set()
+        self._sender.must_interrupt_listener = self._first_waiter_arrived.is_set()
         self._stopped.set()
         self._sender.has_work.set()
-        self._awaited.set()
+        self._first_waiter_arrived.set()
         for thread in self._threads:
             if thread.ident is not None:  # it has been started
                 thread.join(_POLL_S)
@@ -132,14 +132,14 @@ class Wakeups:
         channel = channel_for(self._common_channel, id_)
         if channel not in self._wanted_channels:
             self._wanted_channels.add(channel)
-            is_listening = self._awaited.is_set() and not self._is_polling_only
+            is_listening = self._first_waiter_arrived.is_set() and not self._is_polling_only
             self._sender.must_interrupt_listener = is_listening
             self._sender.has_work.set()
-            self._awaited.set()
+            self._first_waiter_arrived.set()
 
     def _run_listener(self) -> None:
         """Polls until there is a first waiter, and listens from then on."""
-        while not self._awaited.wait(_POLL_S):
+        while not self._first_waiter_arrived.wait(_POLL_S):
             if self.polls_without_waiters or self._poller.is_clock_sync_due:
                 # An outage is not logged here, because the application's operations report it.
                 with suppress(psycopg.Error, Unavailable):

@@ -11,7 +11,7 @@ import re
 from typing import Final
 
 from mqlite.engine import content, names
-from mqlite.engine.messages import send
+from mqlite.engine.messages import insertion
 from mqlite.engine.state import dedup, fifo, follow_ups
 from mqlite.engine.statements import LockKind, Sql
 from mqlite.stores.postgres import fence, locks, settings, statements
@@ -218,13 +218,13 @@ _COLUMN_EXPRESSIONS: Final = {
     },
 }
 """The value for each column of the new message. Any other column gets the argument of its name."""
-_COLUMN_LIST: Final = send.INSERT_MESSAGES_PREFIX.text.partition("(")[2].rpartition(")")[0]
+_COLUMN_LIST: Final = insertion.INSERT_MESSAGES_PREFIX.text.partition("(")[2].rpartition(")")[0]
 """The text between the parentheses of the engine's "INSERT INTO mqlite_messages (...) VALUES"."""
 _VALUE_LIST: Final = ", ".join(
     _COLUMN_EXPRESSIONS.get(name, name) for name in re.findall(r"\w+", _COLUMN_LIST)
 )
 _INSERT_MESSAGE: Final = f"""
-    {send.INSERT_MESSAGES_PREFIX.text} ({_VALUE_LIST})
+    {insertion.INSERT_MESSAGES_PREFIX.text} ({_VALUE_LIST})
     RETURNING seq INTO number;
 """
 

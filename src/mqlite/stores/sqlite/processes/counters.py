@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from mqlite.engine.steps import CountMessageEvent
+from mqlite.engine.effects import CountMessageEvent
 from mqlite.observation.recorder import StoreMeters
 from mqlite.observation.vocabulary import FILTER_EVENTS, MESSAGE_EVENTS, STORAGE_BUCKET_BOUNDS_S
 from mqlite.runtime.locks import new_lock

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from mqlite.clock import Clock
-from mqlite.engine.steps import Effect, QueueDeleted, QueuePaused, WakeWaiters, WorkDue
+from mqlite.engine.effects import Effect, QueueDeleted, QueuePaused, WakeWaiters, WorkDue
 from mqlite.observation.recorder import StoreMeters
 from mqlite.stores.sqlite.processes import wakeups
 from mqlite.stores.sqlite.processes.access import FileAccess

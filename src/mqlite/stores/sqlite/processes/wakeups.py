@@ -20,7 +20,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from mqlite.engine.steps import DUE_KINDS
+from mqlite.engine.effects import DUE_KINDS
 from mqlite.runtime.interrupts import reraise_if_interrupt
 from mqlite.stores.sqlite.companion_files import companion_path, copy_permissions, remove_companion
 from mqlite.stores.sqlite.inode import FileIdentity, file_identity

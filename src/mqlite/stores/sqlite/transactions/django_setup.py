@@ -12,8 +12,8 @@ from typing import Any
 
 from mqlite.stores.sqlite.transactions.buffered_cursor import BufferedCursor
 from mqlite.stores.sqlite.transactions.django_write_lock import (
-    AliasContext as AliasContext,  # MOVED
-    AtomicLock as AtomicLock,  # MOVED
+    AliasContext,
+    AtomicLock,
     WriteLockWrapper,
     find_lock_wrapper,
 )

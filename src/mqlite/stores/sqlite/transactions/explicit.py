@@ -14,7 +14,8 @@ from concurrent.futures import ThreadPoolExecutor
 from time import perf_counter
 from typing import Final, TypeVar
 
-from mqlite.engine.steps import Effect, Operation, TransactionPlan
+from mqlite.engine.effects import Effect
+from mqlite.engine.steps import Operation, TransactionPlan
 from mqlite.observation.storage import StorageMeter
 from mqlite.stores.lock_handles import TransactionLockHandle
 from mqlite.stores.sqlite.connection import set_ignore_check_constraints

@@ -14,7 +14,7 @@ from functools import cache
 from typing import Final
 
 from mqlite.engine import columns
-from mqlite.engine.messages import send
+from mqlite.engine.messages import insertion
 from mqlite.stores.sqlite.name_cache import CATALOG_VERSION_SQL
 
 
@@ -36,7 +36,9 @@ def insert_if_catalog_current(insert_prefix: str, row_placeholders: str, row_cou
 # One statement can write to several tables only through a trigger. So the send inserts into a view,
 # whose trigger writes the real rows. All these objects are temporary, and do not change the file.
 
-_MESSAGE_COLUMN_LIST: Final = f"{send.STATE_AND_TIME_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST}"
+_MESSAGE_COLUMN_LIST: Final = (
+    f"{insertion.STATE_AND_TIME_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST}"
+)
 _MESSAGE_COLUMNS: Final = _MESSAGE_COLUMN_LIST.split(", ")
 _VIEW_COLUMNS: Final = [
     *_MESSAGE_COLUMNS,

@@ -18,13 +18,8 @@ from typing import Any, Final, TypeVar
 
 from mqlite.clock import Clock
 from mqlite.engine.catalog import Queue
-from mqlite.engine.steps import (
-    CatalogChanged,
-    CountMessageEvent,
-    MessagesReady,
-    Operation,
-    OperationSteps,
-)
+from mqlite.engine.effects import CatalogChanged, CountMessageEvent, MessagesReady
+from mqlite.engine.steps import Operation, OperationSteps
 from mqlite.errors import MqliteError
 from mqlite.stores.deadlines import UNKNOWN_DEADLINE, MaintenanceDueTimes
 from mqlite.stores.effects import EffectPublisher

@@ -14,15 +14,8 @@ from typing import Any, Final, NoReturn
 
 from mqlite.clock import Clock
 from mqlite.engine import catalog
-from mqlite.engine.steps import (
-    Effect,
-    FinalStatement,
-    Insert,
-    InsertSingleMessage,
-    MessagesReady,
-    Row,
-    Statement,
-)
+from mqlite.engine.effects import Effect, MessagesReady
+from mqlite.engine.steps import FinalStatement, Insert, InsertSingleMessage, Row, Statement
 from mqlite.stores.sqlite.name_cache import SqliteNameCache
 from mqlite.stores.sqlite.runner import MAX_INSERT_ROWS, SqliteRunner
 from mqlite.stores.sqlite.write import autocommit_send
