@@ -66,7 +66,7 @@ def closing(client: Any) -> bool:
 
 def destinations(client: Any) -> int:
     """For how many of them, each a queue with options, an async client keeps anything."""
-    return len(client._batcher._lanes)
+    return len(client._batcher._backlogs)
 
 
 def hanging(receiver: Any) -> int:

@@ -8,7 +8,7 @@ import pytest
 
 from broker.support import TOKEN, Api, exchange, path_of
 from mqlite.broker.app import Broker
-from mqlite.broker.auth import ADMINISTRATOR_RIGHTS, MONITOR_RIGHTS, Authenticator, Tokens
+from mqlite.broker.auth import ADMINISTRATOR_PERMISSIONS, MONITOR_PERMISSIONS, Authenticator, Tokens
 from mqlite.broker.serve import asgi, serving
 from mqlite.embedded import Embedded
 from mqlite.errors import InvalidArgument
@@ -136,9 +136,9 @@ def test_invalid_token_settings_are_refused(mq: Embedded, tokens: Tokens) -> Non
 
 
 def test_tokens_are_trimmed_and_blank_ones_dropped() -> None:
-    identify = Authenticator([" a ", ""], [" m ", " "]).rights_or_key_digest
-    assert identify("/x", [(b"authorization", b"Bearer a")]) == ADMINISTRATOR_RIGHTS
-    assert identify("/x", [(b"authorization", b"Bearer m")]) == MONITOR_RIGHTS
+    identify = Authenticator([" a ", ""], [" m ", " "]).permissions_or_key_digest
+    assert identify("/x", [(b"authorization", b"Bearer a")]) == ADMINISTRATOR_PERMISSIONS
+    assert identify("/x", [(b"authorization", b"Bearer m")]) == MONITOR_PERMISSIONS
 
 
 def test_no_token_is_kept(mq: Embedded, caplog: pytest.LogCaptureFixture) -> None:

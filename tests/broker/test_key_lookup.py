@@ -16,7 +16,7 @@ import pytest
 import insight
 from broker.keying import ADMIN, QUEUE, create, status
 from broker.support import TOKEN, TOKENS, Api
-from mqlite.broker.auth import ADMINISTRATOR_RIGHTS, AccessKeyVerifier, rights_of
+from mqlite.broker.auth import ADMINISTRATOR_PERMISSIONS, AccessKeyVerifier, expand_key_permissions
 from mqlite.broker.serve import serving
 from mqlite.embedded import Embedded
 from mqlite.engine.admin import keys
@@ -104,10 +104,10 @@ def test_concurrent_requests_share_a_lookup_and_each_gets_its_own_result(mq: Emb
         slow.gate.set()
         answers = await asyncio.gather(first, *later, return_exceptions=True)
         assert slow.lookups == 2
-        assert answers[0] == rights_of(["send"])
+        assert answers[0] == expand_key_permissions(["send"])
         for at in range(1, 151, 3):
-            assert answers[at] == rights_of(["send"])
-            assert answers[at + 1] == ADMINISTRATOR_RIGHTS
+            assert answers[at] == expand_key_permissions(["send"])
+            assert answers[at + 1] == ADMINISTRATOR_PERMISSIONS
             assert isinstance(answers[at + 2], Unauthenticated)
 
     asyncio.run(run())
@@ -125,7 +125,7 @@ def test_a_request_never_uses_a_lookup_that_began_before_it(mq: Embedded) -> Non
         await asyncio.to_thread(mq.revoke_key, made.key.id)
         after = start(made.token)
         slow.gate.set()
-        assert await before == rights_of(["send"])
+        assert await before == expand_key_permissions(["send"])
         with pytest.raises(Unauthenticated):
             await after
 
@@ -143,9 +143,9 @@ def test_a_canceled_request_does_not_affect_others_in_its_lookup(mq: Embedded) -
         gone.cancel()
         await begun(slow)
         slow.gate.set()
-        assert await stays == rights_of(["send"])
+        assert await stays == expand_key_permissions(["send"])
         assert gone.cancelled()
-        assert await start(token) == rights_of(["send"])
+        assert await start(token) == expand_key_permissions(["send"])
 
     asyncio.run(run())
 
@@ -161,7 +161,7 @@ def test_after_a_lookup_that_failed_the_next_one_is_made(mq: Embedded) -> None:
         for outcome in await asyncio.gather(start(token), start(token), return_exceptions=True):
             assert isinstance(outcome, Unavailable)
         slow.failing = False
-        assert await start(token) == rights_of(["send"])
+        assert await start(token) == expand_key_permissions(["send"])
 
     asyncio.run(run())
 

@@ -40,7 +40,7 @@ OTHER = HttpApi(
 
 @pytest.fixture
 def url(mq: Embedded, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    both = Broker(mq.core, TOKENS, contracts=(rpc.CONTRACT, OTHER))
+    both = Broker(mq.core, TOKENS, apis=(rpc.HTTP_API, OTHER))
     monkeypatch.setattr(serve, "asgi", lambda *_, **__: both)
     with serve.serving(mq, tokens=TOKENS) as where:
         yield where

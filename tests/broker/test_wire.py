@@ -17,10 +17,10 @@ from mqlite.types.queues import QueueConfig, QueueInfo
 from mqlite.wire import responses
 from mqlite.wire.codec import decode, encode
 from mqlite.wire.contract import RPC_BY_REQUEST_TYPE
-from mqlite.wire.lease_deadlines import Arrival
+from mqlite.wire.lease_deadlines import ResponseTiming
 
 REQUESTS = pytest.mark.parametrize("kind", RPC_BY_REQUEST_TYPE, ids=lambda kind: kind.__name__)
-NOW = Arrival(0, "")
+NOW = ResponseTiming(0, "")
 
 
 def read(kind: type[Request[Any]], body: bytes) -> Any:
@@ -155,7 +155,10 @@ def test_a_result_survives_encoding_and_decoding(
 
 
 def test_a_refused_batch_item_is_an_error_at_its_position() -> None:
-    slots = [responses.SlotResult(4), responses.SlotResult(code="already_exists", message="no")]
+    slots = [
+        responses.SentMessageResult(4),
+        responses.SentMessageResult(code="already_exists", message="no"),
+    ]
     first, second = responses.Sent([4, 0], slots).to_result(NOW)
     assert first == 4
     assert isinstance(second, MqliteError)

@@ -222,7 +222,7 @@ def test_an_async_client_provides_a_blocking_client_for_threads() -> None:
 
 
 def test_a_cancelled_call_ends_its_request(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("mqlite.client.asynchronous._CLEANUP_SECONDS", 0.01)
+    monkeypatch.setattr("mqlite.client.asynchronous._UNDO_TIME_LIMIT_S", 0.01)
     gone = threading.Event()
 
     def script(peer: Peer) -> None:
@@ -309,7 +309,7 @@ def test_a_cancelled_receive_is_undone_when_the_broker_is_back() -> None:
 
 
 def test_closing_stops_waiting_for_an_undo_after_a_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mqlite.client.asynchronous, "_CLEANUP_SECONDS", 0.01)
+    monkeypatch.setattr(mqlite.client.asynchronous, "_UNDO_TIME_LIMIT_S", 0.01)
     behaviour = Cancelled()
 
     async def main(url: str) -> None:

@@ -22,7 +22,7 @@ from contract.ways import World
 from mqlite import OutMessage
 from mqlite.embedded import sending
 from mqlite.embedded.dispatch import operation_for_transaction
-from mqlite.embedded.transaction import transaction, transaction_async
+from mqlite.embedded.transaction import TransactionContextManager, transaction_async
 from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.messages import routing
 from mqlite.expr import Budget
@@ -201,7 +201,7 @@ def test_routes_are_worked_out_anew_when_the_topic_has_changed_meanwhile(
     mq.subscribe("t", "s", expr='subject == "a"')
     mq.send("t", b"1", subject="a")
     request = Send(queue="t", messages=[OutMessage(body=b"2", subject="a")])
-    operation = operation_for_transaction(request, core.sender, core.store.name_cache)
+    operation = operation_for_transaction(request, core.send_builder, core.store.name_cache)
     mq.subscribe("t", "s", expr='subject == "b"')
     mq.subscribe("t", "r", expr='subject == "a"')
     core.store.run(operation)
@@ -280,7 +280,7 @@ def test_filters_apply_inside_a_transaction(
     mq.subscribe("t", "bad", expr=FAILS)
     for rolled_back in (True, False):
         try:
-            with transaction(world.core.store, world.core.sender) as tx:
+            with TransactionContextManager(world.core.store, world.core.send_builder) as tx:
                 assert tx.send("t", b"1", properties={"tier": "gold"}) > 0
                 assert tx.send_batch("t", [b"2", b"3"]) == [0, 0]
                 assert logged == []
@@ -297,7 +297,7 @@ def test_filters_apply_inside_a_transaction_of_a_task(world: World) -> None:
     world.mq.subscribe("t", "s", expr=GOLD)
 
     async def publish() -> list[int]:
-        async with transaction_async(world.core.store, world.core.sender) as tx:
+        async with transaction_async(world.core.store, world.core.send_builder) as tx:
             return [
                 await tx.send("t", b"1", properties={"tier": "gold"}),
                 await tx.send("t", b"2"),

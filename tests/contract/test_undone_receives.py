@@ -89,7 +89,7 @@ def test_an_undone_receive_deferred_defers_its_messages_again(world: World) -> N
     mq.send("q", b"a")
     held = one(mq, "q")
     held.defer()
-    world.core.receiving.undo_claim(
+    world.core.claimer.undo_claim(
         world.core.store.run(deferred_receives.receive_deferred("q", [held.seq_number]))
     )
     eventually(lambda: counts(mq, "q") == {"deferred": 1})
@@ -115,7 +115,7 @@ def test_an_undone_receive_and_delete_restores_the_fifo_order(world: World) -> N
     taken = take(world)
     mq.send("q", b"2")
     follower = one(mq, "q")
-    world.core.receiving.undo_claim(taken)
+    world.core.claimer.undo_claim(taken)
     assert one(mq, "q", wait="20s").body == b"1"
     follower.abandon()
     assert mq.receive("q") == []

@@ -27,13 +27,13 @@ INSERT = "INSERT INTO rows VALUES (zeroblob(20000))"
 
 @pytest.fixture
 def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(outbox, "_watched_logs", {})
-    monkeypatch.setattr(outbox, "_UNATTENDED_BYTES", LIMIT)
-    monkeypatch.setattr(outbox, "_FORCE_RESET_BYTES", 2 * LIMIT)
-    monkeypatch.setattr(outbox, "_OWN_CHECKPOINT_PAGES", LIMIT // 4096)
-    monkeypatch.setattr(outbox, "_SHARED_S", float("inf"))
-    monkeypatch.setattr(outbox, "_EVERY_S", 0)
-    monkeypatch.setattr(outbox, "_STALLED_S", 0)
+    monkeypatch.setattr(outbox, "_watched_wals", {})
+    monkeypatch.setattr(outbox, "_LARGE_WAL_BYTES", LIMIT)
+    monkeypatch.setattr(outbox, "_BLOCK_WRITERS_AT_BYTES", 2 * LIMIT)
+    monkeypatch.setattr(outbox, "_MQLITE_AUTOCHECKPOINT_PAGES", LIMIT // 4096)
+    monkeypatch.setattr(outbox, "_ASSUME_OTHER_WRITERS_S", float("inf"))
+    monkeypatch.setattr(outbox, "_SIZE_CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr(outbox, "_PAUSE_AFTER_NO_PROGRESS_S", 0)
     path = tmp_path / "unattended.db"
     with mqlite.open(path, synchronous="OFF") as mq:
         mq.create_queue("q")
@@ -118,7 +118,7 @@ def test_an_idle_queue_takes_the_lock_for_a_checkpoint_only_if_writers_outrun_it
             locked.append(True)
         probe.rollback()
 
-    insight.housekeeper(mq.core.store)._second.set_trace_callback(read_then_write)
+    insight.housekeeper(mq.core.store)._checkpoint_connection.set_trace_callback(read_then_write)
     with connection:
         connection.executemany(INSERT, [()] * 20)
     noticed(mq)

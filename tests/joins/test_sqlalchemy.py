@@ -183,8 +183,8 @@ def test_a_connection_that_is_cancelled_while_it_is_prepared_goes_back(
             async with engine.connect():
                 pass
 
-        prepare = connection_setup._prepare
-        monkeypatch.setattr(connection_setup, "_prepare", interrupted)
+        prepare = connection_setup._configure_sqlite3_connection
+        monkeypatch.setattr(connection_setup, "_configure_sqlite3_connection", interrupted)
         loop = asyncio.get_running_loop()
         engine = create_async_engine(f"sqlite+aiosqlite:///{path}")
         mqlite.configure(engine)

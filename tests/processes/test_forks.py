@@ -44,7 +44,7 @@ def in_child(work: Callable[[], object]) -> None:
 @pytest.fixture(autouse=True)
 def patient_forks(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine a commit may take so long that it is taken for an open transaction."""
-    monkeypatch.setattr(fork_safety, "_WAIT_S", PATIENCE_S)
+    monkeypatch.setattr(fork_safety, "_LOCK_WAIT_S", PATIENCE_S)
 
 
 @forks
@@ -137,7 +137,7 @@ def test_a_child_does_not_keep_its_parents_leases_alive(mq, other) -> None:
 
 @forks
 def test_a_fork_while_a_thread_waits_for_the_write_lock(mq, other, monkeypatch) -> None:
-    monkeypatch.setattr(fork_safety, "_WAIT_S", 0.2)
+    monkeypatch.setattr(fork_safety, "_LOCK_WAIT_S", 0.2)
     locker = other().open()
     locker.run("transaction = mq.transaction(); transaction.__enter__()")
     sending = start(mq.send, "q", "x")
@@ -175,7 +175,7 @@ def test_a_child_inherits_no_lock_that_another_thread_holds(path: Path) -> None:
 def test_an_open_transaction_stays_with_the_parent(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fork_safety, "_WAIT_S", 0)
+    monkeypatch.setattr(fork_safety, "_LOCK_WAIT_S", 0)
 
     def work() -> None:
         with pytest.raises(mqlite.WrongProcess, match="begin another"):

@@ -89,11 +89,11 @@ def test_sharing_needs_one_name(mq, path, other):
 
 @pytest.mark.parametrize("locks_reach", [True, False])
 def test_another_kernel_is_refused_while_its_process_lives(path, other, monkeypatch, locks_reach):
-    monkeypatch.setattr(announcement, "_CHALLENGE_S", PATIENCE_S)
+    monkeypatch.setattr(announcement, "_CHALLENGE_TIMEOUT_S", PATIENCE_S)
     elsewhere = other()
     elsewhere.run(
         "from mqlite.stores.sqlite.processes import announcement\n"
-        "announcement._kernel = lambda: 'another'\n"
+        "announcement._kernel_id = lambda: 'another'\n"
         "mq = mqlite.open(path); mq.create_queue('q'); mq.receive('q')"
     )
     with pytest.raises(mqlite.DatabaseLocked, match="another machine"):
@@ -101,7 +101,7 @@ def test_another_kernel_is_refused_while_its_process_lives(path, other, monkeypa
             path, is_locked=False
         )
     elsewhere.kill()
-    monkeypatch.setattr(announcement, "_CHALLENGE_S", 0.1)
+    monkeypatch.setattr(announcement, "_CHALLENGE_TIMEOUT_S", 0.1)
     mqlite.open(path).close()
 
 

@@ -65,8 +65,8 @@ def test_a_writer_polls_quickly_only_while_it_expects_a_gap(mq, path, monkeypatc
 def test_a_quiet_receiver_keeps_polling_for_an_announced_commit(path, monkeypatch):
     """The transaction outlasts the quick polls, and a receiver that rested would never look again."""
     monkeypatch.setattr(process_watcher, "FAST_POLL_DURATION_S", 0)
-    monkeypatch.setattr(process_watcher, "_QUIET_S", 0)
-    monkeypatch.setattr(process_watcher, "_IDLE_FACTOR", 10_000)
+    monkeypatch.setattr(process_watcher, "_IDLE_AFTER_S", 0)
+    monkeypatch.setattr(process_watcher, "_IDLE_SLOWDOWN_FACTOR", 10_000)
     with mqlite.open(path) as mq, closing(sqlite3.connect(path)) as connection:
         mq.create_queue("q")
         watch = mq.core.store._watch

@@ -126,7 +126,7 @@ def test_the_applications_own_writes_get_the_log_copied(mq, path):
 )
 def test_a_producer_follows_changes_of_its_queue(mq, other, monkeypatch, send, hint):
     if not hint:  # as if the administrator were killed right after each commit
-        monkeypatch.setattr(mq.core.store.name_cache, "publish_version_hint", lambda: None)
+        monkeypatch.setattr(mq.core.store.name_cache, "publish_shared_version", lambda: None)
     producer = other().open()
     producer.run(f"mq.{send}")
     mq.delete_queue("q", discard_messages=True)

@@ -48,7 +48,7 @@ def test_a_batch_wakes_as_many_receivers(no_polling, mq, other):
 def test_a_short_ttl_set_by_another_process_expires_promptly(no_polling, mq, other):
     """Its pass runs only every 10 s by itself."""
     mq.receive("q")
-    eventually(lambda: mq.core.store.deadlines.earliest("expiry"))
+    eventually(lambda: mq.core.store.due_times.earliest("expiry"))
     other().open().run("mq.send('q', ttl='10ms')")
     eventually(lambda: mq.stats("q").dead_lettered == 1, 8)
 

@@ -236,7 +236,7 @@ def test_an_idle_poll_costs_the_same_for_any_number_of_queues_and_messages(pair,
             assert not connection.execute(
                 watcher.SELECT_READY_QUEUES, (2, ids[-1], str(ids))
             ).fetchall()
-            connection.execute(watcher.SELECT_DEADLINES.sql).fetchall()
+            connection.execute(watcher.SELECT_DUE_TIMES.sql).fetchall()
         return len(counted)
 
     def fill(queues: range) -> None:

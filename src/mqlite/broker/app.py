@@ -83,7 +83,7 @@ class Broker:
         ui: bool = True,
         allowed_hosts: Sequence[str] = (),
         retain_completed: Duration = DEFAULT_RETAIN_COMPLETED_MS / 1000,
-        contracts: Sequence[HttpApi] = (),
+        apis: Sequence[HttpApi] = (),
         get_current_core: Callable[[], OpenDatabase] | None = None,
     ) -> None:
         """`serve.py` describes the options that users can set. Raises InvalidArgument for invalid
@@ -98,7 +98,7 @@ class Broker:
         """Limits the number and the size of the requests and responses in progress."""
         self.poll_runner = LongPollRunner(self.budget, self.limits.polls)
         # The first API gets every path that does not start with the prefix of another.
-        self._default_api, *self._other_apis = contracts or (rpc.CONTRACT, rest.HTTP_API)
+        self._default_api, *self._other_apis = apis or (rpc.HTTP_API, rest.HTTP_API)
         self._metrics_setting = metrics
         self._retain_completed_ms = to_ms(retain_completed, "retain_completed")
         self.log = RequestLog()
@@ -202,7 +202,9 @@ class Broker:
                 not_found = NotFound(f"{NO_SUCH_PATH}: {call.path}")
                 return self._default_api.error_response(not_found, call.path)
 
-        permissions_or_digest = self.auth.rights_or_key_digest(call.path, call.scope["headers"])
+        permissions_or_digest = self.auth.permissions_or_key_digest(
+            call.path, call.scope["headers"]
+        )
         if isinstance(permissions_or_digest, bytes):
             # The token looks like an access key, which only the database can verify.
             call.permissions, call.key_id = await self.key_verifier.look_up(permissions_or_digest)

@@ -33,16 +33,16 @@ GrantedPermissions = frozenset[RequiredPermission]
 """Everything that a client may do. An operation is allowed if its required permission is in this
 set. So the set also lists the alternatives that the client satisfies, such as "send or listen"."""
 
-ADMINISTRATOR_RIGHTS: Final[GrantedPermissions] = frozenset(get_args(RequiredPermission))
-MONITOR_RIGHTS: Final[GrantedPermissions] = frozenset({"observe", "listen or observe"})
-ANONYMOUS_PERMISSIONS: Final[GrantedPermissions] = ADMINISTRATOR_RIGHTS - {"keys"}
+ADMINISTRATOR_PERMISSIONS: Final[GrantedPermissions] = frozenset(get_args(RequiredPermission))
+MONITOR_PERMISSIONS: Final[GrantedPermissions] = frozenset({"observe", "listen or observe"})
+ANONYMOUS_PERMISSIONS: Final[GrantedPermissions] = ADMINISTRATOR_PERMISSIONS - {"keys"}
 """The permissions of every client while authentication is off. They exclude managing access keys,
 because a key created now would still work once authentication is on."""
 
 _GRANTED_BY_KEY_PERMISSION: Final[dict[Permission, GrantedPermissions]] = {
     "send": frozenset({"send", "send or listen"}),
     "listen": frozenset({"listen", "send or listen", "listen or observe"}),
-    "manage": ADMINISTRATOR_RIGHTS,
+    "manage": ADMINISTRATOR_PERMISSIONS,
 }
 
 PUBLIC_PATHS: Final = frozenset({"/", "/healthz", "/livez", "/readyz", "/openapi.json"})
@@ -100,7 +100,7 @@ class Authenticator:
     def is_enabled(self) -> bool:
         return bool(self._administrator_digests)
 
-    def rights_or_key_digest(
+    def permissions_or_key_digest(
         self, path: str, headers: Iterable[Header]
     ) -> GrantedPermissions | bytes:
         """Returns the request's permissions. If the token looks like an access key's, returns its
@@ -133,9 +133,9 @@ class Authenticator:
         token = authorization[len(_BEARER_PREFIX) :]
         digest = hashlib.sha256(token).digest()
         if _is_among(self._administrator_digests, digest):
-            return ADMINISTRATOR_RIGHTS
+            return ADMINISTRATOR_PERMISSIONS
         if _is_among(self._monitor_digests, digest):
-            return MONITOR_RIGHTS
+            return MONITOR_PERMISSIONS
         if not _ACCESS_KEY_TOKEN.fullmatch(token):
             raise CredentialRefused("the bearer token is not valid", "invalid")
         return digest
@@ -232,10 +232,10 @@ def verify_key(lookup: TokenLookup) -> tuple[GrantedPermissions, str]:
     key_id, permissions_or_refusal = lookup
     if isinstance(permissions_or_refusal, str):
         raise CredentialRefused("the bearer token is not valid", permissions_or_refusal, key_id)
-    return rights_of(permissions_or_refusal), key_id
+    return expand_key_permissions(permissions_or_refusal), key_id
 
 
-def rights_of(permissions: Iterable[Permission]) -> GrantedPermissions:
+def expand_key_permissions(permissions: Iterable[Permission]) -> GrantedPermissions:
     """Returns everything that an access key with these permissions may do."""
     return frozenset[RequiredPermission]().union(
         *(_GRANTED_BY_KEY_PERMISSION[permission] for permission in permissions)

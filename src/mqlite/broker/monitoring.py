@@ -17,7 +17,12 @@ import msgspec
 from mqlite import __version__, errors
 from mqlite.broker import metrics as prometheus, publish_metrics, task_metrics
 from mqlite.broker.asgi import Header
-from mqlite.broker.auth import MONITOR_RIGHTS, PUBLIC_PATHS, CredentialRefused, GrantedPermissions
+from mqlite.broker.auth import (
+    MONITOR_PERMISSIONS,
+    PUBLIC_PATHS,
+    CredentialRefused,
+    GrantedPermissions,
+)
 from mqlite.broker.exposition import CONTENT_TYPE
 from mqlite.embedded.dispatch import dispatch_async
 from mqlite.errors import InvalidArgument, MqliteError, PermissionDenied
@@ -135,7 +140,7 @@ class Monitoring:
     def _access_level(self, permissions: GrantedPermissions) -> AccessLevel:
         if not self._auth_enabled:
             return "anonymous"
-        return "monitor" if permissions == MONITOR_RIGHTS else "manage"
+        return "monitor" if permissions == MONITOR_PERMISSIONS else "manage"
 
 
 def _error_codes() -> list[str]:

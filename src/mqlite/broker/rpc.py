@@ -89,7 +89,7 @@ async def _run_request(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msg
     if isinstance(result, Job):
         _hide_arguments_unless_listener(result, call)
     if isinstance(result, ClaimedMessages):  # The result of `ReceiveDeferred`.
-        return responses.Undeferred(result, result.truncated)
+        return responses.ClaimedDeferred(result, result.truncated)
     return rpc.build_response(result)
 
 
@@ -131,10 +131,10 @@ async def _send_with_separate_results(core: OpenDatabase, request: Send) -> resp
         # sequence number 0, and the error under the message's index.
         sent = SequenceNumbers([0])
         sent.conflicts = {0: dedup_error}
-    results = [responses.SlotResult(seq) for seq in sent]
+    results = [responses.SentMessageResult(seq) for seq in sent]
     for index, conflict in sent.conflicts.items():
         error = responses.ErrorBody.from_error(conflict)
-        results[index] = responses.SlotResult(code=error.code, message=error.message)
+        results[index] = responses.SentMessageResult(code=error.code, message=error.message)
     return responses.Sent([*sent], results)
 
 
@@ -267,7 +267,7 @@ def _build_route(rpc: Rpc) -> HttpRoute:
 
 _ROUTES_BY_PATH: Final = {rpc.path: _build_route(rpc) for rpc in RPCS}
 
-CONTRACT: Final = HttpApi(
+HTTP_API: Final = HttpApi(
     prefix=PREFIX,
     labels=[route.label for route in _ROUTES_BY_PATH.values()],
     find_route=lambda method, path, target: _ROUTES_BY_PATH.get(path),

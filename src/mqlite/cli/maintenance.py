@@ -143,12 +143,12 @@ def backup(session: CommandSession, file: str, verify: bool | None) -> None:
             snapshot = snapshots.take_snapshot(
                 parse_location(database_from_env()), parse_location(file)
             )
-    for table in snapshot.orphaned:
+    for table in snapshot.orphan_tables:
         streams.warn(f"the application's table {table} has rows that refer to missing rows")
     session.out.print_confirmation(
         action="verify" if verify else "backup",
         file=str(snapshot.path),
-        bytes=snapshot.size,
+        bytes=snapshot.size_bytes,
         sha256=snapshot.sha256,
     )
 

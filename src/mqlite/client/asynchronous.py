@@ -44,7 +44,7 @@ _MAX_CONCURRENT_ATTEMPTS: Final = 64
 renewals are exempt because they must not wait for a slot."""
 _IDLE_CHECK_SECONDS: Final = 0.05
 """After this long without a request, check for closed connections before reusing one."""
-_CLEANUP_SECONDS: Final = 5.0
+_UNDO_TIME_LIMIT_S: Final = 5.0
 """How long the client keeps trying to undo a canceled receive."""
 
 
@@ -230,7 +230,7 @@ class AsyncConnectionPool:
 
         async def retry_until_timeout() -> None:
             with suppress(MqliteError, TimeoutError):
-                async with asyncio.timeout(_CLEANUP_SECONDS):
+                async with asyncio.timeout(_UNDO_TIME_LIMIT_S):
                     while True:
                         with suppress(Unavailable, OutcomeUnknown):
                             return await send_undo()

@@ -25,7 +25,7 @@ from mqlite.types.jobs import new_call_id
 from mqlite.wire import contract
 from mqlite.wire.codec import MAX_REQUEST_BYTES
 from mqlite.wire.contract import Rpc
-from mqlite.wire.lease_deadlines import Arrival
+from mqlite.wire.lease_deadlines import ResponseTiming
 from mqlite.wire.responses import ResponseBody
 
 T = TypeVar("T")
@@ -108,7 +108,7 @@ class ClientCall(Generic[T]):
             raise MessageTooLarge(f"the request is over {MAX_REQUEST_BYTES} bytes")
         return body
 
-    def decode_result(self, body: bytes, timing: Arrival) -> T:
+    def decode_result(self, body: bytes, timing: ResponseTiming) -> T:
         """Decodes a successful response. `timing` is needed to compute when leases end.
 
         Raises msgspec.DecodeError or RecursionError for a malformed body, and MqliteError if the

@@ -26,7 +26,7 @@ from mqlite.errors import Closed, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.requests.jobs import GetJob
 from mqlite.transport.http import AttemptResult, RequestNotSent, Response, ResponseNotReceived
 from mqlite.wire.contract import RetrySafety
-from mqlite.wire.lease_deadlines import Arrival
+from mqlite.wire.lease_deadlines import ResponseTiming
 
 T = TypeVar("T")
 
@@ -199,7 +199,9 @@ def _result_or_raise(
         # NotFound. Treat it as a successful response without fields.
         body = b"{}"
     try:
-        return call.decode_result(body, Arrival(sent_at_ms, response.headers.get("date", "")))
+        return call.decode_result(
+            body, ResponseTiming(sent_at_ms, response.headers.get("date", ""))
+        )
     except (msgspec.DecodeError, RecursionError):
         raise not_a_broker_error(response.status) from None
 

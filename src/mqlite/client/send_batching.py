@@ -93,7 +93,7 @@ class RequestBatcher:
     def __init__(self, send_request: Callable[[Request[Any]], Awaitable[Any]]) -> None:
         self._send_request = send_request
         """Sends a request to the broker and returns its result."""
-        self._lanes: dict[SendDestination, DestinationBacklog] = {}
+        self._backlogs: dict[SendDestination, DestinationBacklog] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._broker_lacks_per_message_results = False
         """Whether the broker has turned out to be too old to report a result for each message."""
@@ -109,7 +109,7 @@ class RequestBatcher:
         destination = SendDestination(
             type(request), request.queue, request.scheduled_enqueue_time_ms, request.ttl_ms
         )
-        backlog = self._lanes.get(destination)
+        backlog = self._backlogs.get(destination)
         if backlog is not None:
             queued = _new_queued_send(message, loop)
             backlog.waiting.append(queued)
@@ -117,7 +117,7 @@ class RequestBatcher:
             return [await queued.future]
         # No other send to this destination is in progress. Wait one loop iteration for more. If
         # none come, the calling task sends the request itself, which saves creating a task.
-        backlog = self._lanes[destination] = DestinationBacklog()
+        backlog = self._backlogs[destination] = DestinationBacklog()
         try:
             await backlog.wait_one_iteration()
             if not backlog.waiting:
@@ -150,7 +150,7 @@ class RequestBatcher:
             # Use an empty context, because the first sender's context must not apply to the others.
             loop.call_soon(self._start_batch, loop, destination, backlog, context=Context())
         elif not backlog.active_request_count:
-            del self._lanes[destination]
+            del self._backlogs[destination]
 
     def _start_batch(
         self,

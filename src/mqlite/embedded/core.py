@@ -59,15 +59,15 @@ class OpenDatabase:
         self.store = store
         self.clock = store.clock
         self.max_message_bytes = settings.max_message_bytes
-        self.sender = SendOperationBuilder(
+        self.send_builder = SendOperationBuilder(
             self.clock, settings.max_message_bytes, settings.max_result_bytes
         )
-        self.send_batcher = SendBatcher(store, self.sender)
+        self.send_batcher = SendBatcher(store, self.send_builder)
         self.publish_buffer = BackgroundPublisher(
             store, settings.max_message_bytes, settings.buffer_limits
         )
         """The buffer for `publish(wait=False)`, which a background thread writes."""
-        self.receiving = MessageClaimer(store)
+        self.claimer = MessageClaimer(store)
         self.observer = Observer(store)
         """Reports the status and the metrics."""
         self.recent_counts = CountCache(self.clock, self.run_plan)
@@ -143,7 +143,7 @@ class OpenDatabase:
         ):
             return False
         if is_only_request:
-            operation = self.sender.build_operation(request, request.messages, routes=None)
+            operation = self.send_builder.build_operation(request, request.messages, routes=None)
             operation.is_quick = True  # It may run on the event loop's thread.
             store.submit(operation, result_sink, is_only_request=True)
         else:
@@ -170,14 +170,14 @@ class OpenDatabase:
         target = self.store.name_cache.get_by_name(name) or self.store.run(catalog.look_up(name))
         # For a topic, the routes say which of its subscriptions accept each message.
         routes = (
-            self.sender.compute_routes(request, target)
+            self.send_builder.compute_routes(request, target)
             if isinstance(target, catalog.Topic)
             else None
         )
         # Once the program is exiting, nothing would flush the buffer, so write directly then.
         if isinstance(request, Publish) and not (request.wait or self.publish_buffer.exiting):
             return self._publish_buffered(request, target, routes)
-        operation = self.sender.build_operation(request, request.messages, routes)
+        operation = self.send_builder.build_operation(request, request.messages, routes)
         # Let the store run this send in one transaction with those of other threads, if it can.
         if self.store.merges_operations and len(request.messages) == 1 and target is not None:
             operation.merge_spec = self.send_batcher.build_merge_spec(request, routes)
@@ -206,12 +206,12 @@ class OpenDatabase:
             # Filters may run in other threads. A forked child lacks those threads and would hang,
             # so raise WrongProcess first.
             self.store.check_usable()
-        routes = await self.sender.compute_routes_async(request, target)
+        routes = await self.send_builder.compute_routes_async(request, target)
         if isinstance(request, Publish) and not (request.wait or self.publish_buffer.exiting):
             return self._publish_buffered(request, target, routes)
         if len(request.messages) == 1 and target is not None:
             return SequenceNumbers(await self.send_batcher.send(request, routes))
-        operation = self.sender.build_operation(request, request.messages, routes)
+        operation = self.send_builder.build_operation(request, request.messages, routes)
         try:
             return await self.store.run_async(operation)
         except OutcomeUnknown as error:

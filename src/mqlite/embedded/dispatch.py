@@ -37,7 +37,7 @@ from mqlite.requests import (
     values,
 )
 from mqlite.requests.base import Request, WatchRequest
-from mqlite.stores.name_cache import Names
+from mqlite.stores.name_cache import NameCache
 from mqlite.stores.tickets import ResultSink
 from mqlite.types.limits import ReserveMemory
 
@@ -126,7 +126,7 @@ def dispatch(
         enqueue = job_enqueueing.enqueue(request.jobs, database.max_message_bytes, request.call_id)
         return deliver(store.run(enqueue))
     if isinstance(request, receiving.Receive):
-        return database.receiving.receive(request, context.long_polls, deliver)
+        return database.claimer.receive(request, context.long_polls, deliver)
     if isinstance(request, WatchRequest):  # A long poll for something else, such as a job's result.
         return deliver(watch(store, request, context.long_polls))
     # A renewal cannot be written while another transaction holds SQLite's write lock. A worker must
@@ -139,12 +139,12 @@ def dispatch(
     elif request_type not in _SKIP_MAINTENANCE:
         store.run_overdue_maintenance()
 
-    builders = operation_builders(store.merges_operations, database.sender.max_result_bytes)
+    builders = operation_builders(store.merges_operations, database.send_builder.max_result_bytes)
     build_operation = builders.get(request_type)
     if build_operation is not None:
         # `ReceiveDeferred` leases messages. If this thread is interrupted before it gets them, the
         # store passes them to `on_abandoned`, which returns them to their queue.
-        undo = database.receiving.undo_claim if request_type is receiving.ReceiveDeferred else None
+        undo = database.claimer.undo_claim if request_type is receiving.ReceiveDeferred else None
         return deliver(store.run(build_operation(request), on_abandoned=undo))
     if isinstance(request, SendOrPublish):
         return deliver(database.send(request))
@@ -161,7 +161,7 @@ async def dispatch_async(
     real time, and returns a partial result."""
     store = database.store
     if isinstance(request, receiving.Receive):
-        claimed = await database.receiving.receive_async(
+        claimed = await database.claimer.receive_async(
             request, context.long_polls, context.reserve_memory, remote=context.is_remote
         )
         context.record_claim(claimed)
@@ -170,12 +170,12 @@ async def dispatch_async(
         claim = deferred_receives.receive_deferred(
             request.queue, request.seq_numbers, context.reserve_memory, remote=context.is_remote
         )
-        claimed = await store.run_async(claim, on_abandoned=database.receiving.undo_claim)
+        claimed = await store.run_async(claim, on_abandoned=database.claimer.undo_claim)
         context.record_claim(claimed)
         return claimed
     if isinstance(request, settling.RenewBatch) and can_postpone(store, request):
         return await renew_or_postpone_async(store, request.queue, settlements.leases_of(request))
-    builders = operation_builders(store.merges_operations, database.sender.max_result_bytes)
+    builders = operation_builders(store.merges_operations, database.send_builder.max_result_bytes)
     build_operation = builders.get(type(request))
     if build_operation is not None:
         return await store.run_async(build_operation(request))
@@ -214,18 +214,16 @@ def try_submit(
         if store.merges_operations:
             # This store batches concurrent receives, and a batch cannot reserve memory per caller.
             return False
-        database.receiving.submit_claim(
-            request, context.reserve_memory, result_sink, is_only_request
-        )
+        database.claimer.submit_claim(request, context.reserve_memory, result_sink, is_only_request)
         return True
-    builders = operation_builders(store.merges_operations, database.sender.max_result_bytes)
+    builders = operation_builders(store.merges_operations, database.send_builder.max_result_bytes)
     operation = builders[type(request)](request)
     store.submit(operation, result_sink, is_only_request=is_only_request)
     return True
 
 
 def operation_for_transaction(
-    request: Request[T], sender: SendOperationBuilder, name_cache: Names | None = None
+    request: Request[T], sender: SendOperationBuilder, name_cache: NameCache | None = None
 ) -> Operation[T]:
     """Returns the operation that runs a request inside an open transaction.
 

@@ -23,7 +23,7 @@ from mqlite.embedded.shared_core import SharedCore
 from mqlite.embedded.transaction import (
     AsyncTransaction,
     Transaction,
-    transaction,
+    TransactionContextManager,
     transaction_async,
 )
 from mqlite.engine.messages import receive
@@ -158,7 +158,7 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
         wakeups = StoreWakeups(self.core.store, wake)
         return _WorkerHandle(self.opened, wakeups), wakeups
 
-    def _block(self) -> Generator[Embedded]:
+    def _enter_and_exit(self) -> Generator[Embedded]:
         """Implements the `with` statement. `InterruptSafeContextManager` runs this generator as
         `contextmanager` would, except that Ctrl-C cannot skip the cleanup."""
         try:
@@ -181,7 +181,7 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
         An exception in the block rolls everything back. On SQLite and libSQL it blocks all other
         writes. Inside the block, calls on this handle raise InTransaction.
         """
-        return transaction(self.core.store, self.core.sender)
+        return TransactionContextManager(self.core.store, self.core.send_builder)
 
     @overload
     def join(self, connection: AsyncConnection) -> AsyncJoined: ...
@@ -196,7 +196,7 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
         commits. Raises InvalidArgument for a connection to another database or without a
         transaction, TransactionNotWritable, and TransactionConflict.
         """
-        return join(self.core.store, self.core.sender, connection)
+        return join(self.core.store, self.core.send_builder, connection)
 
     def serve(
         self,
@@ -280,7 +280,7 @@ class AsyncEmbedded(_Handle, AsyncMaintenanceMethods, AsyncMQ):
         An exception in the block rolls everything back. On SQLite and libSQL it blocks all other
         writes. Inside the block, calls on this handle raise InTransaction.
         """
-        return transaction_async(self.core.store, self.core.sender)
+        return transaction_async(self.core.store, self.core.send_builder)
 
     @overload
     def join(self, connection: AsyncConnection) -> AsyncJoined: ...
@@ -288,7 +288,7 @@ class AsyncEmbedded(_Handle, AsyncMaintenanceMethods, AsyncMQ):
     def join(self, connection: Any) -> Joined: ...
     def join(self, connection: Any) -> Joined | AsyncJoined:
         """See `Embedded.join`. The result is async only if the connection is async."""
-        return join(self.core.store, self.core.sender, connection)
+        return join(self.core.store, self.core.send_builder, connection)
 
     async def close(self) -> None:
         await self._stop_waiting_for_replies()

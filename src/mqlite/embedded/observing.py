@@ -87,9 +87,11 @@ class Observer:
             gauges = []
             maintenance_lags_s = {}
         else:
-            sampled_at_ms = counts.at
+            sampled_at_ms = counts.taken_at
             gauges = [_build_gauges(queue, sampled_at_ms) for queue in counts.queues]
-            maintenance_lags_s = {name: lag_ms / 1000 for name, lag_ms in counts.lags.items()}
+            maintenance_lags_s = {
+                name: lag_ms / 1000 for name, lag_ms in counts.overdue_ms_by_pass.items()
+            }
         subscription_count = sum(queue.kind == "subscription" for queue in gauges)
         return Observation(
             sampled_at_ms=sampled_at_ms,
@@ -182,7 +184,7 @@ class Observer:
         except Exception as error:  # Metrics must work even when the database does not.
             error_code = classify_error(error).code
         else:
-            self._last_counted_at_ms = counts.at
+            self._last_counted_at_ms = counts.taken_at
             self._update_known_queues(counts, earlier_queue_ids)
         return counts, CollectionStatus(
             state="unavailable" if counts is None else "available",
@@ -209,7 +211,7 @@ class Observer:
             ping_seconds=probe.ping_s,
             db_size_available=probe.file_bytes is not None,
             db_size_bytes=probe.file_bytes,
-            wal_size_bytes=probe.log_bytes,
+            wal_size_bytes=probe.wal_bytes,
             free_pages=probe.free_pages,
             file_in_place=probe.is_at_original_location,
             sends_refused=probe.sends_refused,
@@ -218,7 +220,7 @@ class Observer:
 
 def _build_gauges(queue: inventory.QueueCounts, now: int) -> QueueGauges:
     states = {state: getattr(queue, state) for state in MESSAGE_STATES}
-    age_ms = 0 if queue.oldest_at is None else max(now - queue.oldest_at, 0)
+    age_ms = 0 if queue.oldest_enqueued_at is None else max(now - queue.oldest_enqueued_at, 0)
     return QueueGauges(
         queue=queue.name,
         kind=queue.kind,

@@ -218,7 +218,7 @@ _SINGLE_STEP_PLANS: Final[
         _schedule_ref(r), r.schedule, r.version, database.max_message_bytes
     ),
     reports.GetResultLimit: lambda database, r: BlockingCall(
-        lambda: database.sender.max_result_bytes
+        lambda: database.send_builder.max_result_bytes
     ),
     reports.Status: lambda database, r: BlockingCall(database.observer.status),
     reports.Observe: lambda database, r: BlockingCall(database.observer.observe),

@@ -168,7 +168,9 @@ class _Series:
         if queues is not None:
             for metric, state in _STATE_BY_METRIC.items():
                 sample[metric] = sum(getattr(queue, state) for queue in queues)
-            oldest = min((each.oldest_at for each in queues if each.oldest_at), default=now)
+            oldest = min(
+                (each.oldest_enqueued_at for each in queues if each.oldest_enqueued_at), default=now
+            )
             sample["oldest_message_age_ms"] = max(now - oldest, 0)
         # If the clock was set back, drop the samples that now lie in the future.
         earlier_count = bisect_left(self.sample_times, now)

@@ -20,7 +20,7 @@ from mqlite.embedded.sending import SendOperationBuilder
 from mqlite.requests.base import Request
 from mqlite.runtime import forks
 from mqlite.runtime.context_managers import InterruptSafeContextManager
-from mqlite.stores.name_cache import Names
+from mqlite.stores.name_cache import NameCache
 from mqlite.stores.store import Store
 from mqlite.stores.transactions.lifecycle import (
     HeldAsyncTransaction,
@@ -44,7 +44,7 @@ class Transaction(TransactionOperations):
         store_transaction: HeldTransaction,
         clock: Clock,
         send_builder: SendOperationBuilder,
-        name_cache: Names,
+        name_cache: NameCache,
     ) -> None:
         self.clock = clock
         self._store_transaction = store_transaction
@@ -105,7 +105,7 @@ class AsyncTransaction(AsyncTransactionOperations):
         await self._store_transaction.call(self._sync_transaction.executemany, sql, rows)
 
 
-class transaction(InterruptSafeContextManager[Transaction]):
+class TransactionContextManager(InterruptSafeContextManager[Transaction]):
     """A context manager that commits at the end of the block. An exception rolls everything back
     and propagates."""
 
@@ -113,7 +113,7 @@ class transaction(InterruptSafeContextManager[Transaction]):
         self._store = store
         self._send_builder = send_builder
 
-    def _block(self) -> Generator[Transaction]:
+    def _enter_and_exit(self) -> Generator[Transaction]:
         """Implements the `with` statement. The base class runs this generator as `contextmanager`
         would, except that Ctrl-C cannot skip the cleanup."""
         store_transaction = self._store.begin()

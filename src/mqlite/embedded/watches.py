@@ -139,7 +139,7 @@ def watch(store: Store, request: WatchRequest[Any], long_polls: LongPollStopper)
             wait_until = _end_of_next_wait(store, deadline, long_polls)
             if wait_until is None:
                 break
-            if waiter.channels:
+            if waiter.watched_channels:
                 waiter.wait(wait_until)
                 condition.has_waited = True
             else:
@@ -168,7 +168,7 @@ async def watch_async(store: Store, request: WatchRequest[Any], long_polls: Long
             wait_until = _end_of_next_wait(store, deadline, long_polls)
             if wait_until is None:
                 break
-            if waiter.channels:
+            if waiter.watched_channels:
                 await waiter.wait(wait_until)
                 condition.has_waited = True
             else:

@@ -39,7 +39,7 @@ IS_UNREFERENCED_SQL: Final = """
     AND NOT EXISTS (SELECT 1 FROM mqlite_finished AS f WHERE f.payload_id = mqlite_payloads.id)
 """
 """The SQL condition that no live or finished message refers to a payload."""
-DROP_PAYLOAD: Final = Sql.write(
+DELETE_PAYLOAD_IF_UNREFERENCED: Final = Sql.write(
     f"DELETE FROM mqlite_payloads WHERE id = ? AND {IS_UNREFERENCED_SQL}"
 )
 
@@ -102,4 +102,4 @@ def store_contents(
 def delete_unreferenced_payloads(payload_ids: Iterable[int | None]) -> OperationSteps[None]:
     """Deletes payloads, unless another live or finished message still refers to them."""
     if rows := [(id_,) for id_ in payload_ids if id_ is not None]:
-        yield ExecuteMany(DROP_PAYLOAD, rows)
+        yield ExecuteMany(DELETE_PAYLOAD_IF_UNREFERENCED, rows)

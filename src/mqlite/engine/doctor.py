@@ -199,10 +199,10 @@ REPAIRS: Final = (
         SELECT 1 FROM mqlite_messages AS m WHERE m.queue_id = s.queue_id)"""),
     Sql.exclusive(f"DELETE FROM mqlite_topics WHERE {_IS_UNUSED_IMPLICIT_TOPIC}"),
 )
-SELECT_TOPICLESS: Final = Sql.no_lock(f"""
+SELECT_MISSING_TOPICS: Final = Sql.no_lock(f"""
     SELECT DISTINCT topic FROM mqlite_subscriptions AS s WHERE {_SUBSCRIPTION_LACKS_TOPIC}
 """)
-SELECT_STRANDED_LIMIT_KEYS: Final = Sql.no_lock(
+SELECT_UNUSED_LIMITS_WITH_WAITING_JOBS: Final = Sql.no_lock(
     f"SELECT DISTINCT limit_key FROM mqlite_jobs AS j WHERE {_WAITS_FOR_UNUSED_LIMIT}"
 )
 SELECT_TOPICS: Final = Sql.no_lock("SELECT name FROM mqlite_topics")
@@ -243,10 +243,10 @@ def repair() -> OperationSteps[None]:
     for sql in REPAIRS:
         yield Statement(sql)
     # Recreate the topics that subscriptions refer to.
-    for (topic,) in (yield Statement(SELECT_TOPICLESS)):
-        yield from topics.ensure_topic(topic, lasting=False)
+    for (topic,) in (yield Statement(SELECT_MISSING_TOPICS)):
+        yield from topics.ensure_topic(topic, permanent=False)
     # Give the slots of unused limits to the jobs that wait for them.
-    unused_limits = yield Statement(SELECT_STRANDED_LIMIT_KEYS)
+    unused_limits = yield Statement(SELECT_UNUSED_LIMITS_WITH_WAITING_JOBS)
     yield from admission.assign_slots(limit_key for (limit_key,) in unused_limits)
     # The repairs may have made messages deliverable.
     for (queue_id,) in (yield Statement(SELECT_QUEUE_IDS)):

@@ -337,7 +337,7 @@ class MaintenancePass(NamedTuple):
     name: str
     interval_ms: int
     """The longest time between two runs."""
-    start: Callable[[], TransactionPlan[Any]]
+    create_plan: Callable[[], TransactionPlan[Any]]
     due_kind: str | None = None
     """If set, the plan also runs whenever work of this kind is due. It must then yield a `WorkDue`
     for its earliest remaining work, or the store assumes that there is none."""

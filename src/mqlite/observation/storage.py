@@ -155,21 +155,21 @@ class StorageMeter:
             self._flush_and_assign_retries(kind, cell)
 
     def record_failure(
-        self, operation: OperationKind, step: str, started: float, error: BaseException
+        self, kind: OperationKind, operation_name: str, started: float, error: BaseException
     ) -> None:
         """Like `record_success`, but counts and logs a failure."""
         classification = classify_error(error)
-        error_detail = make_error_detail(error, classification, step, self._now())
-        cell = self._cells[operation, classification.outcome, classification.code]
+        error_detail = make_error_detail(error, classification, operation_name, self._now())
+        cell = self._cells[kind, classification.outcome, classification.code]
         cell.last_error = error_detail
         seconds = perf_counter() - started
         cell.buffered.append(seconds)
         self.on_measurement(cell.number, seconds)
-        self._flush_and_assign_retries(operation, cell)
+        self._flush_and_assign_retries(kind, cell)
         if classification.interrupted:
-            self._log.log_interruption("storage.interrupted", error_detail, operation=operation)
+            self._log.log_interruption("storage.interrupted", error_detail, operation=kind)
         elif classification.outcome != "rejected":
-            self._log.log_failure("storage.failure", error_detail, error, operation=operation)
+            self._log.log_failure("storage.failure", error_detail, error, operation=kind)
 
     def merge_from_process(
         self, cell_number: int, bucket_counts: Sequence[int], seconds: float

@@ -17,7 +17,7 @@ from mqlite.types.times import Duration
 
 Handler = Callable[..., Any]
 """Called with a message; returns or raises an outcome."""
-H = TypeVar("H", bound=Handler)
+HandlerT = TypeVar("H", bound=Handler)
 
 
 class Outcome(Exception):

@@ -106,7 +106,9 @@ class Reporter:
         if self.call_on_error(error, message):
             return
         exc_info = error if with_traceback else None
-        self.log(logging.WARNING, "%s: %s", description, error, exc_info=exc_info, message=message)
+        self.write_log(
+            logging.WARNING, "%s: %s", description, error, exc_info=exc_info, message=message
+        )
 
     def call_on_error(self, error: BaseException, message: BaseMessage | None) -> bool:
         """Calls `on_error`, and returns False if there is none."""
@@ -117,10 +119,10 @@ class Reporter:
                 self._on_error(error, message)
             except BaseException:
                 text = "on_error of the receiver of %r failed"
-                self.log(logging.ERROR, text, self._queue, exc_info=True, message=message)
+                self.write_log(logging.ERROR, text, self._queue, exc_info=True, message=message)
         return True
 
-    def log(
+    def write_log(
         self,
         level: int,
         text: str,
@@ -153,16 +155,16 @@ class Reporter:
         if log_handler := _sole_default_log_handler():
             log_handler.write_info(line)
         else:
-            self.log(logging.INFO, "%s", line, message=message)
+            self.write_log(logging.INFO, "%s", line, message=message)
 
     def report_canceled(self, message: BaseMessage) -> None:
         """Counts and logs a message whose job was canceled."""
         self.increment_count("canceled")
-        self.log(logging.INFO, "%s was canceled", self._describe(message), message=message)
+        self.write_log(logging.INFO, "%s was canceled", self._describe(message), message=message)
 
     def report_dead_letter(self, message: BaseMessage, reason: str) -> None:
         text = "job failed: %s: %s" if message.job_id else "dead-lettered %s: %s"
-        self.log(logging.WARNING, text, self._describe(message), reason, message=message)
+        self.write_log(logging.WARNING, text, self._describe(message), reason, message=message)
 
     def _describe(self, message: BaseMessage) -> str:
         task = f", {message.subject[:255]!r}" if message.subject else ""

@@ -76,7 +76,7 @@ class Claim:
 
     A message must be settled only once, and never after its lease was lost. So a thread must first
     acquire the exclusive right to settle it, with `try_begin_settlement`. It then reports the
-    result with `confirm_settlement`, `abort_settling` or `give_up_settling`.
+    result with `confirm_settlement`, `abort_settlement` or `give_up_settlement`.
     """
 
     lane: QueueLane
@@ -111,7 +111,7 @@ class Claim:
     """Whether the handler settled the message itself, and the message became a dead letter."""
     blocked_settlement: BlockedSettlement | None = None
     settlement_failures = 0
-    retry_at = 0
+    settlement_retry_at = 0
     """When the dispatcher retries a settlement that has failed."""
     _on_settlement_ended: Callable[[], object] | None = None
 
@@ -184,11 +184,11 @@ class Claim:
         """Records that the database has confirmed the settlement."""
         self._transition("confirm_settlement")
 
-    def abort_settling(self) -> None:
+    def abort_settlement(self) -> None:
         """Records that the settlement has failed and can be retried."""
         self._transition("abort_settlement")
 
-    def give_up_settling(self) -> None:
+    def give_up_settlement(self) -> None:
         """Records that the settlement has failed permanently."""
         self._transition("give_up_settlement")
 
@@ -196,10 +196,10 @@ class Claim:
         """Records, in a child process, that its parent (the supervisor) will settle the message."""
         self._transition("hand_over_to_supervisor")
 
-    def record_handler_settlement(self, outcome: Outcome, *, dead: bool) -> None:
+    def record_handler_settlement(self, outcome: Outcome, *, is_dead_lettered: bool) -> None:
         """Records, in the supervisor, that a handler in a child process settled the message."""
         self.outcome = outcome
-        self.is_dead_lettered = dead
+        self.is_dead_lettered = is_dead_lettered
         self.confirm_settlement()
 
     def set_taken_from_handler(self, taken: bool = True) -> None:
@@ -279,10 +279,10 @@ class Claim:
         except LockLost:
             # Move the deadline to now, so that the claim counts as lost from here on.
             self.deadline = min(self.deadline, self.now())
-            self.abort_settling()
+            self.abort_settlement()
             raise
         except BaseException:
-            self.abort_settling()
+            self.abort_settlement()
             raise
         self.outcome = outcome
         self.confirm_settlement()
@@ -316,7 +316,7 @@ class Batch:
         "began_at",
         "claimed_at",
         "claims",
-        "ended_at_ms",
+        "ended_at",
         "forced_error",
         "lane",
         "max_attempts",
@@ -331,7 +331,7 @@ class Batch:
         self.claimed_at = claimed_at
         self.began_at: int | None = None
         """When the handler started; None until then."""
-        self.ended_at_ms = 0
+        self.ended_at = 0
         """When the handler returned. Set only if it ran in a child process."""
         route = claims[0].route if claims else None
         self.timeout_ms = (route and route.timeout_ms) or lane.settings.timeout_ms
@@ -392,7 +392,7 @@ class QueueLane:
         more messages the lane prefetches."""
         self.refill_threshold = 0
         """The lane receives more messages when `slots_in_use` has fallen to this number."""
-        self.no_backlog = False
+        self.queue_seems_empty = False
         """True if the last receive gave no sign that more messages are waiting. The lane then does
         not prefetch."""
         self.last_response_had_redelivery = False

@@ -41,7 +41,7 @@ class _ExitDescriptor:
             # `__enter__` was called by hand, and has already started a generator.
             return partial(_finish_generator, manager._explicitly_entered.pop)
         # A `with` statement is about to call `__enter__`.
-        generator = manager._block()
+        generator = manager._enter_and_exit()
         manager._pending_generator = ref(generator)
         exit_function: Any = partial(_finish_generator, manager._pending_generator)
         # The generator is an attribute, not an argument. An interrupt's traceback would keep the
@@ -63,7 +63,7 @@ class InterruptSafeContextManager(ABC, Generic[T]):
         return []
 
     @abstractmethod
-    def _block(self) -> Generator[T]:
+    def _enter_and_exit(self) -> Generator[T]:
         """Sets up, yields the value for `as` once, and cleans up."""
 
     def __enter__(self) -> T:
@@ -71,7 +71,7 @@ class InterruptSafeContextManager(ABC, Generic[T]):
         generator = None if weak_generator is None else weak_generator()
         if generator is None:
             # The caller is not a `with` statement, which would have looked up `__exit__` first.
-            generator = self._block()
+            generator = self._enter_and_exit()
             self._explicitly_entered.append(generator)
         try:
             return next(generator)

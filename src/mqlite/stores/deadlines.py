@@ -14,7 +14,7 @@ from typing import Final
 from mqlite.durations import MAX_MS
 from mqlite.runtime.locks import new_lock
 
-UNKNOWN_DEADLINE: Final = 0
+UNKNOWN_DUE_TIME: Final = 0
 """The due time is not known without a query. As a time, it is long past, so the work counts as
 due."""
 NEVER: Final = MAX_MS
@@ -29,7 +29,7 @@ class MaintenanceDueTimes:
     """
 
     def __init__(self) -> None:
-        self.on_deadline_moved_earlier: Callable[[], None] = lambda: None
+        self.on_due_time_moved_earlier: Callable[[], None] = lambda: None
         self._lock = new_lock()
         self._due_times: dict[str, int] = {}
         """The due time of each kind whose last pass has succeeded."""
@@ -37,8 +37,8 @@ class MaintenanceDueTimes:
         """The earliest time recorded for each kind since its pass last started."""
 
     def earliest(self, kind: str) -> int:
-        """Returns when work of `kind` is next due, `NEVER`, or `UNKNOWN_DEADLINE`."""
-        return self._due_times.get(kind, UNKNOWN_DEADLINE)
+        """Returns when work of `kind` is next due, `NEVER`, or `UNKNOWN_DUE_TIME`."""
+        return self._due_times.get(kind, UNKNOWN_DUE_TIME)
 
     def record_due_time(self, kind: str, at: int) -> None:
         """Records that work of `kind` becomes due at `at`. Call it only after the commit."""
@@ -54,7 +54,7 @@ class MaintenanceDueTimes:
             if moved_earlier:
                 self._due_times[kind] = at
         if moved_earlier:
-            self.on_deadline_moved_earlier()
+            self.on_due_time_moved_earlier()
 
     def invalidate(self, now: int) -> None:
         """Makes all work due now. Use it if a commit may have gone unrecorded."""

@@ -52,15 +52,15 @@ from mqlite.engine.steps import (
     Statement,
     SupportsCombinedWrites,
 )
-from mqlite.stores.deadlines import UNKNOWN_DEADLINE
-from mqlite.stores.name_cache import Names
+from mqlite.stores.deadlines import UNKNOWN_DUE_TIME
+from mqlite.stores.name_cache import NameCache
 
 T = TypeVar("T")
 
 
-def unknown_deadline(kind: str) -> int:
+def unknown_due_time(kind: str) -> int:
     """The default for `get_due_time`. It makes the operation query the database instead."""
-    return UNKNOWN_DEADLINE
+    return UNKNOWN_DUE_TIME
 
 
 @cache
@@ -80,17 +80,17 @@ class Driver(ABC):
     def __init__(
         self,
         clock: Clock,
-        names: Names,
-        get_due_time: Callable[[str], int] = unknown_deadline,
+        names: NameCache,
+        get_due_time: Callable[[str], int] = unknown_due_time,
         effects: list[Effect] | None = None,
     ) -> None:
         """`get_due_time` returns when a kind of maintenance work is next due."""
         self.effects: list[Effect] = [] if effects is None else effects
         """The collected steps that must be published after the commit, such as wake-ups for
         receivers. Several drivers can share this list."""
-        self.repeatable = False
+        self.is_safe_to_retry = False
         """Whether the operation has declared that it is safe to run again."""
-        self.has_space: Callable[[int], bool] = lambda size: True
+        self.has_disk_space: Callable[[int], bool] = lambda size: True
         """Returns whether this many more bytes fit on the disk. A store that keeps a reserve of
         free space replaces the default."""
         self.is_outside_transaction = False
@@ -104,30 +104,30 @@ class Driver(ABC):
         self.lease_holder_id = ""
         """The text that identifies this process in its lease tokens, or "" if the store cannot
         detect that a process has died."""
-        self.get_lease_expiry_floor: Callable[[], int] = lambda: 0
+        self.get_expiry_postponed_until: Callable[[], int] = lambda: 0
         """Returns the time before which no worker's lease may expire. The store sets such a time
         when a locked database has prevented renewals."""
         self._clock = clock
-        self._names = names
+        self._name_cache = names
         self._get_due_time = get_due_time
         collect_effect = self.effects.append
         self._handlers: dict[type, Callable[[Any], Any]] = {
             # Steps that run SQL.
-            Statement: self._statement,
-            tuple: self._statements,
-            ExecuteMany: self._many,
-            ExecuteAndCount: self._counted,
-            DeleteWithReceipts: self._recorded,
+            Statement: self._execute_statement,
+            tuple: self._execute_statements,
+            ExecuteMany: self._execute_many,
+            ExecuteAndCount: self._execute_and_count,
+            DeleteWithReceipts: self._delete_with_receipts,
             Insert: self._insert,
-            FinalStatement: self._last,
+            FinalStatement: self._execute_final_statement,
             # Steps that look something up.
-            ResolveName: self._resolve,
-            GetQueueById: self._queue_by_id,
+            ResolveName: self._resolve_name,
+            GetQueueById: self._get_queue_by_id,
             GetTime: lambda _: self._clock.now(),
             GetEarliestDueTime: lambda step: self._get_due_time(step.kind),
-            GetExpiryPostponedUntil: lambda _: self.get_lease_expiry_floor(),
+            GetExpiryPostponedUntil: lambda _: self.get_expiry_postponed_until(),
             GetProcessMark: lambda _: self.lease_holder_id,
-            HasDiskSpace: lambda step: self.has_space(step.size),
+            HasDiskSpace: lambda step: self.has_disk_space(step.size),
             RunsWithoutWriteLock: lambda _: self.is_outside_transaction,
             SupportsCombinedWrites: lambda _: self.can_combine_writes,
             InAppTransaction: lambda _: self.in_application_transaction,
@@ -142,7 +142,7 @@ class Driver(ABC):
             WakeWaiters: collect_effect,
             CountMessageEvent: collect_effect,
             FilterFailed: collect_effect,
-            CatalogChanged: self._changed,
+            CatalogChanged: self._handle_catalog_change,
         }
 
     def run(self, operation: Operation[T]) -> T:
@@ -170,12 +170,12 @@ class Driver(ABC):
             return result
 
     @abstractmethod
-    def _statement(self, step: Statement) -> list[Row]:
+    def _execute_statement(self, step: Statement) -> list[Row]:
         """Runs one statement, and returns its rows."""
         ...
 
     @abstractmethod
-    def _many(self, step: ExecuteMany) -> None:
+    def _execute_many(self, step: ExecuteMany) -> None:
         """Runs one statement for each row of parameters."""
         ...
 
@@ -184,45 +184,47 @@ class Driver(ABC):
         """Inserts rows, and returns the primary keys that the database has assigned to them."""
         ...
 
-    def _counted(self, step: ExecuteAndCount) -> int:
+    def _execute_and_count(self, step: ExecuteAndCount) -> int:
         """Runs a write, and returns the number of rows that it changed."""
-        return len(self._statement(Statement(_with_returning_clause(step.sql), step.params)))
+        return len(
+            self._execute_statement(Statement(_with_returning_clause(step.sql), step.params))
+        )
 
-    def _recorded(self, step: DeleteWithReceipts) -> int:
+    def _delete_with_receipts(self, step: DeleteWithReceipts) -> int:
         """Writes a receipt for each message, deletes the messages, and returns their number. The
         receipts let a retry of the request be recognized."""
-        self._statement(Statement(step.receipt_sql, step.params))
-        return self._counted(ExecuteAndCount(step.sql, step.params))
+        self._execute_statement(Statement(step.receipt_sql, step.params))
+        return self._execute_and_count(ExecuteAndCount(step.sql, step.params))
 
-    def _statements(self, step: tuple[Statement, ...]) -> list[list[Row]]:
-        return [self._statement(statement) for statement in step]
+    def _execute_statements(self, step: tuple[Statement, ...]) -> list[list[Row]]:
+        return [self._execute_statement(statement) for statement in step]
 
-    def _last(self, step: FinalStatement) -> list[Row] | list[int]:
+    def _execute_final_statement(self, step: FinalStatement) -> list[Row] | list[int]:
         """Runs the operation's final statement. A subclass can commit in the same round trip."""
         step_result: list[Row] | list[int] = self._handlers[step.step.__class__](step.step)
         return step_result
 
     def _mark_safe_to_retry(self, step: MarkSafeToRetry) -> None:
-        self.repeatable = True
+        self.is_safe_to_retry = True
 
-    def _resolve(self, step: ResolveName) -> Queue | Topic | None:
+    def _resolve_name(self, step: ResolveName) -> Queue | Topic | None:
         """Looks up a queue or topic by name, in the cache and then in the database."""
-        target = self._names.get_by_name(step.name)
+        target = self._name_cache.get_by_name(step.name)
         if target is None:
             target = self._drive(catalog.load_queue_or_topic(step.name))
             if target is not None:
-                self._names.remember(target)
+                self._name_cache.remember(target)
         return target
 
-    def _queue_by_id(self, step: GetQueueById) -> Queue | None:
-        queue = self._names.get_queue_by_id(step.id)
+    def _get_queue_by_id(self, step: GetQueueById) -> Queue | None:
+        queue = self._name_cache.get_queue_by_id(step.id)
         if queue is None:
             queue = self._drive(catalog.load_queue_by_id(step.id))
             if queue is not None:
-                self._names.remember(queue)
+                self._name_cache.remember(queue)
         return queue
 
-    def _changed(self, step: CatalogChanged) -> None:
+    def _handle_catalog_change(self, step: CatalogChanged) -> None:
         """Drops a changed queue or topic from the cache, and collects the change as an effect."""
-        self._names.invalidate(step.name)
+        self._name_cache.invalidate(step.name)
         self.effects.append(step)

@@ -22,7 +22,7 @@ from mqlite.runtime.interrupts import InterruptibleEvent
 from mqlite.runtime.lazy_imports import import_lazy_modules
 from mqlite.runtime.locks import new_rlock
 from mqlite.runtime.threads import new_daemon_thread
-from mqlite.stores.deadlines import NEVER, UNKNOWN_DEADLINE, MaintenanceDueTimes
+from mqlite.stores.deadlines import NEVER, UNKNOWN_DUE_TIME, MaintenanceDueTimes
 from mqlite.stores.plan_driver import StopRequest, run_plan
 
 OperationRunner = Callable[[Operation[Any]], Any]
@@ -92,7 +92,7 @@ class Maintenance:
         """Starts the thread that runs the passes."""
         import_lazy_modules()
         self.mark_enabled_in_metrics()
-        self._due_times.on_deadline_moved_earlier = self._wakeup.set
+        self._due_times.on_due_time_moved_earlier = self._wakeup.set
         self._thread = new_daemon_thread(self._loop, "mqlite-maintenance")
         self._thread.start()
 
@@ -174,7 +174,7 @@ class Maintenance:
     ) -> int:
         """Returns the milliseconds until the timed pass for this kind of work should run."""
         due_at = self._due_times.earliest(kind)
-        if due_at == UNKNOWN_DEADLINE:  # the pass has failed, so its work may be overdue
+        if due_at == UNKNOWN_DUE_TIME:  # the pass has failed, so its work may be overdue
             return int(_RETRY_MS - since_last_run_s * 1000)
         if has_low_priority:
             due_at += _LOW_PRIORITY_DELAY_MS
@@ -209,7 +209,7 @@ class Maintenance:
             try:
                 with refreshing_due_time:
                     run_plan(
-                        pass_.start(),
+                        pass_.create_plan(),
                         measurement.with_error_recording(run_after_urgent_passes),
                         self._clock,
                         self._stop,

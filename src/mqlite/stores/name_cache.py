@@ -9,7 +9,7 @@ from typing import Protocol
 from mqlite.engine.catalog import Queue, Topic
 
 
-class Names(Protocol):
+class NameCache(Protocol):
     """The interface of the caches."""
 
     def get_by_name(self, name: str, /) -> Queue | Topic | None:

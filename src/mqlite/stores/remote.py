@@ -26,7 +26,7 @@ from mqlite.observation.storage import MeasuredBlock, MeasuredWaiter
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import run_uninterrupted
 from mqlite.runtime.locks import new_lock
-from mqlite.stores.name_cache import Names
+from mqlite.stores.name_cache import NameCache
 from mqlite.stores.signal_shield import ShieldedTransaction
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S, HealthProbe, Location, LockContended, Store
 from mqlite.stores.thread_pool import OperationPool
@@ -50,7 +50,7 @@ class RemoteStore(Store):
     def __init__(
         self,
         location: Location,
-        names: Names,
+        names: NameCache,
         clock: Clock | None,
         default_clock: Clock,
         logger: logging.Logger | None,
@@ -93,7 +93,7 @@ class RemoteStore(Store):
         timeout: float = DEFAULT_LOCK_TIMEOUT_S,
         on_abandoned: Callable[[T], object] | None = None,
     ) -> T:
-        with MeasuredBlock(self._meter, operation):
+        with MeasuredBlock(self._storage_meter, operation):
             return self._dispatch(operation, monotonic() + timeout, on_abandoned)
 
     def _dispatch(
@@ -113,7 +113,7 @@ class RemoteStore(Store):
         on_abandoned: Callable[[T], object] | None = None,
     ) -> T:
         self.check_usable()
-        with MeasuredBlock(self._meter, operation):
+        with MeasuredBlock(self._storage_meter, operation):
             ticket = AsyncTicket(operation, monotonic() + timeout, on_abandoned)
             self._pool_for(ticket).enqueue(ticket)
             result: T | LockContended = await self._deadline_watchers.wait(ticket)
@@ -128,9 +128,9 @@ class RemoteStore(Store):
         """Like `run_async`, but passes the outcome to `waiter`. Ignores `is_only_request`, because
         the operation always goes through the thread pool."""
         self.check_usable()
-        measured_waiter = MeasuredWaiter(self._meter, operation, waiter)
+        measured_waiter = MeasuredWaiter(self._storage_meter, operation, waiter)
         ticket = AsyncTicket(
-            operation, monotonic() + DEFAULT_LOCK_TIMEOUT_S, waiter=measured_waiter
+            operation, monotonic() + DEFAULT_LOCK_TIMEOUT_S, result_sink=measured_waiter
         )
         self._pool_for(ticket).enqueue(ticket)
         self._deadline_watchers.for_loop(ticket.loop).watch(ticket)
@@ -139,7 +139,7 @@ class RemoteStore(Store):
         """Hands an operation to the pool without waiting for it, even while closing."""
         ticket = Ticket(operation, monotonic() + DEFAULT_LOCK_TIMEOUT_S)
         with suppress(Closed):
-            self._pool_for(ticket).enqueue_follow_up(ticket)
+            self._pool_for(ticket).enqueue_ignoring_limits(ticket)
 
     def begin(self) -> HeldTransaction:
         self.check_usable()
@@ -164,10 +164,10 @@ class RemoteStore(Store):
         if effects:
             with self._publish_lock:  # several threads commit
                 try:
-                    self._publisher.publish(effects)
+                    self._effect_publisher.publish(effects)
                 except BaseException:
                     # A signal handler has raised. Finish publishing, which is safe to repeat.
-                    self._publisher.publish(effects)
+                    self._effect_publisher.publish(effects)
                     raise
 
     @abstractmethod
@@ -184,7 +184,7 @@ class RemoteStore(Store):
             self._start_threads()
 
     def _start_deferred_threads(self) -> None:
-        with self._starting:
+        with self._thread_start_lock:
             if self._threads_deferred and not self.closing:
                 self._threads_deferred = False
                 self.waiters.poll_other_processes = None
@@ -202,7 +202,7 @@ class RemoteStore(Store):
         self.check_usable()
         if self._threads_deferred:
             # No thread has kept the cached due times of maintenance current, so do not trust them.
-            self.deadlines.invalidate(self.clock.now())
+            self.due_times.invalidate(self.clock.now())
             self._maintenance.run_due()
 
     def _status_fields(self, probe: HealthProbe) -> dict[str, Any]:

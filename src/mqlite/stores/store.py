@@ -24,7 +24,7 @@ from mqlite.runtime.locks import new_lock
 from mqlite.stores.deadlines import MaintenanceDueTimes
 from mqlite.stores.effects import EffectPublisher
 from mqlite.stores.maintenance import Maintenance
-from mqlite.stores.name_cache import Names
+from mqlite.stores.name_cache import NameCache
 from mqlite.stores.tickets import ResultSink
 from mqlite.stores.transactions.lifecycle import (
     HeldAsyncTransaction,
@@ -83,7 +83,7 @@ class Store(ABC):
     """Whether `close` must let this process's leases expire normally, instead of ending them."""
     merges_operations: ClassVar[bool] = False
     """Whether the store combines concurrent operations into one: see `Operation.merge_spec`."""
-    name_cache: Names
+    name_cache: NameCache
     applied_migrations: Sequence[Migration]
     """The migrations that were applied when the store was opened."""
     _maintenance: Maintenance
@@ -103,22 +103,22 @@ class Store(ABC):
         """Whether new work is refused."""
         self.waiters = Waiters(self.clock)
         """The receivers in this process that wait for messages."""
-        self.deadlines = MaintenanceDueTimes()
+        self.due_times = MaintenanceDueTimes()
         """When each kind of maintenance is next due."""
         self._logger = InterruptSafeLogger(logger or logging.getLogger("mqlite"))
         self.meters = StoreMeters(self.clock.now, self._cached_queue_name, self._logger)
-        self._meter = self.meters.storage
-        self._publisher = EffectPublisher(
-            self.waiters, self.deadlines, self.meters.message_events, self._logger
+        self._storage_meter = self.meters.storage
+        self._effect_publisher = EffectPublisher(
+            self.waiters, self.due_times, self.meters.message_events, self._logger
         )
         """Wakes receivers, records due times and calls listeners after each commit."""
-        self.event_listeners = self._publisher.listeners
+        self.event_listeners = self._effect_publisher.listeners
         """Listeners for committed message events. They run on any thread, must be quick, and must
         run no operation."""
         self._auto_maintenance = clock is None
         self._pid = forks.reset_if_forked_and_get_pid()
         """The process that opened the store. Other processes must not use it."""
-        self._starting = new_lock()
+        self._thread_start_lock = new_lock()
         """Held while the background threads start or stop."""
         self._close_lock = new_lock()
         self._closed = False
@@ -219,7 +219,7 @@ class Store(ABC):
         """Creates the scheduler for these passes. A subclass may add passes or change their
         intervals."""
         return Maintenance(
-            passes, self._run_unchecked, self.clock, self.deadlines, self.meters.maintenance
+            passes, self._run_unchecked, self.clock, self.due_times, self.meters.maintenance
         )
 
     @abstractmethod
@@ -299,7 +299,7 @@ class Store(ABC):
         self.waiters.close()
         with self._close_lock:
             if not self._closed:
-                with self._starting:
+                with self._thread_start_lock:
                     self._maintenance.stop()
                 self._drain(timeout)
                 self._closed = True
@@ -329,7 +329,7 @@ class HealthProbe(NamedTuple):
     ping_s: float | None
     free_pages: int | None
     file_bytes: int | None
-    log_bytes: int | None
+    wal_bytes: int | None
     """The size of the write-ahead log."""
     is_at_original_location: bool
     sends_refused: bool

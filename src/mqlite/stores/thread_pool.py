@@ -132,7 +132,7 @@ class OperationPool:
             self._limits.check(ticket, len(self._queued), self._queued_bytes)
             self._append(ticket, self._lane_of(ticket))
 
-    def enqueue_follow_up(self, ticket: Ticket) -> None:
+    def enqueue_ignoring_limits(self, ticket: Ticket) -> None:
         """Queues a ticket that completes earlier work, for example by undoing a claim. The ticket
         is accepted even if the pool is full or closing. Raises Closed once the pool is closed and
         has no work left."""

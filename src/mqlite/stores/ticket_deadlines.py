@@ -56,7 +56,7 @@ class TicketDeadlineWatcher:
         """Waits for the ticket's result. Raises the operation's error, or `on_timeout()` at the
         deadline."""
         self.watch(ticket)
-        future: asyncio.Future[Any] = ticket.waiter
+        future: asyncio.Future[Any] = ticket.result_sink
         try:
             return await future
         except asyncio.CancelledError:

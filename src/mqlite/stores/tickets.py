@@ -163,7 +163,7 @@ class SyncTicket(Ticket):
 class AsyncTicket(Ticket):
     """The ticket of a caller on the running event loop."""
 
-    __slots__ = ("deadline_watch_set", "loop", "waiter")
+    __slots__ = ("deadline_watch_set", "loop", "result_sink")
 
     def __init__(
         self,
@@ -171,11 +171,11 @@ class AsyncTicket(Ticket):
         deadline: float,
         on_abandoned: Callable[[Any], object] | None = None,
         lock_handle: LockHandle | None = None,
-        waiter: ResultSink | None = None,
+        result_sink: ResultSink | None = None,
     ) -> None:
         super().__init__(operation, deadline, on_abandoned, lock_handle)
         self.loop = asyncio.get_running_loop()
-        self.waiter: Any = waiter or self.loop.create_future()
+        self.result_sink: Any = result_sink or self.loop.create_future()
         """Receives the outcome."""
         self.deadline_watch_set: dict[AsyncTicket, None] = {}
         """The set of tickets whose deadlines are being checked. `TicketDeadlineWatcher.watch`
@@ -183,7 +183,7 @@ class AsyncTicket(Ticket):
 
     @property
     def is_wanted(self) -> bool:
-        return not self.waiter.done()
+        return not self.result_sink.done()
 
     def notify_caller(self, tickets_by_loop: _TicketsByLoop) -> None:
         tickets = tickets_by_loop.get(self.loop)
@@ -195,12 +195,12 @@ class AsyncTicket(Ticket):
     def deliver(self) -> None:
         """Delivers the outcome to the waiter. Must run on the loop's thread."""
         self.deadline_watch_set.pop(self, None)
-        if self.waiter.done():
+        if self.result_sink.done():
             self.report_abandoned()
         elif self.error is not None:
-            self.waiter.set_exception(self.error)
+            self.result_sink.set_exception(self.error)
         else:
-            self.waiter.set_result(self.result)
+            self.result_sink.set_result(self.result)
 
 
 def deliver_outcomes(tickets: Iterable[Ticket]) -> None:

@@ -117,7 +117,7 @@ class Waiters:
         with self._lock:
             if self.closed:
                 raise Closed
-            waiter.channels = channels
+            waiter.watched_channels = channels
             for channel in channels:
                 self._watchers.setdefault(channel, set()).add(waiter)
                 if self.on_wait is not None:
@@ -126,7 +126,7 @@ class Waiters:
     def rearm(self, waiter: _BaseWaiter) -> None:
         """Lets a woken waiter be woken again. A receiver keeps its place in the FIFO order."""
         with self._lock:
-            if waiter.channels:
+            if waiter.watched_channels:
                 # A watcher stays registered, so only its flag is reset. After `close` the flag
                 # stays set, so that the watcher does not sleep again.
                 waiter.woken = self.closed
@@ -144,12 +144,12 @@ class Waiters:
         claimed the message for which it was last woken, so that wake-up is passed on too.
         """
         with self._lock:
-            for channel in waiter.channels:
+            for channel in waiter.watched_channels:
                 watchers = self._watchers.get(channel, set())
                 watchers.discard(waiter)
                 if not watchers:
                     self._watchers.pop(channel, None)
-            if waiter.channels:  # a watcher has no wake-up to pass on
+            if waiter.watched_channels:  # a watcher has no wake-up to pass on
                 return
             self._remove_sleeping(waiter)
             has_unused_wakeup = waiter.woken or (failed and waiter.used_wakeup)
@@ -207,7 +207,7 @@ class _BaseWaiter:
     """What the waiter sleeps on. Other code can set it too, so it does not imply `woken`."""
     loop: asyncio.AbstractEventLoop | None
     """The event loop of a waiting task, or None for a thread."""
-    channels: Collection[int] = ()
+    watched_channels: Collection[int] = ()
     """The channels of a watcher. It is empty for a receiver."""
 
     def __init__(self, waiters: Waiters, clock: Clock, queue_id: int) -> None:

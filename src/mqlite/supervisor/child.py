@@ -238,7 +238,7 @@ class Child:
 
     def end_attempt(self, batch: Batch) -> bool:
         """Records the handler's end. Returns True, so that `submit_outcomes` is called next."""
-        batch.ended_at_ms = _clock.elapsed()
+        batch.ended_at = _clock.elapsed()
         timed_out = batch.forced_error is not None
         if timed_out:
             # The timeout took the claims from the handler, which makes them count as lost. Undo
@@ -274,7 +274,7 @@ class Child:
 
         fits_shared_memory = type(report) is protocol.MessageCompleted and report.result is None
         reported_in_shared_memory = fits_shared_memory and self._shared_slots.try_report_completion(
-            batch.slot_index, batch.ended_at_ms
+            batch.slot_index, batch.ended_at
         )
         if not reported_in_shared_memory:
             self._link.send(report)
@@ -294,9 +294,7 @@ class Child:
         )
         is_plain_success = isinstance(outcome, Complete) and claim.state is ClaimState.HELD
         if is_plain_success and not needs_full_report:
-            return protocol.MessageCompleted(
-                batch.slot_index, batch.ended_at_ms, _result_bytes(claim)
-            )
+            return protocol.MessageCompleted(batch.slot_index, batch.ended_at, _result_bytes(claim))
         results = []
         for claim, outcome in outcomes:
             _, lock_token = claim.lease
@@ -315,7 +313,7 @@ class Child:
         )
         left_threads_running = bool(batch.pending_thread_calls or has_new_threads)
         return protocol.AttemptEnded(
-            batch.slot_index, batch.ended_at_ms, results, left_threads_running
+            batch.slot_index, batch.ended_at, results, left_threads_running
         )
 
     def stop_with_error(self, error: BaseException) -> None:

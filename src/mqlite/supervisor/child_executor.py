@@ -49,7 +49,7 @@ class ChildClaim(Claim):
     """A leased message whose lease the supervisor renews.
 
     A handler may settle (for example, complete) the message itself. It then calls
-    `try_begin_settlement`, followed by `confirm_settlement` or `abort_settling`.
+    `try_begin_settlement`, followed by `confirm_settlement` or `abort_settlement`.
     """
 
     # `Child` sets these right after it has created the claim.
@@ -85,12 +85,12 @@ class ChildClaim(Claim):
         self.link.send(protocol.SettlementEnded(lock_token, outcome, self.is_dead_lettered))
         super().confirm_settlement()
 
-    def abort_settling(self) -> None:
+    def abort_settlement(self) -> None:
         _, lock_token = self.lease
         self.link.send(
             protocol.SettlementEnded(lock_token, outcome=None, dead=self.is_dead_lettered)
         )
-        super().abort_settling()
+        super().abort_settlement()
 
 
 class ChildExecutor(LocalExecutor):

@@ -84,10 +84,10 @@ class ChildReportReader:
                 if lock_token in child.claims_being_settled:
                     claim = child.claims_being_settled.pop(lock_token)
                     if outcome is None:
-                        claim.abort_settling()
+                        claim.abort_settlement()
                     else:
                         claim.record_handler_settlement(
-                            decode_outcome(outcome), dead=is_dead_lettered
+                            decode_outcome(outcome), is_dead_lettered=is_dead_lettered
                         )
             case protocol.Hello():
                 child.hello = frame
@@ -111,7 +111,7 @@ class ChildReportReader:
             batch = child.assignments.pop(slot_index).batch
             del self._pool.assignments[batch]
             batch.began_at = shared_slots.started_at(slot_index)
-            batch.ended_at_ms = report.ended
+            batch.ended_at = report.ended
             if report.result is not None:
                 batch.claims[0].result = msgspec.Raw(report.result)
             batch.max_attempts = shared_slots.max_attempts(slot_index)
@@ -162,7 +162,7 @@ def apply_attempt_report(
         # The child ran no handler. It has only decided the outcome of a failure in another child.
         pool.undecided_failures.pop(batch, None)
     else:
-        batch.ended_at_ms = report.ended
+        batch.ended_at = report.ended
     claims_by_token = {}
     for claim in batch.claims:
         _, lock_token = claim.lease

@@ -43,7 +43,7 @@ def recover_batches(pool: ChildPool, child: ChildHandle, exit_code: int) -> None
     # Handlers had begun to settle (for example, complete) these messages themselves, but will never
     # confirm that. Let the supervisor settle them instead.
     for claim in child.claims_being_settled.values():
-        claim.abort_settling()
+        claim.abort_settlement()
     for assignment in child.assignments.values():
         pool.record_start_if_started(assignment)
     analysis = analyze_crash(child, exit_code, now())
@@ -67,7 +67,7 @@ def recover_batches(pool: ChildPool, child: ChildHandle, exit_code: int) -> None
         _isolate_from_now_on(pool, batch, child)
         pool.fail_attempt(batch, error)
     for batch, _ in analysis.interrupted:
-        batch.ended_at_ms = now()
+        batch.ended_at = now()
     if analysis.interrupted and not pool.monitor.killing_all:
         # This makes database requests, which must not delay the caller's deadline checks.
         pool.dispatcher.loop.call_soon(partial(_recover_interrupted, pool, analysis))
@@ -153,7 +153,7 @@ def _record_interrupted_attempts(mq: BaseMQ, batches: Sequence[Batch], reason: s
         for batch in batches:
             job_claims = [claim for claim in held_claims(batch) if claim.message.job_id]
             for claim in job_claims:
-                report = build_attempt_report(batch, claim.message, batch.ended_at_ms, None)
+                report = build_attempt_report(batch, claim.message, batch.ended_at, None)
                 report.reason = reason
                 seq_number, lock_token = claim.lease
                 with suppress(LockLost):

@@ -335,7 +335,7 @@ class ChildPool:
         their leases instead."""
         for batch in batches:
             batch.began_at = batch.forced_error = batch.timeout_details = None
-            batch.ended_at_ms = 0
+            batch.ended_at = 0
         if self.dispatcher.stopping:
             self.dispatcher.release_batches(batches)
         else:
@@ -365,7 +365,7 @@ class ChildPool:
         The outcome, such as a retry, can depend on the application's callbacks. Only children load
         the application, so the batch then waits for the main child to decide.
         """
-        batch.ended_at_ms = self._now()
+        batch.ended_at = self._now()
         has_callbacks = batch.lane.queue in self._queues_with_failure_callbacks
         if has_callbacks and held_claims(batch) and not self.monitor.killing_all:
             deadline_ms = self._now() + _DECISION_TIMEOUT_MS
@@ -398,7 +398,7 @@ class ChildPool:
         """Settles a failed attempt by the queue's plain settings. A job that must not start twice
         is rejected."""
         claims = held_claims(batch)
-        outcomes = dict(OutcomeResolver(batch.lane).outcomes(claims, [error] * len(claims)))
+        outcomes = dict(OutcomeResolver(batch.lane).resolve(claims, [error] * len(claims)))
         if batch.at_most_once:
             outcomes = dict.fromkeys(claims, Reject(type(error).__name__, str(error)))
         self.settle_batch(batch, outcomes)

@@ -156,7 +156,7 @@ class Supervisor:
             mq,
             [pool.lane_group for pool in pools],
             wait_for_queues=True,
-            login=shared.login_refusals,
+            login_refusals=shared.login_refusals,
             wakeup_event=shared.selector,  # so that data from a child wakes the dispatcher
         )
         self._dispatchers.append(dispatcher)

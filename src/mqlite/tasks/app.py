@@ -234,14 +234,14 @@ class App:
     def run(self, *, handle_signals: bool = True) -> bool:
         """Run the tasks in this process until `stop`, SIGINT or SIGTERM; see `Workers.run`. Unlike
         `mqlite worker`, it cannot end a sync task that hangs."""
-        workers = self._active_workers = self._workers()
+        workers = self._active_workers = self._build_workers()
         if workers.needs_loop:
             return asyncio.run(self.arun(handle_signals=handle_signals))
         return workers.run(self.mq, handle_signals=handle_signals)
 
     async def arun(self, *, handle_signals: bool = False) -> bool:
         """`run` on the caller's event loop, until `stop` or until its task is canceled."""
-        workers = self._active_workers = self._workers()
+        workers = self._active_workers = self._build_workers()
         mq = await self._connection.async_handle()
         return await workers.run_async(mq, handle_signals=handle_signals)
 
@@ -268,7 +268,7 @@ class App:
         self._queues[task.queue] = None
         return task
 
-    def _workers(self) -> Workers:
+    def _build_workers(self) -> Workers:
         """Builds the workers that run this app's queues."""
         # Imported here, because a program that only enqueues does not need this module.
         from mqlite.tasks.workers import TaskWorkers
@@ -298,7 +298,7 @@ class App:
         The function is None if the command should open the handle itself. `endpoint` and `token`
         come from the command's flags and environment.
         """
-        self._active_workers = self._workers()
+        self._active_workers = self._build_workers()
         return self._active_workers, self._connection.factory.opener_for_worker(endpoint, token)
 
     def _startup_requests(self, worker_mq: MQ | AsyncMQ) -> RequestGenerator[None]:

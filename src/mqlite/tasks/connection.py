@@ -217,13 +217,13 @@ class AppConnection:
         )
         if is_unopened_sqlite_file:
             # Opening the file creates mqlite's tables, which could wait for a lock that the user's
-            # transaction holds. So `open_file` is called only if that transaction has not begun.
+            # transaction holds. So the file is opened only if that transaction has not begun.
             from mqlite.embedded.joined import outbox_creating_tables
 
             return outbox_creating_tables(
                 transaction,
                 self.factory.resolved_database(),
-                open_file=lambda: self.mq,
+                create_tables=lambda: self.mq,
                 max_message_bytes=max_message_bytes_from_env(),
             )
         if join := getattr(self.mq, "join", None):

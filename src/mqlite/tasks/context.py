@@ -306,7 +306,7 @@ class TaskContext:
     # The worker's message handler uses these four after the task's function has ended.
 
     @property
-    def _park_request(self) -> ParkOutcome | None:
+    def _park_outcome(self) -> ParkOutcome | None:
         """The outcome that parks the job, if this run has reached a point at which it must stop."""
         return self._cached_job_run.park_outcome if self._cached_job_run else None
 

@@ -66,10 +66,10 @@ def build_task_route(
                     context._mark_records_that_caused(error)
                     _raise_replacement_if_needed(error, context, retry_policy)
                     raise
-            if not context._park_request and isinstance(result, Reject):
+            if not context._park_outcome and isinstance(result, Reject):
                 context._mark_records_that_caused(result)
             # A task that has reached a wait is parked, even if it caught `Parked` and returned.
-            return context._park_request or _apply_retry_policy(result, message, retry_policy)
+            return context._park_outcome or _apply_retry_policy(result, message, retry_policy)
 
     async def async_handler(message: Any) -> Any:
         """The same as `handler`, for an async task."""
@@ -84,9 +84,9 @@ def build_task_route(
                     await context._mark_records_that_caused_async(error)
                     _raise_replacement_if_needed(error, context, retry_policy)
                     raise
-            if not context._park_request and isinstance(result, Reject):
+            if not context._park_outcome and isinstance(result, Reject):
                 await context._mark_records_that_caused_async(result)
-            return context._park_request or _apply_retry_policy(result, message, retry_policy)
+            return context._park_outcome or _apply_retry_policy(result, message, retry_policy)
 
     def decide_failure_outcome(message: BaseMessage, error: BaseException) -> Outcome:
         with task_scope(message):  # the user's `retry_on` and `backoff` may call `current_task()`
@@ -104,7 +104,7 @@ def build_task_route(
 
 def _is_parking(context: TaskContext, error: BaseException) -> bool:
     """Returns whether the exception only unwinds a task that waits, and so is not a failure."""
-    return bool(context._park_request) and is_only_parked(error)
+    return bool(context._park_outcome) and is_only_parked(error)
 
 
 def _apply_retry_policy(result: Any, message: BaseMessage, retry_policy: RetryPolicy) -> Any:

@@ -80,7 +80,7 @@ def open_app(
             # Close the file when the block ends, so that the next test can use it.
             stack.callback(test_mq.opened.close_until_next_use)
         # Raise the handle's limit on result sizes to the app's, and restore it when the block ends.
-        sender = test_mq.core.sender
+        sender = test_mq.core.send_builder
         stack.callback(setattr, sender, "max_result_bytes", sender.max_result_bytes)
         sender.max_result_bytes = max(sender.max_result_bytes, app._connection.max_result_bytes())
         if empty:

@@ -324,7 +324,7 @@ class InlineConnection(AppConnection):
         return True
 
     def _make_runners(self) -> list[InlineRunner]:
-        mq, workers = self.embedded, self._app._workers()
+        mq, workers = self.embedded, self._app._build_workers()
         # The test may have declared more tasks, and so more queues, since it opened the app.
         self.run(create_missing_queues(self._app.queues))
         self._warn_of_uncommitted()

@@ -171,7 +171,7 @@ RPCS: Final = (
     _settlement_rpc(settling.Abandon, responses.Abandoned),
     _settlement_rpc(settling.Reject),
     _settlement_rpc(settling.Defer),
-    _queue_rpc(receiving.ReceiveDeferred, responses.Undeferred, UNSAFE),
+    _queue_rpc(receiving.ReceiveDeferred, responses.ClaimedDeferred, UNSAFE),
     _settlement_rpc(settling.Renew),
     _queue_rpc(
         sending.ScheduleMessage, responses.Sent, UNSAFE, permission="send", method="Schedule"

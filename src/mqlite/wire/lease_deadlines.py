@@ -16,7 +16,7 @@ from mqlite.types.messages import MessageData, RenewResult
 _DATE_PRECISION_MS: Final = 1000
 
 
-class Arrival(msgspec.Struct, frozen=True):
+class ResponseTiming(msgspec.Struct, frozen=True):
     """The timing of one response."""
 
     sent_at_ms: int

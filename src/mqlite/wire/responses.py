@@ -22,7 +22,7 @@ from mqlite.types.messages import (
     RenewResult,
 )
 from mqlite.types.queues import QueueInfo, StoreStatus
-from mqlite.wire.lease_deadlines import Arrival
+from mqlite.wire.lease_deadlines import ResponseTiming
 
 T = TypeVar("T")
 
@@ -45,7 +45,7 @@ class ResponseBody(msgspec.Struct, Generic[T], omit_defaults=True):
     def from_result(cls, result: T) -> Self:
         return cls(result)
 
-    def to_result(self, timing: Arrival) -> T:
+    def to_result(self, timing: ResponseTiming) -> T:
         """Converts the response back to the result, on the client. A response with leases needs
         `timing` to compute when they end on the client's own clock."""
         value: T = getattr(self, self.__struct_fields__[0])
@@ -64,7 +64,7 @@ class Done(ResponseBody[None]):
     def from_result(cls, result: None) -> Self:
         return cls()
 
-    def to_result(self, timing: Arrival) -> None:
+    def to_result(self, timing: ResponseTiming) -> None:
         return None
 
 
@@ -79,7 +79,7 @@ class Settled(Done, omit_defaults=False):
 
     ok: bool = True
 
-    def to_result(self, timing: Arrival) -> None:
+    def to_result(self, timing: ResponseTiming) -> None:
         if not self.ok:
             raise LockLost("the message is not locked under this token")
 
@@ -94,12 +94,12 @@ class Abandoned(ResponseBody[bool], omit_defaults=False):
     def from_result(cls, result: bool) -> Self:
         return cls(dead_lettered=result or UNSET)
 
-    def to_result(self, timing: Arrival) -> bool:
+    def to_result(self, timing: ResponseTiming) -> bool:
         Settled(self.ok).to_result(timing)  # This raises LockLost unless `ok` is set.
         return self.dead_lettered is True
 
 
-class SlotResult(msgspec.Struct, omit_defaults=True):
+class SentMessageResult(msgspec.Struct, omit_defaults=True):
     """The result for one message of a send: its sequence number (0 if no subscription accepted it),
     or the code and message of its error."""
 
@@ -113,11 +113,11 @@ class Sent(ResponseBody[list[int | MqliteError]]):
 
     seq_numbers: list[int] | None
     """One number for each message, or None if the request had no messages."""
-    results: list[SlotResult] | UnsetType = UNSET
+    results: list[SentMessageResult] | UnsetType = UNSET
     """Present only if the request asked for it. `to_result` then returns an error in place of the
     number of each refused message."""
 
-    def to_result(self, timing: Arrival) -> list[int | MqliteError]:
+    def to_result(self, timing: ResponseTiming) -> list[int | MqliteError]:
         numbers = self.seq_numbers or []
         if self.results is UNSET or len(self.results) != len(numbers):
             return [*numbers]
@@ -134,21 +134,21 @@ class Claimed(ResponseBody[Received]):
     messages: list[MessageData]
     waited_ms: int = 0
 
-    def to_result(self, timing: Arrival) -> Received:
+    def to_result(self, timing: ResponseTiming) -> Received:
         waited_ms = self.waited_ms
         return Received(
             self.messages, [timing.lease_deadline_s(each, waited_ms) for each in self.messages]
         )
 
 
-class Undeferred(ResponseBody[Received]):
+class ClaimedDeferred(ResponseBody[Received]):
     """The response of ReceiveDeferred. `truncated` means that the response reached its size limit
     before it included all the requested messages."""
 
     messages: list[MessageData]
     truncated: bool = False
 
-    def to_result(self, timing: Arrival) -> Received:
+    def to_result(self, timing: ResponseTiming) -> Received:
         return Received(self.messages, [timing.lease_deadline_s(each) for each in self.messages])
 
 
@@ -164,7 +164,7 @@ class Peeked(ResponseBody[PeekedMessages]):
     def from_result(cls, result: PeekedMessages) -> Self:
         return cls(result, result.next_from_seq, result.examined)
 
-    def to_result(self, timing: Arrival) -> PeekedMessages:
+    def to_result(self, timing: ResponseTiming) -> PeekedMessages:
         return PeekedMessages(self.messages, self.next_from_seq, self.examined)
 
 
@@ -173,7 +173,7 @@ class Renewed(ResponseBody[list[RenewResult]]):
 
     results: list[RenewResult]
 
-    def to_result(self, timing: Arrival) -> list[RenewResult]:
+    def to_result(self, timing: ResponseTiming) -> list[RenewResult]:
         return [
             msgspec.structs.replace(each, lease_deadline=timing.lease_deadline_s(each))
             for each in self.results
@@ -189,7 +189,7 @@ class Queues(ResponseBody[list[QueueInfo]]):
     def from_result(cls, result: list[QueueInfo]) -> Self:
         return cls([flatten_queue_info(queue) for queue in result])
 
-    def to_result(self, timing: Arrival) -> list[QueueInfo]:
+    def to_result(self, timing: ResponseTiming) -> list[QueueInfo]:
         return [
             # The flat object supplies both the queue's fields and its `config`. A broker may omit
             # `generation`.
@@ -217,7 +217,7 @@ class Redriven(ResponseBody[MoveResult]):
     def from_result(cls, result: MoveResult) -> Self:
         return cls(result.count, result.complete, result.still_canceled or UNSET)
 
-    def to_result(self, timing: Arrival) -> MoveResult:
+    def to_result(self, timing: ResponseTiming) -> MoveResult:
         return MoveResult(self.moved, self.complete, self.still_canceled or ())
 
 
@@ -231,7 +231,7 @@ class Purged(ResponseBody[MoveResult]):
     def from_result(cls, result: MoveResult) -> Self:
         return cls(result.count, result.complete)
 
-    def to_result(self, timing: Arrival) -> MoveResult:
+    def to_result(self, timing: ResponseTiming) -> MoveResult:
         return MoveResult(self.purged, self.complete)
 
 

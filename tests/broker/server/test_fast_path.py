@@ -158,8 +158,8 @@ def test_falling_back_to_the_normal_path_repeats_no_work(
     monkeypatch.setattr("mqlite.broker.rpc.decode", counted("decode", decode))
     monkeypatch.setattr(
         Authenticator,
-        "rights_or_key_digest",
-        counted("identify", Authenticator.rights_or_key_digest),
+        "permissions_or_key_digest",
+        counted("identify", Authenticator.permissions_or_key_digest),
     )
     monkeypatch.setattr(keys, "look_up", counted("look up", keys.look_up))
     assert exchange(queues.url, whole(request_, CLOSE, token=token)).startswith(b"HTTP/1.1 200 ")

@@ -11,7 +11,7 @@ from kombu import Exchange, Queue
 import mqlite
 from mqlite import PermissionDenied
 from mqlite.broker.celery_routes import _may_overlap
-from mqlite.integrations.celery.heartbeats import _mark_key
+from mqlite.integrations.celery.heartbeats import _heartbeat_key
 from mqlite.wire.celery import ExchangeBinding
 from patience import PATIENCE_S
 
@@ -174,7 +174,7 @@ def test_a_producer_cannot_have_a_queue_deleted(keyed):
         producer.send_task("add", queue=Queue(name, Exchange(name), name, expires=7200))
         assert broker.mq.stats(name).total == 1
     assert broker.routes()[0]["temporary"] == ["brief"]
-    mark, sender = _mark_key("brief"), broker.client("send")
+    mark, sender = _heartbeat_key("brief"), broker.client("send")
     before = broker.mq.get_values([mark])
     assert before[mark].expires_at_ms > broker.mq.clock.now() + 3_600_000
     sender.set_value(mark, b"", ttl="1ms")

@@ -180,7 +180,7 @@ def test_a_canceled_caller_of_a_contended_operation_has_nothing_to_undo() -> Non
         ticket = AsyncTicket(put(b""), monotonic() + PATIENCE_S, given_back.append)
         line.enqueue(ticket)
         assert await asyncio.to_thread(began.wait, PATIENCE_S)
-        ticket.waiter.cancel()
+        ticket.result_sink.cancel()
         left.set()
         assert await asyncio.to_thread(line.close_and_wait, PATIENCE_S)
 

@@ -33,7 +33,7 @@ from mqlite.errors import Canceled, NotFound, Unavailable
 from mqlite.observation.maintenance import MaintenanceMeter
 from mqlite.observation.reporting import FailureLog
 from mqlite.runtime.interrupts import try_acquire
-from mqlite.stores.deadlines import NEVER, UNKNOWN_DEADLINE, MaintenanceDueTimes
+from mqlite.stores.deadlines import NEVER, UNKNOWN_DUE_TIME, MaintenanceDueTimes
 from mqlite.stores.effects import decode, encode
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.plan_driver import StopRequest, run_plan, run_plan_async
@@ -116,11 +116,11 @@ def test_a_plan_runs_and_stops_in_an_async_task(store: SqliteStore, clock: Manua
 
 def test_deadlines_are_unknown_until_a_pass_has_checked_them() -> None:
     deadlines, sooner = MaintenanceDueTimes(), []
-    deadlines.on_deadline_moved_earlier = lambda: sooner.append(True)
+    deadlines.on_due_time_moved_earlier = lambda: sooner.append(True)
     deadlines.record_due_time("lock", 50)
-    assert deadlines.earliest("lock") == UNKNOWN_DEADLINE
+    assert deadlines.earliest("lock") == UNKNOWN_DUE_TIME
     with deadlines.refreshing("lock"):
-        assert deadlines.earliest("lock") == UNKNOWN_DEADLINE
+        assert deadlines.earliest("lock") == UNKNOWN_DUE_TIME
         deadlines.record_due_time("lock", 90)
     assert deadlines.earliest("lock") == 90
     deadlines.record_due_time("lock", 95)
@@ -132,7 +132,7 @@ def test_deadlines_are_unknown_until_a_pass_has_checked_them() -> None:
     assert deadlines.earliest("lock") == NEVER
     with pytest.raises(ValueError, match="broken"), deadlines.refreshing("lock"):
         raise ValueError("broken")
-    assert deadlines.earliest("lock") == UNKNOWN_DEADLINE
+    assert deadlines.earliest("lock") == UNKNOWN_DUE_TIME
 
 
 def test_committed_deadlines_reach_the_operations(any_store: SqliteStore) -> None:
@@ -147,7 +147,7 @@ def test_committed_deadlines_reach_the_operations(any_store: SqliteStore) -> Non
         yield due(500)
 
     any_store.install_maintenance_passes([MaintenancePass("locks", 1000, sweep, "lock")])
-    assert any_store.run(due(900)) == UNKNOWN_DEADLINE
+    assert any_store.run(due(900)) == UNKNOWN_DUE_TIME
     any_store.maintain()
     assert any_store.run(due(400)) == 500
     assert any_store.run(due(900)) == 400
@@ -320,10 +320,10 @@ def test_a_busy_checkpoint_is_not_announced_to_other_processes(
     assert house.checkpoint()
     store.run(put(b"y"))
     announced = house._shared_state.numbers[CHECKPOINT_COUNT]
-    connection = house._second
+    connection = house._checkpoint_connection
     with monkeypatch.context() as patch:
         busy = SimpleNamespace(execute=lambda _: connection.execute("SELECT 1, -1, -1"))
-        patch.setattr(house, "_second", busy)
+        patch.setattr(house, "_checkpoint_connection", busy)
         assert not house.checkpoint()
     assert house._shared_state.numbers[CHECKPOINT_COUNT] == announced
 
@@ -498,5 +498,5 @@ def test_a_long_pass_does_not_hold_up_what_falls_due(path: Path) -> None:
         )
         store.start()
         assert long.wait(PATIENCE_S)
-        store.deadlines.record_due_time("lock", store.clock.now())
+        store.due_times.record_due_time("lock", store.clock.now())
         assert served.wait(PATIENCE_S)

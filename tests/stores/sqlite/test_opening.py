@@ -333,7 +333,7 @@ def test_an_old_sqlite_is_refused_with_both_versions(
 def test_a_file_held_exclusively_is_unavailable(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mqlite.stores.sqlite.connection._OPEN_S", 0.1)
+    monkeypatch.setattr("mqlite.stores.sqlite.connection._OPEN_TIMEOUT_S", 0.1)
     other = foreign(path)
     other.execute("CREATE TABLE mine (x)")
     other.execute("BEGIN EXCLUSIVE")

@@ -100,7 +100,7 @@ async def claim_deliveries(request: RestRequest) -> RestReply:
     operation = deliveries.claim(topic, subscriber, limit, lease_ms, reserve_memory)
 
     async def wait_and_claim() -> ClaimedMessages:
-        claimed = await call.core.receiving.claim_async(
+        claimed = await call.core.claimer.claim_async(
             operation, timeout_ms, call.poll_runner.stopper
         )
         # The broker releases the deliveries again if the client does not get the response.
@@ -315,7 +315,7 @@ async def _list_page(request: RestRequest, *, dead: bool) -> RestReply:
             dead=dead,
             before=request.cursor_row_number("message"),
             limit=request.page_size(),
-            reserve=request.call.reservation.reserve_for_bodies,
+            reserve_memory=request.call.reservation.reserve_for_bodies,
         )
     )
     # Only a client with `manage` sees receipt tokens, because anyone who has a token can settle

@@ -33,7 +33,9 @@ def to_publication(payload: inputs.Message, prefix: str = "") -> Publication:
     """Converts a request's message to the engine's form. Raises InvalidArgument, in which each
     field name starts with `prefix`, such as `[2].` for a message of a batch."""
     body = validate_and_encode_body(payload, prefix)
-    _check_text(payload.idempotency_key, f"{prefix}idempotency_key", fields.MAX_KEY_BYTES)
+    _check_text(
+        payload.idempotency_key, f"{prefix}idempotency_key", fields.MAX_IDEMPOTENCY_KEY_BYTES
+    )
     if payload.delay and payload.schedule_at:
         raise InvalidArgument(f"{prefix}delay and {prefix}schedule_at are mutually exclusive")
     delay_ms = scheduled_at_ms = None

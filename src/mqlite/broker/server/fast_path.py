@@ -67,7 +67,7 @@ class FastPathHeader:
         in the database. The result depends only on the header, so it is cached."""
         if self._auth_result is None:
             header_fields = self.scope["headers"]
-            self._auth_result = self.broker.auth.rights_or_key_digest(self.path, header_fields)
+            self._auth_result = self.broker.auth.permissions_or_key_digest(self.path, header_fields)
         return self._auth_result
 
     def try_cache_raw_header(self, request: bytes, body: bytes | bytearray) -> bool:

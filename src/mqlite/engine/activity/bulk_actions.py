@@ -229,7 +229,9 @@ def _apply_to_page_of_messages(
                 # A failure can postpone canceling its dependents until after its commit. Run such
                 # pending work first, so that the retry finds them.
                 yield job_retry.settle_follow_ups()
-            change = partial(_apply, action, queue_id, states, restore_dependents=restore)
+            change = partial(
+                _apply_to_messages, action, queue_id, states, restore_dependents=restore
+            )
             for changed, restore_outcome in (yield from _run_in_chunks(change, seqs)):
                 tally.changed += changed
                 tally.restore_outcomes.append(restore_outcome)
@@ -282,7 +284,7 @@ def _preview_dependents(
     return (yield from dependents.mark_dependents_left_canceled(failed_job_ids, dry_run=True))
 
 
-def _apply(
+def _apply_to_messages(
     action: str,
     queue_id: int,
     states: Sequence[str],

@@ -48,16 +48,16 @@ totals, adds to them in Python, and writes them back."""
 SELECT_TOTALS_BY_ID: Final = Sql.no_lock(
     f"SELECT task_id, totals FROM mqlite_tasks WHERE {_TASK_IN_LIST}"
 )
-SELECT_NAMES: Final = Sql.no_lock("SELECT task_id, name, first_at FROM mqlite_tasks")
+SELECT_TASKS: Final = Sql.no_lock("SELECT task_id, name, first_at FROM mqlite_tasks")
 """Selects each task's id, its `TaskKey` as JSON (the column `name`), and when it first ran."""
 SELECT_TOTALS: Final = Sql.no_lock("SELECT name, totals FROM mqlite_tasks ORDER BY first_at, name")
 SELECT_PERIOD: Final = Sql.no_lock(f"""
     SELECT task_id, totals FROM mqlite_task_periods WHERE span_ms = ? AND start_at = ? AND {_TASK_IN_LIST}
 """)
-SELECT_SINCE: Final = Sql.no_lock("""
+SELECT_PERIODS_SINCE: Final = Sql.no_lock("""
     SELECT task_id, totals FROM mqlite_task_periods WHERE span_ms = ? AND start_at >= ?
 """)
-SELECT_BETWEEN: Final = Sql.no_lock("""
+SELECT_PERIODS_BETWEEN: Final = Sql.no_lock("""
     SELECT start_at, task_id, totals FROM mqlite_task_periods
      WHERE span_ms = ? AND start_at >= ? AND start_at < ?
 """)
@@ -166,7 +166,7 @@ def _read_lifetime_totals(keys: Sequence[TaskKey]) -> OperationSteps[dict[str, s
 def _apply_task_limit(keys: Sequence[TaskKey]) -> OperationSteps[list[TaskKey]]:
     """Replaces the keys of new tasks by "(other)" keys, once too many tasks are stored."""
     limit = DistinctTaskLimit()
-    for _, key_json, _ in (yield Statement(SELECT_NAMES)):
+    for _, key_json, _ in (yield Statement(SELECT_TASKS)):
         limit.register(_decode_key(key_json))
     return [limit.assign_key(key) for key in keys]
 
@@ -192,8 +192,8 @@ def recent(window_ms: int) -> OperationSteps[tuple[int, dict[TaskKey, RecentTota
     span_ms = _MINUTE_MS if window_ms <= _RETENTION_MS_BY_SPAN[_MINUTE_MS] else _HOUR_MS
     start = _period_start(now - window_ms, span_ms)
     task_rows, period_rows = yield (
-        Statement(SELECT_NAMES),
-        Statement(SELECT_SINCE, (span_ms, start)),
+        Statement(SELECT_TASKS),
+        Statement(SELECT_PERIODS_SINCE, (span_ms, start)),
     )
     totals_by_id = {id_: TaskSample() for id_, _, _ in task_rows}
     for id_, totals_json in period_rows:
@@ -235,9 +235,9 @@ def read_attempts_by_minute(start: int, now: int) -> OperationSteps[list[MinuteA
     expiring_hour = _period_start(now, _HOUR_MS) - _RETENTION_MS_BY_SPAN[_MINUTE_MS]
     first_hour = _period_start(start, _HOUR_MS)
     task_rows, hour_rows, minute_rows = yield (
-        Statement(SELECT_NAMES),
-        Statement(SELECT_BETWEEN, (_HOUR_MS, first_hour, expiring_hour + _HOUR_MS)),
-        Statement(SELECT_BETWEEN, (_MINUTE_MS, expiring_hour, now + _HOUR_MS)),
+        Statement(SELECT_TASKS),
+        Statement(SELECT_PERIODS_BETWEEN, (_HOUR_MS, first_hour, expiring_hour + _HOUR_MS)),
+        Statement(SELECT_PERIODS_BETWEEN, (_MINUTE_MS, expiring_hour, now + _HOUR_MS)),
     )
     key_by_id = {id_: _decode_key(key_json) for id_, key_json, _ in task_rows}
     hours = _sum_by_queue(hour_rows, key_by_id)
@@ -249,7 +249,7 @@ def read_attempts_by_minute(start: int, now: int) -> OperationSteps[list[MinuteA
 def _sum_by_queue(
     period_rows: list[Row], key_by_id: Mapping[str, TaskKey]
 ) -> _CountsByStartAndQueue:
-    """Adds up the tasks of each queue in rows of `SELECT_BETWEEN`."""
+    """Adds up the tasks of each queue in rows of `SELECT_PERIODS_BETWEEN`."""
     counts: _CountsByStartAndQueue = defaultdict(_AttemptCounts)
     for start, id_, totals_json in period_rows:
         queue, _ = key_by_id.get(id_, (OTHER_TASKS_NAME, OTHER_TASKS_NAME))

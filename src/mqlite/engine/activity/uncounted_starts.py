@@ -42,7 +42,7 @@ UNCOUNTED_OUTCOME_BY_CODE: Final[dict[int, AttemptOutcome]] = {
 failure and 1 for a rejection, so `rejected > 1` selects the uncounted runs."""
 _CODE_BY_OUTCOME: Final = {outcome: code for code, outcome in UNCOUNTED_OUTCOME_BY_CODE.items()}
 
-SELECT_WITH_LATEST_RECORD: Final = Sql.no_lock("""
+SELECT_MESSAGES_WITH_LATEST_RUN: Final = Sql.no_lock("""
     SELECT m.seq, m.lock_token, m.failure_count, m.delivery_count, f.rejected, f.error, f.attempt
       FROM mqlite_messages AS m LEFT JOIN mqlite_failures AS f ON f.id = (
         SELECT l.id FROM mqlite_failures AS l WHERE l.seq = m.seq ORDER BY l.id DESC LIMIT 1)
@@ -103,7 +103,7 @@ def _record_runs(
 ) -> OperationSteps[None]:
     """Records each run whose worker still holds the lease."""
     seqs = [seq for seq, _ in reports]
-    message_rows = yield Statement(SELECT_WITH_LATEST_RECORD, (json.dumps(seqs), queue_id))
+    message_rows = yield Statement(SELECT_MESSAGES_WITH_LATEST_RUN, (json.dumps(seqs), queue_id))
     now: int = yield GET_TIME
     new_rows = []
     for message in map(_StartedMessageRow._make, message_rows):

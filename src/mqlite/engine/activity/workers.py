@@ -45,7 +45,7 @@ from mqlite.types.activity import (
 
 _MAX_REPORT_BYTES: Final = 4 * 1024 * 1024
 
-REGISTER: Final = Sql.write(
+REGISTER_WORKER: Final = Sql.write(
     """
     INSERT INTO mqlite_workers (
         worker_id, key_id, started_at, seen_at, counted, draining, stopped, report)
@@ -77,11 +77,13 @@ SELECT_WORKERS: Final = Sql.no_lock("""
     SELECT started_at, seen_at, drain | draining, report FROM mqlite_workers
      WHERE stopped = 0 AND seen_at > ? ORDER BY seen_at DESC LIMIT ?
 """)
-DRAIN: Final = Sql.write("""
+REQUEST_DRAIN: Final = Sql.write("""
     UPDATE mqlite_workers SET drain = 1 WHERE worker_id = ? AND stopped = 0 AND seen_at > ? RETURNING 1
 """)
-SELECT_SILENT: Final = Sql.skip_locked("SELECT worker_id FROM mqlite_workers WHERE seen_at <= ?")
-DELETE: Final = Sql.write("DELETE FROM mqlite_workers WHERE worker_id = ?")
+SELECT_SILENT_WORKERS: Final = Sql.skip_locked(
+    "SELECT worker_id FROM mqlite_workers WHERE seen_at <= ?"
+)
+DELETE_WORKER: Final = Sql.write("DELETE FROM mqlite_workers WHERE worker_id = ?")
 
 
 @operation()
@@ -115,7 +117,7 @@ def heartbeat(
     now: int = yield GET_TIME
     report_json = _encode_report(worker, sent_at, now)
     register = Statement(
-        REGISTER, (worker.id, key_id, now, int(draining), int(stopped), report_json)
+        REGISTER_WORKER, (worker.id, key_id, now, int(draining), int(stopped), report_json)
     )
     # Without samples nothing else is written, so the store can commit with this statement.
     rows = yield (register if samples else FinalStatement(register))
@@ -188,7 +190,7 @@ def drain_worker(worker_id: str) -> OperationSteps[None]:
     check_name(worker_id, "id")
     yield MARK_SAFE_TO_RETRY
     now: int = yield GET_TIME
-    if not (yield Statement(DRAIN, (worker_id, now - WORKER_REMOVED_AFTER_MS))):
+    if not (yield Statement(REQUEST_DRAIN, (worker_id, now - WORKER_REMOVED_AFTER_MS))):
         raise NotFound(f"worker {worker_id!r} does not exist")
 
 
@@ -196,5 +198,5 @@ def drain_worker(worker_id: str) -> OperationSteps[None]:
 def forget_workers() -> OperationSteps[None]:
     """Deletes the workers that have sent no heartbeat for `WORKER_REMOVED_AFTER_MS`."""
     now: int = yield GET_TIME
-    if rows := (yield Statement(SELECT_SILENT, (now - WORKER_REMOVED_AFTER_MS,))):
-        yield ExecuteMany(DELETE, rows)
+    if rows := (yield Statement(SELECT_SILENT_WORKERS, (now - WORKER_REMOVED_AFTER_MS,))):
+        yield ExecuteMany(DELETE_WORKER, rows)

@@ -79,7 +79,7 @@ class QueueCounts(msgspec.Struct, frozen=True):
     deferred: int
     scheduled: int
     dead_lettered: int
-    oldest_at: int | None
+    oldest_enqueued_at: int | None
     """When the oldest active or locked message was enqueued, or None if there is none."""
     lease_ends_at: int
     """When the next lease expires, or 0 if no message is locked."""
@@ -88,11 +88,11 @@ class QueueCounts(msgspec.Struct, frozen=True):
 class Inventory(msgspec.Struct, frozen=True):
     """A snapshot of all queues."""
 
-    at: int
+    taken_at: int
     """When the snapshot was taken, in epoch milliseconds."""
     queues: list[QueueCounts]
     """Sorted by name."""
-    lags: dict[str, int]
+    overdue_ms_by_pass: dict[str, int]
     """For each maintenance pass, how many milliseconds its earliest work is overdue, or 0."""
 
 
@@ -135,7 +135,9 @@ def _overview(queue: QueueCounts, now: int, topic: str, topic_paused: bool) -> Q
         retrying=queue.retrying,
         total=sum(count_by_state.values()),
         next_lease_end_ms=queue.lease_ends_at,
-        oldest_message_age_ms=0 if queue.oldest_at is None else max(now - queue.oldest_at, 0),
+        oldest_message_age_ms=0
+        if queue.oldest_enqueued_at is None
+        else max(now - queue.oldest_enqueued_at, 0),
         **count_by_state,
     )
 
@@ -187,6 +189,6 @@ def _counts_from_row(row: Row, locked_columns: list[Any] | None) -> QueueCounts:
         deferred=deferred,
         scheduled=scheduled,
         dead_lettered=dead_lettered,
-        oldest_at=min(enqueue_times, default=None),
+        oldest_enqueued_at=min(enqueue_times, default=None),
         lease_ends_at=lease_ends_at,
     )

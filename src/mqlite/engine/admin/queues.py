@@ -170,7 +170,7 @@ def update_settings(queue: Queue, config: QueueConfig) -> OperationSteps[None]:
     yield CatalogChanged(queue.name)
     is_strict_fifo = config.ordering_mode == "strict_fifo"
     if is_strict_fifo != queue.is_strict_fifo:
-        yield from fifo.reassign_lines(queue.id, strict=is_strict_fifo)
+        yield from fifo.reassign_fifo_groups(queue.id, strict=is_strict_fifo)
         if is_strict_fifo:
             # Such a queue cannot have jobs with a concurrency or rate limit.
             yield from job_limits.check_no_limited_jobs(queue)

@@ -39,12 +39,14 @@ from mqlite.errors import InvalidArgument, NameConflict, NotFound
 from mqlite.types.limits import MAX_SUBSCRIPTIONS
 from mqlite.types.queues import QueueConfig, SubscriptionInfo, TopicInfo
 
-SELECT_TOPIC_OF: Final = Sql.no_lock("SELECT topic FROM mqlite_subscriptions WHERE queue_id = ?")
+SELECT_TOPIC_OF_QUEUE: Final = Sql.no_lock(
+    "SELECT topic FROM mqlite_subscriptions WHERE queue_id = ?"
+)
 INSERT_TOPIC: Final = Sql.write("""
     INSERT INTO mqlite_topics (uuid, name, lasting, created_at) VALUES (?, ?, ?, ?)
         ON CONFLICT (name) DO UPDATE SET lasting = max(mqlite_topics.lasting, excluded.lasting)
 """)
-"""Inserts a topic. An existing topic can become permanent (`lasting`) this way, but not the
+"""Inserts a topic. An existing topic can become permanent (`permanent`) this way, but not the
 reverse."""
 DELETE_TOPIC: Final = Sql.write("DELETE FROM mqlite_topics WHERE name = ?")
 DELETE_UNUSED_TOPIC: Final = Sql.write("""
@@ -59,7 +61,7 @@ INSERT_SUBSCRIPTION: Final = Sql.write("""
     INSERT INTO mqlite_subscriptions (queue_id, topic, name, expr, created_at, updated_at)
     VALUES (?, ?, ?, ?, ?, ?)
 """)
-UPDATE_EXPR: Final = Sql.write(
+UPDATE_FILTER: Final = Sql.write(
     "UPDATE mqlite_subscriptions SET expr = ?, updated_at = ? WHERE queue_id = ?"
 )
 DELETE_SUBSCRIPTION: Final = Sql.write("DELETE FROM mqlite_subscriptions WHERE queue_id = ?")
@@ -82,15 +84,15 @@ def create_topic(name: str) -> OperationSteps[None]:
     NameConflict."""
     check_name(name)
     yield MARK_SAFE_TO_RETRY
-    yield from ensure_topic(name, lasting=True)
+    yield from ensure_topic(name, permanent=True)
 
 
-def ensure_topic(name: str, *, lasting: bool) -> OperationSteps[None]:
+def ensure_topic(name: str, *, permanent: bool) -> OperationSteps[None]:
     """Creates the topic if it does not exist. Raises NameConflict if a queue has this name."""
     if (yield from resolve_queue(name)) is not None:
         raise NameConflict(f"topic {name!r} already names a queue or subscription")
     now: int = yield GET_TIME
-    yield Statement(INSERT_TOPIC, (str(uuid4()), name, lasting, now))
+    yield Statement(INSERT_TOPIC, (str(uuid4()), name, permanent, now))
     yield CatalogChanged(name)
 
 
@@ -166,7 +168,7 @@ def subscribe(topic: str, queue_name: str, expr: str = "") -> OperationSteps[Non
     compile_or_raise(expr)
     check_text(expr, "expr")  # Checks the length, which compiling skips for a blank filter.
     yield MARK_SAFE_TO_RETRY
-    yield from ensure_topic(topic, lasting=False)
+    yield from ensure_topic(topic, permanent=False)
     queue: Queue | Topic | None = yield ResolveName(queue_name)
     if isinstance(queue, Topic):
         raise NameConflict(f"{queue_name!r} is a topic")
@@ -194,12 +196,12 @@ def _subscribe_or_update_filter(queue: Queue, topic: str, expr: str) -> Operatio
     elif current_topic != topic:
         raise NameConflict(f"{queue.name!r} is a subscription of topic {current_topic!r}")
     else:
-        yield Statement(UPDATE_EXPR, (expr, now, queue.id))
+        yield Statement(UPDATE_FILTER, (expr, now, queue.id))
 
 
 def _find_topic_of_queue(queue: Queue) -> OperationSteps[str | None]:
     """Returns the name of the topic that the queue is subscribed to, if any."""
-    rows = yield Statement(SELECT_TOPIC_OF, (queue.id,))
+    rows = yield Statement(SELECT_TOPIC_OF_QUEUE, (queue.id,))
     return rows[0][0] if rows else None
 
 
@@ -243,7 +245,7 @@ def create_with_subscribers(
     """Creates a new topic with subscriptions. Raises NameConflict, and then creates nothing."""
     if (yield ResolveName(topic)) is not None:
         raise NameConflict(f"the name {topic!r} is taken")
-    yield from ensure_topic(topic, lasting=True)
+    yield from ensure_topic(topic, permanent=True)
     yield from _create_subscriptions(topic, config_by_subscription)
     return (yield from require_topic(topic))
 

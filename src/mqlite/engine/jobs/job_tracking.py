@@ -78,19 +78,19 @@ SELECT_PREDECESSORS: Final = Sql.no_lock(
     "SELECT after_id FROM mqlite_dependencies WHERE job_id = ? AND place >= 0 ORDER BY place"
 )
 """Selects the ids of a job's predecessors, the jobs that it runs after."""
-COUNT_CHILDREN: Final = Sql.no_lock("""
+COUNT_UNFINISHED_CHILDREN: Final = Sql.no_lock("""
     SELECT count(*) FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE d.job_id = ? AND d.place < 0 AND a.forget_at + 0 = 0
 """)
 """Counts a job's unfinished child jobs. A negative `place` marks a dependency as a child, not a
 predecessor. The `+ 0` keeps the planner from choosing a worse index."""
-SELECT_UNFINISHED: Final = Sql.for_update(f"""
+LOCK_UNFINISHED_MESSAGE: Final = Sql.for_update(f"""
     SELECT {message_refs.MESSAGE_REF_COLUMNS}, queue_id FROM mqlite_messages
      WHERE seq = (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = ? AND j.forget_at = 0)
        AND state <> 'dead_lettered'
 """)
 """Locks the message of an unfinished job, and selects a `MessageRef` followed by the queue id."""
-LOCK_CANCELED: Final = Sql.write(
+LOCK_CANCELED_AND_CLEAR_KEY: Final = Sql.write(
     "UPDATE mqlite_jobs SET former_key = '' WHERE seq = ? AND phase = 'canceled' RETURNING seq"
 )
 """Locks a job if it is still canceled, and clears the unique key that was saved for a retry."""
@@ -99,7 +99,7 @@ SELECT_INTERRUPTED: Final = Sql.no_lock("""
 """)
 """Selects a queue's jobs that were canceled while running. Their `lease_until` is when their lease
 would have ended; it is 0 for all other jobs."""
-SELECT_INTERRUPTED_IN: Final = Sql.no_lock("""
+SELECT_INTERRUPTED_IN_QUEUES: Final = Sql.no_lock("""
     SELECT j.job_id FROM mqlite_queues AS q CROSS JOIN mqlite_jobs AS j ON j.queue_id = q.id
      WHERE q.name IN (SELECT value FROM json_each(?)) AND q.deleted_at IS NULL
        AND j.lease_until > ? AND j.lease_until > 0
@@ -147,7 +147,7 @@ def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
     # A blocked job that waits for no predecessor is waiting for a signal or for child jobs. Report
     # the number of its unfinished children.
     if job.state == "blocked" and not job.waiting_for:
-        [(job.waiting_for,)] = yield Statement(COUNT_CHILDREN, (job_id,))
+        [(job.waiting_for,)] = yield Statement(COUNT_UNFINISHED_CHILDREN, (job_id,))
     has_predecessors = job.step > 0
     if has_predecessors:
         job.after = [id_ for (id_,) in (yield Statement(SELECT_PREDECESSORS, (job_id,)))]
@@ -164,7 +164,7 @@ def cancel_job(job_id: str, reason: str) -> OperationSteps[Job]:
     failed, a retry of that predecessor will no longer restore it.
     """
     check_name(job_id, "id")
-    message_rows = yield Statement(SELECT_UNFINISHED, (job_id,))
+    message_rows = yield Statement(LOCK_UNFINISHED_MESSAGE, (job_id,))
     had_ended = not message_rows
     for row in message_rows:  # at most one
         message = message_refs.message_ref_from_row(row)
@@ -180,7 +180,7 @@ def cancel_job(job_id: str, reason: str) -> OperationSteps[Job]:
     if had_ended and has_predecessors and job.state == "canceled":
         # Delete the message that was kept for restoring the job. Lock the job first, because a
         # concurrent retry may be restoring it. If that has happened, start over.
-        is_still_canceled = yield Statement(LOCK_CANCELED, (job.seq_number,))
+        is_still_canceled = yield Statement(LOCK_CANCELED_AND_CLEAR_KEY, (job.seq_number,))
         if not is_still_canceled:
             return (yield from cancel_job(job_id, reason).create_steps())
         yield from canceled_steps.delete_kept_messages([job.seq_number])
@@ -202,7 +202,9 @@ def interrupted_in(queue_names: Sequence[str]) -> OperationSteps[list[str]]:
     InvalidArgument."""
     check_queue_names(queue_names)
     now: int = yield GET_TIME
-    rows = yield FinalStatement(Statement(SELECT_INTERRUPTED_IN, (json.dumps(queue_names), now)))
+    rows = yield FinalStatement(
+        Statement(SELECT_INTERRUPTED_IN_QUEUES, (json.dumps(queue_names), now))
+    )
     return [id_ for (id_,) in rows]
 
 

@@ -28,19 +28,19 @@ SELECT_FIRST_WITHIN_MAX_AGE: Final = Sql.no_lock("""
      WHERE queue_id = ? AND state = 'dead_lettered' AND enqueued_at >= ? ORDER BY seq LIMIT 1
 """)
 """Selects the first dead letter that was enqueued at or after the cutoff time."""
-LAST_DEAD_BEFORE: Final = Sql.no_lock("""
+SELECT_LAST_TOO_OLD: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND seq < ? AND enqueued_at < ?
      ORDER BY seq DESC LIMIT 1
 """)
 """Selects the last dead letter that has a lower sequence number than the given one, and was
 enqueued before the cutoff time."""
-NTH_NEWEST_DEAD: Final = Sql.no_lock("""
+SELECT_NEWEST_OVER_COUNT: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' ORDER BY seq DESC LIMIT 1 OFFSET ?
 """)
 """Skips the given number of newest dead letters, and selects the next one."""
-FIRST_OVER_BYTES: Final = Sql.no_lock("""
+SELECT_NEWEST_OVER_BYTES: Final = Sql.no_lock("""
     SELECT max(seq) FROM (
         SELECT seq, sum(body_size) OVER (ORDER BY seq DESC) AS total FROM mqlite_messages
          WHERE queue_id = ? AND state = 'dead_lettered') AS dead
@@ -115,13 +115,13 @@ def find_excess(queue: Queue, limits: DeadLetterLimits) -> OperationSteps[int]:
         # Look up the last dead letter that is too old, instead of using `first_young_seq - 1`. A
         # young message between the two could become a dead letter before the deletion runs, and
         # would then be deleted too.
-        rows = yield Statement(LAST_DEAD_BEFORE, (queue.id, first_young_seq, cutoff))
+        rows = yield Statement(SELECT_LAST_TOO_OLD, (queue.id, first_young_seq, cutoff))
         excess_seqs += [seq for (seq,) in rows]
     if limits.max_count:
-        rows = yield Statement(NTH_NEWEST_DEAD, (queue.id, limits.max_count))
+        rows = yield Statement(SELECT_NEWEST_OVER_COUNT, (queue.id, limits.max_count))
         excess_seqs += [seq for (seq,) in rows]
     if limits.max_bytes:
-        rows = yield Statement(FIRST_OVER_BYTES, (queue.id, limits.max_bytes))
+        rows = yield Statement(SELECT_NEWEST_OVER_BYTES, (queue.id, limits.max_bytes))
         excess_seqs += [seq for (seq,) in rows if seq]
     return max([0, *excess_seqs])
 

@@ -121,7 +121,12 @@ def _fail(
     row = yield from _lock_leased_row(queue, message_id, token, now)
     error_text = yield from text_truncation.truncate_to_fit_disk(error)
     [retry_at] = yield from retries.retry_or_dead_letter(
-        queue, [row], now, delay_ms=delay_ms, visible_at=now, error=error_text or DEFAULT_ERROR
+        queue,
+        [row],
+        now,
+        delay_ms=delay_ms,
+        immediate_visible_at=now,
+        error=error_text or DEFAULT_ERROR,
     )
     yield CountMessageEvent("abandoned", queue.id)
     return retry_at
@@ -138,7 +143,7 @@ def snooze(
     now: int = yield GET_TIME
     row = yield from _lock_leased_row(queue, message_id, token, now)
     [retry_at] = yield from retries.retry_or_dead_letter(
-        queue, [row], now, delay_ms=delay_ms, visible_at=now, snooze=True
+        queue, [row], now, delay_ms=delay_ms, immediate_visible_at=now, snooze=True
     )
     yield CountMessageEvent("snoozed", queue.id)
     return retry_at
@@ -237,7 +242,7 @@ def fail_batch(
     for (delay_ms, error_text), row_by_index in groups.items():
         rows = [*row_by_index.values()]
         retry_times = yield from retries.retry_or_dead_letter(
-            queue, rows, now, delay_ms=delay_ms, visible_at=now, error=error_text
+            queue, rows, now, delay_ms=delay_ms, immediate_visible_at=now, error=error_text
         )
         yield CountMessageEvent("abandoned", queue.id, len(rows))
         for index, retry_at in zip(row_by_index, retry_times, strict=True):

@@ -41,7 +41,7 @@ RENEW_BATCH: Final = Sql.write(
       FROM json_each(?) AS lease
      WHERE m.seq = json_extract(lease.value, '$[0]')
        AND m.lock_token = json_extract(lease.value, '$[1]')
-       AND m.queue_id = ? AND m.state = 'locked' AND {lease_is_live_sql(row="m.")}
+       AND m.queue_id = ? AND m.state = 'locked' AND {lease_is_live_sql(table_prefix="m.")}
     RETURNING seq, lock_token, locked_until
     """,
     postgres=f"""
@@ -152,7 +152,7 @@ def renew_batch(queue_name: str, leases: Sequence[Lease]) -> OperationSteps[Rene
     # A worker's lease that was not renewed may belong to a job that was canceled while running.
     # That job must count toward its concurrency limit for as long as the worker still runs it.
     lost_worker_seqs = [seq for seq, token in worker_leases if (seq, token) not in deadlines]
-    yield from job_limits.extend_limit_slots(lost_worker_seqs, new_deadline)
+    yield from job_limits.extend_slots_on_hold(lost_worker_seqs, new_deadline)
     if deadlines:
         yield WorkDue(LEASE_EXPIRY_DUE, min(deadlines.values()))
     return _results_for(leases, deadlines)

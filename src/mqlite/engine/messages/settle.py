@@ -136,7 +136,7 @@ def abandon(
         [row],
         now,
         delay_ms=delay_ms if delay_ms > 0 else None,
-        visible_at=now,
+        immediate_visible_at=now,
         snooze=snooze,
         error=stored_error,
         report=report,

@@ -234,7 +234,7 @@ def release_batch(queue_name: str, leases: Sequence[Lease]) -> OperationSteps[li
         stored_receipts = yield from receipts.load(seqs, now)
         # A worker also releases jobs that were canceled while running. It has now stopped them, so
         # stop counting them toward their concurrency limits.
-        yield from job_limits.free_held_slots(
+        yield from job_limits.vacate_slots_on_hold(
             [seq for seq, token in digest_by_lease if is_worker_token(token)]
         )
     if valid_leases:

@@ -83,7 +83,7 @@ SELECT_QUEUED: Final = Sql.no_lock("""
     SELECT scheduled_for FROM mqlite_runs WHERE schedule_id = ? AND status = 'queued'
      ORDER BY scheduled_for
 """)
-SELECT_ALL_QUEUED: Final = Sql.no_lock("""
+SELECT_FIRST_QUEUED_PER_SCHEDULE: Final = Sql.no_lock("""
     SELECT schedule_id, min(scheduled_for) FROM mqlite_runs WHERE status = 'queued'
      GROUP BY schedule_id
 """)
@@ -185,7 +185,7 @@ def next_due(blocked_row_ids: Collection[int] = ()) -> OperationSteps[tuple[Sche
         if next_run_at <= now:
             return (yield from _require_schedule_by_row_id(row_id)), next_run_at
     # No regular run is due, so look for a queued run whose previous run has finished.
-    queued_runs = yield Statement(SELECT_ALL_QUEUED)
+    queued_runs = yield Statement(SELECT_FIRST_QUEUED_PER_SCHEDULE)
     for row_id, scheduled_for in queued_runs:
         if row_id not in blocked_row_ids and not (
             yield from run_history.has_unfinished_run(row_id)

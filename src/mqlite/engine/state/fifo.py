@@ -106,7 +106,7 @@ SELECT_NONEMPTY_GROUP: Final = Sql.with_advisory_lock(
     key=LockKeySpec(parameter_indexes=(0, 1), kind="group_send"),
 )
 """Returns the group's name if it has any message."""
-SELECT_NONEMPTY_LINES: Final = Sql.with_advisory_lock(
+SELECT_NONEMPTY_GROUPS: Final = Sql.with_advisory_lock(
     """
     SELECT value FROM json_each(?) WHERE (
         SELECT seq FROM mqlite_messages WHERE queue_id = ? AND line = value
@@ -133,14 +133,14 @@ _NOT_DEAD_LETTER_CONDITIONS: Final = [
     condition for name, condition in INDEX_RANGE_CONDITIONS.items() if name != "dead_lettered"
 ]
 """Together, these SQL conditions cover all messages except dead letters. Each can use an index."""
-ASSIGN_SINGLE_LINE: Final = tuple(
+ASSIGN_SINGLE_GROUP: Final = tuple(
     Sql.exclusive(
         f"UPDATE mqlite_messages SET line = '', head = 0 WHERE queue_id = ? AND {condition}"
     )
     for condition in _NOT_DEAD_LETTER_CONDITIONS
 )
 """Puts all of a queue's messages into the single group of a strict queue."""
-ASSIGN_GROUP_LINES: Final = tuple(
+ASSIGN_SENDERS_GROUPS: Final = tuple(
     Sql.exclusive(f"""UPDATE mqlite_messages SET line = group_id, head = CASE WHEN group_id IS NULL THEN 1 ELSE 0 END
          WHERE queue_id = ? AND {condition}""")
     for condition in _NOT_DEAD_LETTER_CONDITIONS
@@ -194,7 +194,7 @@ def compute_head_flags(queue_id: int, groups: Sequence[str | None]) -> Operation
         if len(batch) == 1:
             rows = yield Statement(SELECT_NONEMPTY_GROUP, (queue_id, batch[0]))
         else:
-            rows = yield Statement(SELECT_NONEMPTY_LINES, (json.dumps(batch), queue_id))
+            rows = yield Statement(SELECT_NONEMPTY_GROUPS, (json.dumps(batch), queue_id))
         nonempty_groups.update(group for (group,) in rows)
     # While an application's transaction is open, other transactions might remove the older
     # messages. They cannot see the new messages, and so cannot promote them. The heads are
@@ -217,9 +217,9 @@ def correct_heads(queue_id: int, groups: Collection[str]) -> OperationSteps[None
         yield from make_group_heads_claimable(queue_id, groups)
 
 
-def reassign_lines(queue_id: int, *, strict: bool) -> OperationSteps[None]:
+def reassign_fifo_groups(queue_id: int, *, strict: bool) -> OperationSteps[None]:
     """Regroups all messages except dead letters, after the queue became or stopped being strict."""
-    for sql in ASSIGN_SINGLE_LINE if strict else ASSIGN_GROUP_LINES:
+    for sql in ASSIGN_SINGLE_GROUP if strict else ASSIGN_SENDERS_GROUPS:
         yield Statement(sql, (queue_id,))
     if strict:
         yield Statement(PROMOTE, (queue_id, ""))

@@ -34,7 +34,7 @@ FAILURE_HANDLERS: Final[IfFailedRange] = (1, 1)
 ALL_DEPENDENTS: Final[IfFailedRange] = (0, 1)
 
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
-SELECT_FOLLOWERS: Final = Sql.no_lock("""
+SELECT_DEPENDENTS: Final = Sql.no_lock("""
     SELECT j.seq, d.after_id FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
      WHERE d.after_id IN (SELECT value FROM json_each(?)) AND j.waiting_for > 0
        AND j.if_failed BETWEEN ? AND ?
@@ -112,7 +112,7 @@ def lock_dependents(
     has locked is skipped, and is updated after the commit."""
     if not job_ids:
         return []
-    rows = yield Statement(SELECT_FOLLOWERS, (json.dumps([*job_ids]), *kinds))
+    rows = yield Statement(SELECT_DEPENDENTS, (json.dumps([*job_ids]), *kinds))
     predecessor_ids_by_seq: dict[int, list[str]] = defaultdict(list)
     for seq, predecessor_id in rows:
         predecessor_ids_by_seq[seq].append(predecessor_id)

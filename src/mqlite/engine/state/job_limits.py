@@ -94,14 +94,14 @@ def hold_running_and_return_rest(
     return {seq: limit_key_by_seq[seq] for seq in seqs if seq not in free_at_by_seq}
 
 
-def extend_limit_slots(seqs: Sequence[int], until: int) -> OperationSteps[None]:
+def extend_slots_on_hold(seqs: Sequence[int], until: int) -> OperationSteps[None]:
     """Extends the hold on these jobs' slots, because their worker is still running them. Slots that
     are not on hold are unchanged."""
     if seqs:
         yield ExecuteMany(EXTEND_HOLD, [(until, json.dumps(seqs))])
 
 
-def free_held_slots(seqs: Sequence[int]) -> OperationSteps[None]:
+def vacate_slots_on_hold(seqs: Sequence[int]) -> OperationSteps[None]:
     """Vacates the slots of these jobs if they are on hold. Call it when their worker has stopped
     them."""
     if seqs:

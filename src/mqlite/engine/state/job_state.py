@@ -44,7 +44,7 @@ CanceledMessagesByQueue = dict[int, list[MessageRef]]
 here returns these, and its caller must pass them to `removal.delete_canceled_job_messages`."""
 
 
-def end_jobs_and_update_followers(
+def end_jobs_and_update_dependents(
     seqs: Sequence[int],
     ending: job_ending.Ending,
     error: str,
@@ -88,7 +88,7 @@ def cancel_children(
         return {}
     children = yield from waits.lock_children_of_canceled(job_ids)
     child_seqs = [ref.seq for refs in children.values() for ref in refs]
-    canceled_with_children = yield from end_jobs_and_update_followers(
+    canceled_with_children = yield from end_jobs_and_update_dependents(
         child_seqs, "canceled", "its parent was canceled", depth=depth + 1
     )
     return _merge_into(children, canceled_with_children)
@@ -99,7 +99,7 @@ def update_dependents(job_ids: Collection[str]) -> OperationSteps[CanceledMessag
     rows = []
     if job_ids:
         rows = yield Statement(
-            job_dependents.SELECT_FOLLOWERS, (json.dumps([*job_ids]), *ALL_DEPENDENTS)
+            job_dependents.SELECT_DEPENDENTS, (json.dumps([*job_ids]), *ALL_DEPENDENTS)
         )
     canceled, skipped_seqs = yield from recount_predecessors([*{seq for seq, _ in rows}])
     yield from follow_ups.record_retry(
@@ -156,7 +156,7 @@ def cancel_unneeded_failure_handlers(
     if not (seqs := [seq for (seq,) in rows]):
         return {}
     messages = yield from job_dependents.lock_messages(seqs)
-    canceled = yield from end_jobs_and_update_followers(seqs, "canceled", HANDLER_NOT_NEEDED_ERROR)
+    canceled = yield from end_jobs_and_update_dependents(seqs, "canceled", HANDLER_NOT_NEEDED_ERROR)
     for queue_id, ref in messages.values():
         canceled.setdefault(queue_id, []).append(ref)
     return canceled

@@ -41,7 +41,7 @@ RELEASE_SEVERAL: Final = Sql.write(f"""
       FROM json_each(?) AS lease
      WHERE m.seq = json_extract(lease.value, '$[0]')
        AND m.lock_token = json_extract(lease.value, '$[1]')
-       AND m.queue_id = ? AND m.state = 'locked' AND {lease_is_live_sql(row="m.")}
+       AND m.queue_id = ? AND m.state = 'locked' AND {lease_is_live_sql(table_prefix="m.")}
     RETURNING head, seq, job_id
 """)
 """The same for a JSON list of leases."""

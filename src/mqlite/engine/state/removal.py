@@ -127,7 +127,7 @@ def end_jobs(
     jobs that this cancels."""
     if seqs := [ref.seq for ref in refs if ref.job_id]:
         error = text_truncation.truncate_for_storage(error)
-        canceled = yield from job_state.end_jobs_and_update_followers(
+        canceled = yield from job_state.end_jobs_and_update_dependents(
             seqs, ending, error, reports, results
         )
         yield from delete_canceled_job_messages(canceled)

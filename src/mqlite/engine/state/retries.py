@@ -35,7 +35,7 @@ REQUEUE_MESSAGE: Final = Sql.write("""
            failure_count = failure_count + ?, lock_token = NULL, locked_until = 0
      WHERE seq = ?
 """)
-"""Parameters: the state, `visible_at` (NULL keeps the old value), `sort_at` (the position in the
+"""Parameters: the state, `immediate_visible_at` (NULL keeps the old value), `sort_at` (the position in the
 queue), the number of failures to add, and the sequence number."""
 
 _MAX_DELAY_MS: Final = 2**62
@@ -51,7 +51,7 @@ def retry_or_dead_letter(
     now: int,
     *,
     delay_ms: int | None = None,
-    visible_at: int | None = None,
+    immediate_visible_at: int | None = None,
     snooze: bool = False,
     error: str = "",
     report: AttemptReport | None = None,
@@ -60,7 +60,7 @@ def retry_or_dead_letter(
     when each becomes visible again, or None for a dead letter.
 
     - `delay_ms`: the delay before the retry. If None, the queue's retry policy decides.
-    - `visible_at`: the time to store for a retry without delay. None keeps the old value.
+    - `immediate_visible_at`: the time to store for a retry without delay. None keeps the old value.
     - `snooze`: no failure is counted, but the message is still dead-lettered if its queue counts
       deliveries and this was the last.
     - `error` and `report` are recorded in the failure history.
@@ -91,7 +91,7 @@ def retry_or_dead_letter(
             raise InvalidArgument("delay_ms ends beyond the largest time that can be stored")
         is_due_now = due_at == now
         state = "active" if is_due_now else "scheduled"
-        new_visible_at = visible_at if is_due_now else due_at
+        new_visible_at = immediate_visible_at if is_due_now else due_at
         requeue_parameters.append(
             (state, new_visible_at, queue.sort_time_for(due_at), added_failures, ref.seq)
         )

@@ -29,13 +29,13 @@ def is_worker_token(token: str) -> bool:
     return token[_MARK_POSITION - 1 : _MARK_POSITION] == _MARK
 
 
-def held_by_worker_sql(row: str = "") -> str:
-    """Returns the SQL condition that a message has a worker's lease. `row` is a table alias with
+def held_by_worker_sql(table_prefix: str = "") -> str:
+    """Returns the SQL condition that a message has a worker's lease. `table_prefix` is a table alias with
     its dot, such as "m."."""
-    return f"substr({row}lock_token, {_MARK_POSITION}, 1) = '{_MARK}'"
+    return f"substr({table_prefix}lock_token, {_MARK_POSITION}, 1) = '{_MARK}'"
 
 
-def lease_is_live_sql(now: str = "?", row: str = "") -> str:
+def lease_is_live_sql(now: str = "?", table_prefix: str = "") -> str:
     """Returns the SQL condition that a locked message's lease can still be renewed or settled.
-    `now` is SQL for the current time; for `row`, see `held_by_worker_sql`."""
-    return f"({row}locked_until > {now} OR {held_by_worker_sql(row)})"
+    `now` is SQL for the current time; for `table_prefix`, see `held_by_worker_sql`."""
+    return f"({table_prefix}locked_until > {now} OR {held_by_worker_sql(table_prefix)})"

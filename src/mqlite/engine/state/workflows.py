@@ -37,7 +37,7 @@ link a parent to a child job that it waits for."""
 LOCK_JOBS: Final = Sql.skip_locked_no_delete(
     f"SELECT seq, workflow FROM mqlite_jobs WHERE {_SEQ_IN_LIST}"
 )
-MARK_FOLLOWED: Final = Sql.write(
+MARK_HAS_DEPENDENTS: Final = Sql.write(
     f"UPDATE mqlite_jobs SET followed = 1 WHERE {_SEQ_IN_LIST} AND followed = 0"
 )
 LOCK_MEMBERS: Final = Sql.skip_locked_no_delete(
@@ -121,7 +121,7 @@ def link_to_predecessors(
     linkable = [each for each in dependencies if each.job_id not in ids_to_retry]
 
     predecessor_seqs = {each.predecessor_seq for each in linkable}
-    yield ExecuteMany(MARK_FOLLOWED, [(json.dumps([*predecessor_seqs]),)])
+    yield ExecuteMany(MARK_HAS_DEPENDENTS, [(json.dumps([*predecessor_seqs]),)])
     union = WorkflowUnion()
     for each in linkable:
         union.merge(workflow_by_seq[each.seq], workflow_by_seq[each.predecessor_seq])

@@ -45,7 +45,9 @@ class QueueHeartbeats:
         """Creates or refreshes the queue's heartbeat, and lists the queue as temporary in the
         routing table."""
         ttl_ms = max(queue.expires_ms, queue.lease_ms)
-        self._database.outbox_or_handle().set_value(_mark_key(queue.name), b"", ttl=f"{ttl_ms}ms")
+        self._database.outbox_or_handle().set_value(
+            _heartbeat_key(queue.name), b"", ttl=f"{ttl_ms}ms"
+        )
         self._routing.add(queue.bindings, temporary_queues=[queue.name])
 
     def start(self, queue: QueueDeclaration) -> None:
@@ -92,11 +94,11 @@ class QueueHeartbeats:
     def _report_expired_queues(self) -> None:
         names = sorted(self._routing.temporary_queues())
         for start in range(0, len(names), MAX_KEYS):
-            names_by_key = {_mark_key(name): name for name in names[start : start + MAX_KEYS]}
+            names_by_key = {_heartbeat_key(name): name for name in names[start : start + MAX_KEYS]}
             live_heartbeats = self._database.mq.get_values(names_by_key)
             for key in names_by_key.keys() - live_heartbeats.keys():
                 self._on_expired(names_by_key[key])
 
 
-def _mark_key(queue_name: str) -> str:
+def _heartbeat_key(queue_name: str) -> str:
     return QUEUE_IN_USE_KEY_PREFIX + sha256(queue_name.encode()).hexdigest()[:32]

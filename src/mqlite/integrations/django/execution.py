@@ -119,7 +119,7 @@ class _AttemptRunner:
         try:
             call_task = _original_call_method(task)
             return_value = call_task(*context_args, *task_result.args, **task_result.kwargs)
-            if mqlite_context._park_request:  # the task caught the exception that parks it
+            if mqlite_context._park_outcome:  # the task caught the exception that parks it
                 return
             self._record.return_value = results.round_trip_json(return_value)
             encoded_result = encode_result(self._message, self._record.for_storage())
@@ -127,7 +127,7 @@ class _AttemptRunner:
             raise
         except BaseException as error:  # a task that calls sys.exit must not end the worker
             is_forked_child = os.getpid() != worker_pid
-            is_parking = mqlite_context._park_request and is_only_parked(error)
+            is_parking = mqlite_context._park_outcome and is_only_parked(error)
             if is_forked_child or is_parking:
                 raise
             raise self._handle_task_error(mqlite_context, error) from error

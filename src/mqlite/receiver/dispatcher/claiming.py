@@ -233,7 +233,7 @@ class Claimer:
                 self._responded.set()
         if self._in_outage:
             self._in_outage = False
-            lane.reporter.log(logging.WARNING, "receiving from %r again", lane.queue)
+            lane.reporter.write_log(logging.WARNING, "receiving from %r again", lane.queue)
         self._hints.on_queue_found(lane)
         # Decide whether to receive from this queue again, or to wait for a hint. After a request
         # for one message, a local database sends a hint if more are left, but a broker does not.

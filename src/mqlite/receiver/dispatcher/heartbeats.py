@@ -141,7 +141,7 @@ class Heartbeats:
         if batch.began_at is None or not self._enabled:
             return
         message = claim.message
-        ended_at = batch.ended_at_ms or self._clock.elapsed()
+        ended_at = batch.ended_at or self._clock.elapsed()
         # An outcome such as a release is neither a success nor a failure, so it is not counted.
         if failed is None:
             if message.job_id:

@@ -48,14 +48,14 @@ class QueueHints(ABC):
         if lane.queue not in self._missing_queues:
             self._missing_queues.add(lane.queue)
             text = "waiting for queue %r, which does not exist; 'mqlite create-queue' creates it"
-            lane.reporter.log(logging.WARNING, text, lane.queue)
+            lane.reporter.write_log(logging.WARNING, text, lane.queue)
         self.on_queue_emptied()
 
     def on_queue_found(self, lane: QueueLane) -> None:
         """Records that the lane's queue exists."""
         if lane.queue in self._missing_queues:
             self._missing_queues.discard(lane.queue)
-            lane.reporter.log(logging.WARNING, "queue %r exists now", lane.queue)
+            lane.reporter.write_log(logging.WARNING, "queue %r exists now", lane.queue)
 
     def on_claimed(self, claims: Iterable[Claim]) -> None:
         """Starts watching newly leased messages for cancellation, and applies the cancellations

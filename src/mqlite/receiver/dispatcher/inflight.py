@@ -151,7 +151,7 @@ class InFlight:
             self._add_slots_in_use(lane, -unused_slots)
             # Assume a backlog if the queue filled all slots, even some without an idle handler.
             has_backlog = unused_slots <= 0 and reserved_slots > idle_handlers
-            lane.no_backlog = not has_backlog
+            lane.queue_seems_empty = not has_backlog
             delivery_counts = [
                 claim.message.delivery_count for batch in batches for claim in batch.claims
             ]
@@ -247,7 +247,7 @@ class InFlight:
                 else:
                     lane.recent_end_times.append(now)
                     if lane.queue in self._ready_queues:
-                        lane.no_backlog = False
+                        lane.queue_seems_empty = False
 
                 needs_refill = lane.slots_in_use <= lane.refill_threshold
                 process_was_full = group.slots_in_use == group.max_running - 1

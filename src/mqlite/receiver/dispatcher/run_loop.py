@@ -65,7 +65,7 @@ class Dispatcher:
         groups: Sequence[LaneGroup],
         *,
         wait_for_queues: bool = False,
-        login: LoginRefusalTracker | None = None,
+        login_refusals: LoginRefusalTracker | None = None,
         wakeup_event: ThreadWakeupEvent | None = None,
     ) -> None:
         self.error: BaseException | None = None
@@ -114,7 +114,7 @@ class Dispatcher:
         inflight.on_claim_possible = self._claimer.timer.wake
         self._settler = Settler(mq, inflight, loop, self.stop_with_error)
         self._skipped_runs = SkippedRunLogger(mq, inflight.held_claims, self._heartbeat_scheduler)
-        self._heartbeats = Heartbeats(mq, self, self._heartbeat_scheduler, login)
+        self._heartbeats = Heartbeats(mq, self, self._heartbeat_scheduler, login_refusals)
         self._deadlines = DeadlineWatch(
             inflight, self.watchdog, self._report_lost, self._release_unstarted
         )

@@ -126,7 +126,9 @@ class Settler:
             return NEVER
         if self._new_claims:
             return 0
-        retry_times = [0 if self._stopped else claim.retry_at for claim in self._claims_to_retry]
+        retry_times = [
+            0 if self._stopped else claim.settlement_retry_at for claim in self._claims_to_retry
+        ]
         return min(retry_times, default=NEVER)
 
     def _update_batch_window(self, now_s: float) -> None:
@@ -146,9 +148,11 @@ class Settler:
         count = min(len(self._new_claims), MAX_RECEIVE_BATCH)
         claims = [self._new_claims.popleft() for _ in range(count)]
         if self._claims_to_retry and len(claims) < MAX_RECEIVE_BATCH:
-            claims += [claim for claim in self._claims_to_retry if claim.retry_at <= cutoff]
+            claims += [
+                claim for claim in self._claims_to_retry if claim.settlement_retry_at <= cutoff
+            ]
             self._claims_to_retry = [
-                claim for claim in self._claims_to_retry if claim.retry_at > cutoff
+                claim for claim in self._claims_to_retry if claim.settlement_retry_at > cutoff
             ]
         return claims
 
@@ -271,7 +275,7 @@ class Settler:
             self._inflight.forget_claims(claims)
 
     def _on_lease_lost(self, claim: Claim, error: LockLost) -> None:
-        claim.give_up_settling()
+        claim.give_up_settlement()
         claim.lane.reporter.increment_count("lost")
         claim.lane.reporter.report_message_error("lease lost", error, claim.message)
         # The job might have lost its lease by being canceled, in which case it must be released.
@@ -292,11 +296,13 @@ class Settler:
         ]
         for claim in claims:
             claim.settlement_failures += 1
-            claim.retry_at = min(now + backoff_ms(claim.settlement_failures, error), claim.deadline)
+            claim.settlement_retry_at = min(
+                now + backoff_ms(claim.settlement_failures, error), claim.deadline
+            )
         self._claims_to_retry += [claim for claim in claims if claim not in given_up]
         problem = "may not be settled" if isinstance(error, OutcomeUnknown) else "not settled"
         for claim in given_up:
-            claim.give_up_settling()
+            claim.give_up_settlement()
             claim.lane.reporter.report_message_error(problem, error, claim.message)
         claims[0].lane.reporter.increment_count("unsettled", len(given_up))
         # InvalidArgument is the handler's mistake, and no reason to stop the worker.

@@ -38,7 +38,7 @@ def refresh_capacity(lane: QueueLane, clock: Clock) -> int:
     must_not_prefetch = (
         lane.last_response_had_redelivery  # see `count_reservable_slots`
         or lane.group.has_queue_priorities  # prefetched messages would overtake preferred ones
-        or lane.no_backlog
+        or lane.queue_seems_empty
     )
     if not must_not_prefetch:
         window_start = clock.elapsed() - PREFETCH_WINDOW_MS

@@ -196,7 +196,7 @@ class QueueHandler:
     ) -> list[tuple[Claim, Outcome]]:
         """Turns the results of `call` or `call_async` into an outcome for each message. Reports
         failures, and logs the end of the attempt."""
-        outcomes = self._outcome_resolver.outcomes(batch.claims, results)
+        outcomes = self._outcome_resolver.resolve(batch.claims, results)
         if batch.began_at is not None and outcomes and _should_log_attempt(batch):
             duration_ms = batch.claims[0].now() - batch.began_at
             for claim, outcome in outcomes:

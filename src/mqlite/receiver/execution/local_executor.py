@@ -229,7 +229,9 @@ class LocalExecutor:
             hung_count = len(self._hanging)
         queue_name = batch.lane.queue
         template = "%d of at most %d threads are busy with handlers of %r that have timed out"
-        batch.lane.reporter.log(logging.WARNING, template, hung_count, MAX_HUNG_THREADS, queue_name)
+        batch.lane.reporter.write_log(
+            logging.WARNING, template, hung_count, MAX_HUNG_THREADS, queue_name
+        )
         if hung_count >= MAX_HUNG_THREADS:
             reason = f"{hung_count} handlers of {queue_name!r} are hung; restart the process"
             self.listener.stop_with_error(TimeoutError(reason))

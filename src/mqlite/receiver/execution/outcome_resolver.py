@@ -40,7 +40,7 @@ class OutcomeResolver:
         """Whether exceptions keep their `__traceback__`, for the application's `on_error` callback
         to inspect."""
 
-    def outcomes(
+    def resolve(
         self, claims: Sequence[Claim], results: Sequence[HandlerResult]
     ) -> list[tuple[Claim, Outcome]]:
         """Returns the outcome of each message, given the handler's result for it."""

@@ -69,7 +69,7 @@ def start_dispatcher(
     lane_group = LaneGroup(lanes, pool_settings, executor)
     login_refusals = LoginRefusalTracker() if stop_if_login_refused else None
     dispatcher = Dispatcher(
-        sync_mq, [lane_group], wait_for_queues=wait_for_queues, login=login_refusals
+        sync_mq, [lane_group], wait_for_queues=wait_for_queues, login_refusals=login_refusals
     )
     executor.listener = dispatcher
 

@@ -46,7 +46,7 @@ from mqlite.receiver.options import (
     validate_pool_settings,
     validate_receiver_options,
 )
-from mqlite.receiver.outcomes import H, Handler
+from mqlite.receiver.outcomes import Handler, HandlerT
 from mqlite.receiver.reports import Counts, log
 from mqlite.receiver.routes import Router
 from mqlite.receiver.schedules import (
@@ -153,19 +153,19 @@ class Workers:
         worker.routed = True
         worker.uses_loop = uses_loop
 
-    def on_child_start(self, hook: H) -> H:
+    def on_child_start(self, hook: HandlerT) -> HandlerT:
         """Call the decorated function, sync or async, in each process that runs handlers, before
         its first job. If it raises, the process fails to start."""
         self.hooks.add_start(hook)
         return hook
 
-    def on_child_stop(self, hook: H) -> H:
+    def on_child_stop(self, hook: HandlerT) -> HandlerT:
         """Call the decorated function, sync or async, after the last job of a process, unless the
         process is killed."""
         self.hooks.add_stop(hook)
         return hook
 
-    def around_job(self, hook: H) -> H:
+    def around_job(self, hook: HandlerT) -> HandlerT:
         """Wrap each handler call in the decorated function. It receives the message (a list for a
         batch), and either yields once or returns a context manager. The handler's exception is
         raised at the `yield`; an exception from the hook fails the job."""
@@ -179,7 +179,7 @@ class Workers:
         name: str = "",
         timeout: Duration | None = None,
         **settings: Unpack[ScheduleSettings],
-    ) -> Callable[[H], H]:
+    ) -> Callable[[HandlerT], HandlerT]:
         """Run the decorated function on a cron schedule, with the settings of `create_schedule`.
         The function receives the message if it has a parameter for it. `timeout` limits each call.
 
@@ -191,7 +191,7 @@ class Workers:
             cron, settings.get("timezone", "UTC")
         )  # raises for an invalid expression or time zone
 
-        def declare(handler: H) -> H:
+        def declare(handler: HandlerT) -> HandlerT:
             config = build_schedule_config(name or getattr(handler, "__name__", ""), cron, settings)
             queue = CRON_QUEUE_PREFIX + config.name
             if queue in self._workers:

@@ -25,7 +25,7 @@ from mqlite.engine.steps import (
     Statement,
 )
 from mqlite.errors import InvalidArgument, MqliteError
-from mqlite.stores.driver import Driver, unknown_deadline
+from mqlite.stores.driver import Driver, unknown_due_time
 from mqlite.stores.libsql import signals
 from mqlite.stores.libsql.failures import (
     TRANSACTION_LOST_ERRORS,
@@ -61,7 +61,7 @@ class LibsqlRunner(Driver):
         clock: Clock,
         shared_catalog_cache: LibsqlCatalogCache,
         deadline: float,
-        get_due_time: Callable[[str], int] = unknown_deadline,
+        get_due_time: Callable[[str], int] = unknown_due_time,
         *,
         operation: Operation[Any] | None = None,
         get_lease_holder_id: Callable[[], str] = lambda: "",
@@ -80,7 +80,7 @@ class LibsqlRunner(Driver):
         )
         super().__init__(clock, self.catalog_cache, get_due_time)
         self._handlers[GetProcessMark] = lambda _: get_lease_holder_id()
-        self.repeatable = operation is not None and operation.is_safe_to_retry
+        self.is_safe_to_retry = operation is not None and operation.is_safe_to_retry
         self._is_app_transaction = operation is None
         self._has_sent_request = False
         self._effect_count_at_commit = 0
@@ -230,7 +230,7 @@ class LibsqlRunner(Driver):
                 [*queries, *commit_queries], begin=begin, on_error_sql=_ROLLBACK, close_stream=True
             )
         except ResponseLost as error:
-            raise unknown_outcome_error(error, is_safe_to_retry=self.repeatable) from None
+            raise unknown_outcome_error(error, is_safe_to_retry=self.is_safe_to_retry) from None
         return results[: len(queries)]
 
     def _send(
@@ -274,7 +274,7 @@ class LibsqlRunner(Driver):
 
     # `Driver` calls the methods below, one for each type of step that runs SQL.
 
-    def _statement(self, step: Statement) -> list[Row]:
+    def _execute_statement(self, step: Statement) -> list[Row]:
         query = self._to_query(step)
         if self.row_limiter.limit and step.sql not in CLAIM_STATEMENTS and can_be_paged(step.sql):
             return self.row_limiter.fetch_in_pages(query, self._fetch_rows)
@@ -283,20 +283,20 @@ class LibsqlRunner(Driver):
             self.row_limiter.deleted_message_count += len(rows)
         return rows
 
-    def _statements(self, step: tuple[Statement, ...]) -> list[list[Row]]:
+    def _execute_statements(self, step: tuple[Statement, ...]) -> list[list[Row]]:
         """Sends the statements in one request, unless a row limit requires paging."""
         if self.row_limiter.limit:
-            return super()._statements(step)
+            return super()._execute_statements(step)
         return [result.rows() for result in self._flush([*map(self._to_query, step)])]
 
-    def _many(self, step: ExecuteMany) -> None:
+    def _execute_many(self, step: ExecuteMany) -> None:
         """Buffers the statement once for each row of parameters."""
         self._buffered += [
             Query(*rewrite_list_parameters(step.sql.text, row), returns_rows=False)
             for row in step.rows
         ]
 
-    def _recorded(self, step: DeleteWithReceipts) -> int:
+    def _delete_with_receipts(self, step: DeleteWithReceipts) -> int:
         """Deletes settled messages, and writes a receipt for each, so that a retried request is
         recognized. If this request begins the transaction, it also commits, to save a round
         trip."""
@@ -310,11 +310,11 @@ class LibsqlRunner(Driver):
     def _insert(self, step: Insert) -> list[int]:
         return inserted_keys(self._flush(insert_queries(step)))
 
-    def _last(self, step: FinalStatement) -> list[Row] | list[int]:
+    def _execute_final_statement(self, step: FinalStatement) -> list[Row] | list[int]:
         """Sends the operation's final statement together with COMMIT, where that is possible."""
         final_step = step.step
         if self._is_app_transaction or self._read_only or isinstance(final_step, ExecuteMany):
-            return super()._last(step)
+            return super()._execute_final_statement(step)
         if isinstance(final_step, Insert):
             return inserted_keys(self._flush(insert_queries(final_step), commit=True))
         [result] = self._flush([self._to_query(final_step)], commit=True)

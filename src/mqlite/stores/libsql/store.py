@@ -93,11 +93,11 @@ class LibsqlStore(RemoteStore):
             parse_location(database), LibsqlCatalogCache(), clock, self._server_clock, logger
         )
         self.server = HranaClient(self.location)
-        self.server.on_retry = self._meter.record_retry
+        self.server.on_retry = self._storage_meter.record_retry
         deadline = monotonic() + DEFAULT_LOCK_TIMEOUT_S
         try:
             self.applied_migrations = open_with_retries(
-                lambda: self._migrate(deadline), deadline, self._meter.record_retry
+                lambda: self._migrate(deadline), deadline, self._storage_meter.record_retry
             )
         except Exception as error:
             self.server.close()
@@ -113,7 +113,7 @@ class LibsqlStore(RemoteStore):
             self._server_clock,
             self.name_cache,
             self.waiters,
-            self.deadlines,
+            self.due_times,
             self._logger,
         )
         self._thread_pool = OperationPool(
@@ -160,7 +160,7 @@ class LibsqlStore(RemoteStore):
                 return self._run_and_publish(operation, deadline)
 
         try:
-            return call_with_retries(run, deadline, self._meter.record_retry, retry_delay_s)
+            return call_with_retries(run, deadline, self._storage_meter.record_retry, retry_delay_s)
         except Exception as error:
             raise_translated(error)
 
@@ -183,7 +183,7 @@ class LibsqlStore(RemoteStore):
             self.clock,
             self.name_cache,
             deadline,
-            self.deadlines.earliest,
+            self.due_times.earliest,
             operation=operation,
             get_lease_holder_id=self._holder_id_for_new_lease,
             use_catalog_cache=use_catalog_cache,
@@ -219,7 +219,7 @@ class LibsqlStore(RemoteStore):
         made messages ready or scheduled them, but no wake-up was published."""
         adds_data = bool(operation.estimated_bytes)
         if adds_data or operation.is_settlement:
-            self.deadlines.invalidate(self.clock.now())
+            self.due_times.invalidate(self.clock.now())
             self.waiters.wake_all_channels()
 
     def _holder_id_for_new_lease(self) -> str:
@@ -251,7 +251,9 @@ class LibsqlStore(RemoteStore):
 
         try:
             self._write_lock.acquire_exclusive(lock_handle, deadline)
-            runner = call_with_retries(begin, deadline, self._meter.record_retry, retry_delay_s)
+            runner = call_with_retries(
+                begin, deadline, self._storage_meter.record_retry, retry_delay_s
+            )
         except BaseException as error:
             lock_handle.undo_and_release()
             raise_translated(error)
@@ -286,21 +288,23 @@ class LibsqlStore(RemoteStore):
                 [_SELECT_SIZE], deadline=monotonic(), close_stream=True
             )
         except (sqlite3.Error, *TRANSACTION_LOST_ERRORS) as error:
-            self._meter.record_failure("read", "probe", started, translate_error(error) or error)
+            self._storage_meter.record_failure(
+                "read", "probe", started, translate_error(error) or error
+            )
             return HealthProbe(
                 ping_s=None,
                 free_pages=None,
                 file_bytes=None,
-                log_bytes=None,
+                wal_bytes=None,
                 is_at_original_location=False,  # the database was not found where it was opened
                 sends_refused=False,
             )
-        self._meter.record_success("read", started)
+        self._storage_meter.record_success("read", started)
         return HealthProbe(
             ping_s=perf_counter() - started,
             free_pages=None,
             file_bytes=size_result.rows()[0][0],
-            log_bytes=None,
+            wal_bytes=None,
             is_at_original_location=True,
             sends_refused=False,
         )

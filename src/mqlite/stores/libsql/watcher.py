@@ -64,7 +64,7 @@ SELECT_READY_QUEUES: Final = f"""
 The parameters are the lowest id, the highest id, and all ids as JSON. If no queue in that range has
 a claimable message, the CASE yields an empty list of ids, so that no queue is read.
 """
-SELECT_DEADLINES: Final = Query(f"SELECT {due_times.NEXT_DUE_COLUMNS}")
+SELECT_DUE_TIMES: Final = Query(f"SELECT {due_times.NEXT_DUE_COLUMNS}")
 """Selects when each kind of maintenance work is next due."""
 
 
@@ -191,7 +191,7 @@ class Watcher:
         """Returns the results of `queries`. The same request refreshes the clock, the cache of
         queues and topics, and the due times of maintenance."""
         *results, versions_result, due_times_result = self._clock.measure_offset(
-            self._server, deadline, also_execute=[*queries, SELECT_VERSIONS, SELECT_DEADLINES]
+            self._server, deadline, also_execute=[*queries, SELECT_VERSIONS, SELECT_DUE_TIMES]
         )
         catalog_version, last_migration = versions_result.rows()[0]
         self._apply_versions(catalog_version, last_migration)

@@ -33,7 +33,7 @@ from mqlite.engine.steps import (
     Statement,
 )
 from mqlite.errors import MqliteError
-from mqlite.stores.driver import Driver, unknown_deadline
+from mqlite.stores.driver import Driver, unknown_due_time
 from mqlite.stores.name_cache import CatalogCache
 from mqlite.stores.postgres import autocommit_send, catalog_version, columns, settings, statements
 from mqlite.stores.postgres.catalog_version import CHECK_VERSION
@@ -76,7 +76,7 @@ class PostgresRunner(Driver):
         shared_cache: SharedNameCache,
         schema: str,
         synchronous: str = "NORMAL",
-        get_due_time: Callable[[str], int] = unknown_deadline,
+        get_due_time: Callable[[str], int] = unknown_due_time,
         *,
         encoding: str,
         floors_by_queue: ScanFloorsByQueue | None = None,
@@ -127,7 +127,7 @@ class PostgresRunner(Driver):
         self.effects.clear()
         self.is_outside_transaction = allow_autocommit_send and self._may_autocommit
         self.in_application_transaction = operation is None
-        self.repeatable = operation is not None and operation.is_safe_to_retry
+        self.is_safe_to_retry = operation is not None and operation.is_safe_to_retry
         self._read_only = operation is not None and operation.read_only
         self._async_lease_commit = operation is not None and not self._leases_wait_for_disk
         self._exclude_other_writers = exclude_other_writers
@@ -139,7 +139,7 @@ class PostgresRunner(Driver):
 
         self._base_cache = self._shared_cache.latest
         """The shared cache whose catalog version the operation relies on."""
-        self._names = self._base_cache
+        self._name_cache = self._base_cache
         """The cache for lookups. It becomes a private one when a queue or topic is changed."""
         self._has_used_cache = False
         self.has_changed_catalog = False
@@ -196,7 +196,7 @@ class PostgresRunner(Driver):
             if self._has_used_cache:
                 self._shared_cache.latest = VersionedNameCache(version)
                 raise RestartOperation
-            self._names = self._base_cache = self._shared_cache.advance_to(version)
+            self._name_cache = self._base_cache = self._shared_cache.advance_to(version)
         self._locker.take_initial_locks()
 
     # Keeping the cache of queues and topics valid.
@@ -220,7 +220,7 @@ class PostgresRunner(Driver):
         """Forgets the transaction's own changes to queues and topics. Call it after a rollback to a
         savepoint, which may have undone them."""
         if self.has_changed_catalog:
-            self._names = CatalogCache()
+            self._name_cache = CatalogCache()
 
     def increment_version_if_changed(self) -> None:
         """Increments the catalog version if the transaction has changed a queue or topic. Call it
@@ -252,7 +252,7 @@ class PostgresRunner(Driver):
 
     def _query_autocommit(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
         try:
-            with classify_commit_errors(self._connection, repeatable=self.repeatable):
+            with classify_commit_errors(self._connection, repeatable=self.is_safe_to_retry):
                 return self._query_raw(sql, parameters)
         except SerializationFailure:  # this happens only above READ COMMITTED
             self._may_autocommit = False
@@ -273,25 +273,27 @@ class PostgresRunner(Driver):
 
     # The handlers that `Driver` calls, one for each type of step.
 
-    def _resolve(self, step: Any) -> Queue | Topic | None:
+    def _resolve_name(self, step: Any) -> Queue | Topic | None:
         if not isinstance(step.name, str):
             return None  # as on SQLite; PostgreSQL would fail to compare a number with a name
-        found = super()._resolve(step)
+        found = super()._resolve_name(step)
         self._has_used_cache = True
         return found
 
-    def _queue_by_id(self, step: Any) -> Queue | None:
-        found = super()._queue_by_id(step)
+    def _get_queue_by_id(self, step: Any) -> Queue | None:
+        found = super()._get_queue_by_id(step)
         self._has_used_cache = True
         return found
 
-    def _changed(self, step: CatalogChanged) -> None:
+    def _handle_catalog_change(self, step: CatalogChanged) -> None:
         if not self.has_changed_catalog:
             self.has_changed_catalog = True
-            self._names = CatalogCache()  # a private cache, since the change is not committed yet
-        super()._changed(step)
+            self._name_cache = (
+                CatalogCache()
+            )  # a private cache, since the change is not committed yet
+        super()._handle_catalog_change(step)
 
-    def _statement(self, step: Statement) -> list[Row]:
+    def _execute_statement(self, step: Statement) -> list[Row]:
         rendered = render(self._schema, step.sql, self._async_lease_commit)
         if rendered.is_exclusive and not self._exclude_other_writers:
             raise NeedsExclusiveLock
@@ -306,17 +308,17 @@ class PostgresRunner(Driver):
                 raise open_transaction_error("message") from error
             raise
 
-    def _statements(self, step: tuple[Statement, ...]) -> list[list[Row]]:
+    def _execute_statements(self, step: tuple[Statement, ...]) -> list[list[Row]]:
         """Runs the statements. Repetitions of one plain SELECT are combined into a single query."""
         sql = step[0].sql if step else None
         if sql is None or sql.lock_mode != "no_lock" or any(each.sql is not sql for each in step):
-            return super()._statements(step)
+            return super()._execute_statements(step)
         parameter_rows = [self._adapt_to_encoding(sql, each.params) for each in step]
         column_types, parameters = Columns.from_rows(parameter_rows)
         # Only parameters that differ between the statements are passed as arrays. Without any
         # array, there is nothing for the combined query to iterate over.
         if not any(column_type.is_array for column_type in column_types):
-            return super()._statements(step)
+            return super()._execute_statements(step)
         rendered = render(self._schema, sql)
         self._locker.set_timeout_for_statement(uses_jobs_table=rendered.uses_jobs_table)
         combined_sql = columns.build_select_for_each_sql(rendered.sql, column_types)
@@ -326,12 +328,12 @@ class PostgresRunner(Driver):
             results[statement_number - 1].append(row[1:])
         return results
 
-    def _last(self, step: FinalStatement) -> list[Row] | list[int]:
+    def _execute_final_statement(self, step: FinalStatement) -> list[Row] | list[int]:
         """Runs the operation's final statement. If no transaction is open yet, the statement
         autocommits where that is possible."""
         final = step.step
         if self.in_transaction or not self._may_autocommit:
-            return super()._last(step)
+            return super()._execute_final_statement(step)
         if isinstance(final, Insert):
             if len(final.rows) > _MAX_INSERT_ROWS:
                 return self._insert(final)
@@ -343,7 +345,7 @@ class PostgresRunner(Driver):
         rendered = render(self._schema, final.sql, self._async_lease_commit)
         # A statement that may wait needs a transaction, which gives it a lock timeout.
         if rendered.may_wait_for_row_lock or isinstance(final, ExecuteMany):
-            return super()._last(step)
+            return super()._execute_final_statement(step)
         parameters = self._adapt_to_encoding(final.sql, final.params)
         rows = self._scanner.run(final.sql, rendered.sql, parameters, self._query_autocommit)
         if not rows:
@@ -358,7 +360,7 @@ class PostgresRunner(Driver):
         """Inserts a message in one autocommitted statement, and returns its sequence number. Raises
         NeedsTransaction if one statement is not enough, as for a message in a FIFO group."""
         queue_id = step.row[0]
-        queue = self._names.get_queue_by_id(queue_id)
+        queue = self._name_cache.get_queue_by_id(queue_id)
         if step.fifo_group is not None or queue is None or self.in_transaction:
             raise NeedsTransaction
         sql = autocommit_send.build_sql(
@@ -374,7 +376,7 @@ class PostgresRunner(Driver):
         [(seq,)] = rows
         return int(seq)
 
-    def _many(self, step: ExecuteMany) -> None:
+    def _execute_many(self, step: ExecuteMany) -> None:
         """Runs a statement once for each row of parameters. An INSERT is rewritten to write all
         rows in one statement."""
         if not step.rows:
@@ -396,7 +398,7 @@ class PostgresRunner(Driver):
             sql = columns.build_insert_sql(insert.before_values, insert.placeholders, column_types)
             self.execute(sql + insert.after_values, parameters)
 
-    def _recorded(self, step: DeleteWithReceipts) -> int:
+    def _delete_with_receipts(self, step: DeleteWithReceipts) -> int:
         """Deletes settled messages, and returns their number. The same statement writes a receipt
         for each, by which a retry is recognized. It autocommits if possible."""
         sql = render(self._schema, step.sql).sql

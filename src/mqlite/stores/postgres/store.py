@@ -121,7 +121,7 @@ class PostgresStore(RemoteStore):
             self._run_with_retries, self.location.pool_size, _SETTLEMENT_CONNECTIONS
         )
         poller = Poller(
-            self.location.schema, self._server_clock, self.name_cache, self.deadlines, self.waiters
+            self.location.schema, self._server_clock, self.name_cache, self.due_times, self.waiters
         )
         self._wakeups = Wakeups(
             self.location.schema,
@@ -236,7 +236,7 @@ class PostgresStore(RemoteStore):
                 pool = self._settlement_connections
             return pool.run(run_with_lock_timeout, deadline - monotonic())
 
-        return failures.with_retries(try_once, deadline, self._meter.record_retry)
+        return failures.with_retries(try_once, deadline, self._storage_meter.record_retry)
 
     def _run_and_commit(
         self, connection: Connection, operation: Operation[T], lock_timeout_s: float
@@ -285,7 +285,7 @@ class PostgresStore(RemoteStore):
                 initial_locks = restart.locks
         runner.busy_s_since_plan_reset += monotonic() - started
         if runner.in_transaction:
-            with classify_commit_errors(connection, repeatable=runner.repeatable):
+            with classify_commit_errors(connection, repeatable=runner.is_safe_to_retry):
                 connection.commit()
         runner.invalidate_cache_after_commit()
         self.publish_effects(runner.take_effects())
@@ -308,7 +308,7 @@ class PostgresStore(RemoteStore):
                 self.name_cache,
                 self.location.schema,
                 self._synchronous,
-                self.deadlines.earliest,
+                self.due_times.earliest,
                 encoding=connection.info.parameter_status("server_encoding") or "UTF8",
                 floors_by_queue=self._scan_floors,
             )
@@ -337,7 +337,7 @@ class PostgresStore(RemoteStore):
                 self._main_connections.putconn(connection)
                 raise
 
-        return failures.with_retries(begin, deadline, self._meter.record_retry)
+        return failures.with_retries(begin, deadline, self._storage_meter.record_retry)
 
     def join_transaction(self, connection: Any) -> JoinedTransaction | AsyncJoinedTransaction:
         self.check_usable()
@@ -388,21 +388,21 @@ class PostgresStore(RemoteStore):
                 _SHORT_POOL_WAIT_S,
             )
         except (psycopg.Error, Unavailable) as error:
-            self._meter.record_failure("read", "probe", started, error)
+            self._storage_meter.record_failure("read", "probe", started, error)
             return HealthProbe(
                 ping_s=None,
                 free_pages=None,
                 file_bytes=None,
-                log_bytes=None,
+                wal_bytes=None,
                 is_at_original_location=False,
                 sends_refused=False,
             )
-        self._meter.record_success("read", started)
+        self._storage_meter.record_success("read", started)
         return HealthProbe(
             ping_s=perf_counter() - started,
             free_pages=None,
             file_bytes=size_row[0] if size_row else None,
-            log_bytes=None,
+            wal_bytes=None,
             is_at_original_location=True,
             sends_refused=False,
         )

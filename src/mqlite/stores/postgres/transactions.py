@@ -104,12 +104,12 @@ class PostgresTransaction(BackendTransaction):
         cursor.executemany(sql, rows)
         return cursor
 
-    def _commit(self, last: Operation[None] | None) -> Sequence[Effect]:
-        """Runs `last`, an optional final operation, and commits. Returns the effects to publish."""
+    def _commit(self, collect_effects: Operation[None] | None) -> Sequence[Effect]:
+        """Runs `collect_effects`, an optional final operation, and commits. Returns the effects to publish."""
         if self._connection.info.transaction_status == TransactionStatus.INERROR:
             raise errors.InFailedSqlTransaction  # the server would roll back and report success
-        if last is not None:
-            self._runner.run(last)
+        if collect_effects is not None:
+            self._runner.run(collect_effects)
         self._runner.increment_version_if_changed()
         with classify_commit_errors(self._connection, repeatable=False):
             self._connection.commit()

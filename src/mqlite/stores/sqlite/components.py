@@ -115,7 +115,7 @@ class SqliteComponents:
             self.writer.exclusive_connection,
             self.upkeep.check_and_restore_files,
             store.waiters,
-            store.deadlines,
+            store.due_times,
             store.clock,
             logger,
         )
@@ -141,7 +141,7 @@ class SqliteComponents:
         check_usable(path)  # a fork during a transaction makes the file unusable in the child
         access = None if path is None else self._coordinator.lock_database(cleanup, share=share)
         is_only_process = access is None or access.is_only_process
-        self.reserve = DiskReserve(path, alone=is_only_process)
+        self.reserve = DiskReserve(path, is_only_process=is_only_process)
         check_file(location, in_use=not is_only_process)
 
         self.connection = connections.open_writer(location, synchronous)
@@ -165,9 +165,11 @@ class SqliteComponents:
             file_monitor=self.file_monitor,
             reserve=self.reserve,
             clock=self._store.clock,
-            due_times=self._store.deadlines,
+            due_times=self._store.due_times,
         )
-        self.committer.runner.get_lease_expiry_floor = self._coordinator.expiry_postponement.get_end
+        self.committer.runner.get_expiry_postponed_until = (
+            self._coordinator.expiry_postponement.get_end
+        )
         self.committer.on_retry = self._store.meters.storage.record_retry
 
     def _set_up_file(self, path: Path) -> None:

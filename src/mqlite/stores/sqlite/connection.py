@@ -33,7 +33,7 @@ LOG_RESET_WARNING: Final = (
 )
 
 _BUSY_TIMEOUT_MS: Final = int(BUSY_TIMEOUT_S * 1000)
-_OPEN_S: Final = 5.0
+_OPEN_TIMEOUT_S: Final = 5.0
 """How long opening a database waits for other connections' locks."""
 _CACHED_STATEMENTS: Final = 256
 _REPORTED_PRAGMAS: Final = (
@@ -116,7 +116,7 @@ def open_reader(location: SqliteLocation) -> sqlite3.Connection:
     """Opens a read-only connection to a file that is already open."""
     connection = _connect(location.uri(mode="ro"))
     # A reader waits only while SQLite recovers the log after a writer was killed.
-    _set_pragmas(connection, busy_timeout=int(_OPEN_S * 1000), temp_store="MEMORY")
+    _set_pragmas(connection, busy_timeout=int(_OPEN_TIMEOUT_S * 1000), temp_store="MEMORY")
     return connection
 
 
@@ -132,7 +132,7 @@ def open_extra_writer(location: SqliteLocation) -> sqlite3.Connection:
 def retry_while_busy(call: Callable[[], T], seconds: float | None = None) -> T:
     """Retries `call` for some seconds while the database is busy. The wait cannot be canceled, so
     requests do not use this. Raises sqlite3.Error."""
-    deadline = monotonic() + (seconds or _OPEN_S)
+    deadline = monotonic() + (seconds or _OPEN_TIMEOUT_S)
     while True:
         try:
             return call()

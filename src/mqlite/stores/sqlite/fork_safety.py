@@ -28,7 +28,7 @@ from mqlite.runtime.interrupts import try_acquire
 from mqlite.runtime.locks import new_rlock
 from mqlite.stores.sqlite.inode import duplicate_sqlite_locks
 
-_WAIT_S: Final = 1.0
+_LOCK_WAIT_S: Final = 1.0
 """How long a fork waits for the locks of each `ForkGuard`."""
 _WRITER_SLEEP_WAIT_S: Final = 0.01
 """How much longer a fork waits for a moment in which the writer sleeps."""
@@ -77,9 +77,9 @@ class ForkGuard:
         return all(lock in self._acquired or not lock.locked() for lock in locks)
 
     def pause(self) -> None:
-        """Takes the locks before a fork, so that no connection is in use. After `_WAIT_S`
+        """Takes the locks before a fork, so that no connection is in use. After `_LOCK_WAIT_S`
         it lets the fork proceed without the remaining locks."""
-        deadline = monotonic() + _WAIT_S
+        deadline = monotonic() + _LOCK_WAIT_S
         for lock in self._all_locks:
             if not try_acquire(lock, max(deadline - monotonic(), 0)):
                 # A writer that is waiting for another process keeps its lock, and retries between

@@ -65,7 +65,7 @@ class SqliteNameCache(CatalogCache):
         self.catalog_version = database_version
         return False
 
-    def publish_version_hint(self) -> None:
+    def publish_shared_version(self) -> None:
         """Copies the version to shared memory, after this process has committed a change."""
         # The version is hexadecimal. The copy only has to change, so 1 serves for an unknown
         # version.

@@ -34,9 +34,9 @@ from mqlite.stores.waiters import Waiters
 
 POLL_INTERVAL_S: Final = 0.05
 
-# Polling slows down by this factor once the database has had no activity for `_QUIET_S`.
-_IDLE_FACTOR: Final = 8
-_QUIET_S: Final = 1.0
+# Polling slows down by this factor once the database has had no activity for `_IDLE_AFTER_S`.
+_IDLE_SLOWDOWN_FACTOR: Final = 8
+_IDLE_AFTER_S: Final = 1.0
 
 # Polling speeds up for this long after a commit was announced.
 FAST_POLL_DURATION_S: Final = 1.0
@@ -73,7 +73,7 @@ class _PollSchedule:
             interval_s = min(fast_polling_s / 8, _MAX_FAST_POLL_INTERVAL_S)
             return max(_MIN_FAST_POLL_INTERVAL_S, interval_s)
         if self.is_idle and monotonic() >= self._commit_expected_until:
-            return POLL_INTERVAL_S * _IDLE_FACTOR
+            return POLL_INTERVAL_S * _IDLE_SLOWDOWN_FACTOR
         return POLL_INTERVAL_S
 
     def on_outbox_commit_announced(self) -> None:
@@ -94,7 +94,7 @@ class _PollSchedule:
         min_commits = 2 if self.is_idle else 1
         if new_commits >= min_commits or not receives_wakeups:
             self._last_active_at = now
-        self.is_idle = now - self._last_active_at >= _QUIET_S
+        self.is_idle = now - self._last_active_at >= _IDLE_AFTER_S
 
 
 class ProcessWatcher:

@@ -46,11 +46,11 @@ class _SnapshotRunner(SqliteRunner):
         self._snapshot_began_at = monotonic()
         self.execute("BEGIN")
 
-    def _statement(self, step: Statement) -> list[Row]:
+    def _execute_statement(self, step: Statement) -> list[Row]:
         if monotonic() - self._snapshot_began_at >= MAX_SNAPSHOT_AGE_S:
             self._cursor.connection.rollback()
             self.begin()
-        return super()._statement(step)
+        return super()._execute_statement(step)
 
 
 class Reader:
@@ -61,14 +61,14 @@ class Reader:
         connection: sqlite3.Connection,
         file_monitor: FilePresenceMonitor,
         clock: Clock,
-        get_lease_expiry_floor: Callable[[], int],
+        get_expiry_postponed_until: Callable[[], int],
     ) -> None:
-        """`get_lease_expiry_floor` returns the time before which no worker's lease counts as
+        """`get_expiry_postponed_until` returns the time before which no worker's lease counts as
         expired."""
         self.connection = connection
         self._file_monitor = file_monitor
         self._runner = _SnapshotRunner(connection.cursor(), clock)
-        self._runner.get_lease_expiry_floor = get_lease_expiry_floor
+        self._runner.get_expiry_postponed_until = get_expiry_postponed_until
         self.lock = new_lock()
         """Held while the connection is in use."""
         self._is_closed = False
@@ -134,7 +134,7 @@ class Reader:
         """Whether the connection is in use."""
         return self.lock.locked()
 
-    def finish(self) -> None:
+    def shutdown(self) -> None:
         """Waits for the queued reads, and refuses further ones. The connection stays open."""
         self._executor.shutdown()
         with self.lock:

@@ -26,8 +26,8 @@ from mqlite.engine.steps import (
     Row,
     Statement,
 )
-from mqlite.stores.driver import Driver, unknown_deadline
-from mqlite.stores.name_cache import Names
+from mqlite.stores.driver import Driver, unknown_due_time
+from mqlite.stores.name_cache import NameCache
 from mqlite.stores.sqlite.name_cache import SET_VERSION, SqliteNameCache
 
 MAX_INSERT_ROWS: Final = MAX_ROWS_PER_INSERT
@@ -45,8 +45,8 @@ class SqliteRunner(Driver):
         self,
         cursor: sqlite3.Cursor,
         clock: Clock,
-        names: Names,
-        get_due_time: Callable[[str], int] = unknown_deadline,
+        names: NameCache,
+        get_due_time: Callable[[str], int] = unknown_due_time,
         effects: list[Effect] | None = None,
     ) -> None:
         self.before_write: Callable[[], None] | None = None
@@ -69,20 +69,20 @@ class SqliteRunner(Driver):
         self._connection = cursor.connection
         super().__init__(clock, names, get_due_time, effects)
 
-    def _statement(self, step: Statement) -> list[Row]:
+    def _execute_statement(self, step: Statement) -> list[Row]:
         """Runs one statement, and returns its rows."""
         if self.before_write is not None and not _only_reads(step.sql.text):
             self._call_before_write_once()
         self._execute_with_params(step.sql.text, step.params)
         return self._fetchall()
 
-    def _counted(self, step: ExecuteAndCount) -> int:
+    def _execute_and_count(self, step: ExecuteAndCount) -> int:
         """Runs a write, and returns the number of rows that it changed."""
         if self.before_write is not None:
             self._call_before_write_once()
         return self._execute_with_params(step.sql.text, step.params).rowcount
 
-    def _last(self, step: FinalStatement) -> Any:
+    def _execute_final_statement(self, step: FinalStatement) -> Any:
         """Runs a statement that the operation has marked as its last. If it is also the first
         write, `before_write` is skipped, because one statement needs no savepoint."""
         inner_step = step.step
@@ -99,20 +99,23 @@ class SqliteRunner(Driver):
             self.before_write = hook
         return rows
 
-    def _many(self, step: ExecuteMany) -> None:
+    def _execute_many(self, step: ExecuteMany) -> None:
         """Runs one statement for each row of parameters."""
         if self.before_write is not None:
             self._call_before_write_once()
         self._executemany(step.sql.text, step.rows)
 
-    def _changed(self, step: CatalogChanged) -> None:
+    def _handle_catalog_change(self, step: CatalogChanged) -> None:
         """Handles a change to a queue or topic. It stores a new random version of them in the
         database, which makes other processes drop their cached copies."""
-        super()._changed(step)
+        super()._handle_catalog_change(step)
         version = os.urandom(7).hex()
-        self._statement(Statement(SET_VERSION, (version,)))
-        if isinstance(self._names, SqliteNameCache) and self._names.catalog_version is not None:
-            self._names.catalog_version = version
+        self._execute_statement(Statement(SET_VERSION, (version,)))
+        if (
+            isinstance(self._name_cache, SqliteNameCache)
+            and self._name_cache.catalog_version is not None
+        ):
+            self._name_cache.catalog_version = version
 
     def _call_before_write_once(self) -> None:
         hook, self.before_write = self.before_write, None

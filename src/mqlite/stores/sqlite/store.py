@@ -104,14 +104,19 @@ class SqliteStore(Store):
                 share=share,
                 coordinator=self._coordinator,
                 name_cache=self.name_cache,
-                publisher=self._publisher,
+                publisher=self._effect_publisher,
                 backlog=self._backlog,
                 logger=self._logger,
                 cleanup=cleanup,
             )
             self._adopt(parts)
             self._transactions = SqliteTransactionFactory(
-                self, self._committer, self._connection, self._writer, self._meter, self._logger
+                self,
+                self._committer,
+                self._connection,
+                self._writer,
+                self._storage_meter,
+                self._logger,
             )
             self._maintenance = self._create_maintenance(passes=())
             parts.finish_opening()
@@ -120,14 +125,14 @@ class SqliteStore(Store):
     def _adopt(self, parts: SqliteComponents) -> None:
         """Copies references to the parts, which `SqliteComponents` describes."""
         self.applied_migrations = parts.applied_migrations
-        self.presence = parts.file_monitor
+        self.file_monitor = parts.file_monitor
         self.reserve = parts.reserve
         self._pragmas = parts.pragmas
         self._connection = parts.connection
         self._committer = parts.committer
         self._writer = parts.writer
         self._upkeep = parts.upkeep
-        self._watch = parts.process_watcher
+        self._process_watcher = parts.process_watcher
         # These are None for a database in memory.
         self._reader = parts.reader
         self._small_read_reader = parts.small_read_reader
@@ -149,16 +154,16 @@ class SqliteStore(Store):
             self._upkeep.run_inline()
         deadline = now + timeout
         if operation.read_only:
-            with MeasuredBlock(self._meter, operation):
+            with MeasuredBlock(self._storage_meter, operation):
                 return (self._reader or self._writer).run(operation, deadline)
         # Writes are timed by hand, because `MeasuredBlock` would add 5% to a send.
         started = perf_counter()
         try:
             result = self._writer.run(operation, deadline, on_abandoned)
         except BaseException as error:
-            self._meter.record_failure("write", operation.name, started, error)
+            self._storage_meter.record_failure("write", operation.name, started, error)
             raise
-        self._meter.record_success("write", started)
+        self._storage_meter.record_success("write", started)
         return result
 
     async def run_async(
@@ -172,7 +177,7 @@ class SqliteStore(Store):
         if not self._threads_started:
             self._start_threads()
         deadline = monotonic() + timeout
-        with MeasuredBlock(self._meter, operation):
+        with MeasuredBlock(self._storage_meter, operation):
             if operation.read_only and self._reader is not None:
                 return await self._reader.run_async(operation, deadline)
             return await self._writer.run_async(operation, deadline, on_abandoned)
@@ -187,7 +192,7 @@ class SqliteStore(Store):
             self._start_threads()
         # With nothing to share a commit with, try to run the operation at once.
         if not (is_only_request and self._try_run_on_loop(operation, waiter)):
-            measured = MeasuredWaiter(self._meter, operation, waiter)
+            measured = MeasuredWaiter(self._storage_meter, operation, waiter)
             self._writer.submit(operation, monotonic() + DEFAULT_LOCK_TIMEOUT_S, measured)
 
     def _try_run_on_loop(self, operation: Operation[Any], waiter: ResultSink) -> bool:
@@ -199,10 +204,10 @@ class SqliteStore(Store):
         except WouldWait:
             return False
         except BaseException as error:
-            self._meter.record_failure("write", operation.name, started, error)
+            self._storage_meter.record_failure("write", operation.name, started, error)
             waiter.set_exception(error)
         else:
-            self._meter.record_success("write", started)
+            self._storage_meter.record_success("write", started)
             waiter.set_result(result)
         return True
 
@@ -210,7 +215,7 @@ class SqliteStore(Store):
         """Runs a read of a few rows, on a connection that no long scan occupies."""
         self.check_usable()
         deadline = monotonic() + DEFAULT_LOCK_TIMEOUT_S
-        with MeasuredBlock(self._meter, operation):
+        with MeasuredBlock(self._storage_meter, operation):
             if self._small_read_reader is not None:
                 return await self._small_read_reader.run_inline_if_idle(operation, deadline)
             return await self._writer.run_async(operation, deadline, None)
@@ -266,7 +271,7 @@ class SqliteStore(Store):
     def _start_threads(self) -> None:
         """Starts the writer, maintenance and watcher threads, as far as the store needs them.
         Inline maintenance then stops."""
-        with self._starting:
+        with self._thread_start_lock:
             if self._threads_started or self.closing:
                 return
             self._register_as_lease_holder()
@@ -281,7 +286,7 @@ class SqliteStore(Store):
                     self._maintenance.request_pass(_RESTORE_RESERVE_PASS)
                 self._maintenance.start()
             if self._checkpointer is not None and (self._auto_maintenance or self._is_shared):
-                self._watch.start()
+                self._process_watcher.start()
             self._threads_started = True
             self.waiters.poll_other_processes = None
 
@@ -305,7 +310,7 @@ class SqliteStore(Store):
             self._next_inline_poll_at = monotonic() + _INLINE_POLL_INTERVAL_S
             # The poll can time out on a lock that the application's request does not need.
             with suppress(Unavailable):
-                self._watch.poll(_INLINE_LOCK_TIMEOUT_S)
+                self._process_watcher.poll(_INLINE_LOCK_TIMEOUT_S)
         self._maintenance.run_due(self._run_inline_operation)
 
     def _run_inline_operation(self, operation: Operation[T]) -> T:
@@ -326,7 +331,7 @@ class SqliteStore(Store):
     def refresh(self) -> None:
         """Checks immediately for other connections' commits. Raises Unavailable."""
         self.check_usable()
-        self._watch.poll()
+        self._process_watcher.poll()
 
     def join_transaction(
         self, connection: Any
@@ -348,7 +353,7 @@ class SqliteStore(Store):
         on an application's own connection."""
         self.check_usable()
         if monotonic() >= self._upkeep.due_at:
-            self.presence.inspect_files()
+            self.file_monitor.inspect_files()
         self.check_database_in_place()
 
     @property
@@ -361,7 +366,7 @@ class SqliteStore(Store):
 
     def check_database_in_place(self) -> None:
         try:
-            self.presence.raise_if_lost()
+            self.file_monitor.raise_if_lost()
         except sqlite3.Error as error:
             raise_if_database_failure(error)
 
@@ -426,7 +431,7 @@ class SqliteStore(Store):
         """Runs a maintenance operation without `check_usable`, so even while the store is closing.
         It takes SQLite's write lock only if it finds work."""
         operation.try_without_write_lock = True
-        with MeasuredBlock(self._meter, operation):
+        with MeasuredBlock(self._storage_meter, operation):
             return self._writer.run(operation, monotonic() + DEFAULT_LOCK_TIMEOUT_S)
 
     def _check_wal_size(self) -> None:
@@ -441,7 +446,7 @@ class SqliteStore(Store):
 
     def _status_fields(self, probe: HealthProbe) -> dict[str, Any]:
         return {
-            "wal_size_bytes": probe.log_bytes or 0,
+            "wal_size_bytes": probe.wal_bytes or 0,
             "free_pages": probe.free_pages or 0,
             "sqlite_version": sqlite3.sqlite_version,
             "pragmas": self._pragmas,
@@ -449,10 +454,10 @@ class SqliteStore(Store):
                 probe,
                 self._pragmas,
                 self.location,
-                self.presence,
+                self.file_monitor,
                 self.reserve,
                 self._transactions.current,
-                reset_bug_risk=self._committer.external_commits.has_wal_reset_risk,
+                has_wal_reset_risk=self._committer.external_commits.has_wal_reset_risk,
             ),
         }
 
@@ -461,10 +466,10 @@ class SqliteStore(Store):
         return health.probe_health(
             self._run_probe_query,
             self.location.path,
-            self.presence,
+            self.file_monitor,
             self.reserve,
             self._checkpointer,
-            self._meter,
+            self._storage_meter,
         )
 
     def pool_stats(self) -> Pool:
@@ -480,10 +485,10 @@ class SqliteStore(Store):
 
     def _drain(self, timeout: float) -> None:
         """The first step of `close`: waits for the work that was already accepted."""
-        self._watch.stop()
+        self._process_watcher.stop()
         for reader in (self._reader, self._small_read_reader):
             if reader is not None:
-                reader.finish()
+                reader.shutdown()
         if not self._writer.drain_and_close(timeout):
             raise InTransaction(f"a transaction has kept this queue from closing for {timeout:g} s")
         self._transactions.shutdown()

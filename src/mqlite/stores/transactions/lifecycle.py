@@ -114,7 +114,7 @@ class BackendTransaction(HeldTransaction):
         self._savepoints = SavepointTracker()
         """Once the caller's SQL uses savepoints, this keeps the effects in a table instead of in
         memory, so that a rollback to a savepoint discards them too."""
-        self._began = perf_counter()
+        self._began_at = perf_counter()
 
     def run(self, operation: Operation[T]) -> T:
         self._check_open()
@@ -135,7 +135,7 @@ class BackendTransaction(HeldTransaction):
             self._commit_failed(error)
             raise
         self.release_resources()
-        self._meter.record_success("transaction", self._began)
+        self._meter.record_success("transaction", self._began_at)
         self._publish(effects)
 
     def rollback(self) -> None:
@@ -150,7 +150,10 @@ class BackendTransaction(HeldTransaction):
             finally:
                 self.release_resources()
             self._meter.record_failure(
-                operation="transaction", step="transaction", started=self._began, error=cause
+                kind="transaction",
+                operation_name="transaction",
+                started=self._began_at,
+                error=cause,
             )
 
     def _check_open(self) -> None:
@@ -184,10 +187,10 @@ class BackendTransaction(HeldTransaction):
     def _execute(self, sql: str, parameters: Parameters) -> Any: ...
 
     @abstractmethod
-    def _commit(self, last: Operation[None] | None) -> Sequence[Effect]:
+    def _commit(self, collect_effects: Operation[None] | None) -> Sequence[Effect]:
         """Commits, and returns the effects that are still to be published.
 
-        If the operation `last` is given, it runs just before the commit. It reads back the effects
+        If the operation `collect_effects` is given, it runs just before the commit. It reads back the effects
         that `_savepoints` has stored in the database.
         """
 

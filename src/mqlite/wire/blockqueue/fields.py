@@ -17,7 +17,7 @@ MAX_ITEMS: Final = 1000
 """The most items in a batch or a page."""
 MAX_NAME_BYTES: Final = 150
 """The limit for the name of a topic, subscriber or schedule."""
-MAX_KEY_BYTES: Final = 128
+MAX_IDEMPOTENCY_KEY_BYTES: Final = 128
 MAX_PRIORITY: Final = 1000
 LONGEST_LEASE: Final = "12h"
 LONGEST_POLL: Final = "60s"

@@ -11,8 +11,8 @@ import msgspec
 
 from mqlite.errors import InvalidArgument, MessageTooLarge
 from mqlite.wire.blockqueue.fields import (
+    MAX_IDEMPOTENCY_KEY_BYTES,
     MAX_ITEMS,
-    MAX_KEY_BYTES,
     MAX_MESSAGE_BYTES,
     MAX_NAME_BYTES,
     CorrelationId,
@@ -118,7 +118,7 @@ class Message(_Input):
         str,
         describe_field(
             "Up to 128 bytes. Retries with the same key are delivered once.",
-            max_length=MAX_KEY_BYTES,
+            max_length=MAX_IDEMPOTENCY_KEY_BYTES,
         ),
     ] = ""
     priority: Priority = 0

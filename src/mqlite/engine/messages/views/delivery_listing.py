@@ -46,15 +46,15 @@ def list_deliveries(
     dead: bool,
     before: int,
     limit: int,
-    reserve: ReserveMemory | None = None,
+    reserve_memory: ReserveMemory | None = None,
 ) -> OperationSteps[tuple[list[DeliveryListEntry], bool]]:
     """Returns a page of deliveries, newest first, and whether more follow. A page ends at 32 MiB.
 
     - `dead`: lists dead letters, instead of waiting and leased deliveries.
     - `before`: only deliveries with a lower sequence number are listed.
-    - `reserve`: gets the size of the page in bytes, and raises if memory is short.
+    - `reserve_memory`: gets the size of the page in bytes, and raises if memory is short.
 
-    Raises NotFound, and any error from `reserve`.
+    Raises NotFound, and any error from `reserve_memory`.
     """
     queue = yield from require_backing_queue(topic, subscription)
     states = ("dead_lettered",) if dead else (*WAITING_STATES, "locked")
@@ -62,7 +62,7 @@ def list_deliveries(
     sources = dict.fromkeys(state_ranges.index_ranges(states), "")
     # The one number beyond `limit` shows whether another page follows.
     seqs = yield from find_seqs(queue, sources, before - 1, limit + 1, newest_first=True)
-    rows, covered_count = yield from read_page(SELECT_LISTED, seqs[:limit], reserve)
+    rows, covered_count = yield from read_page(SELECT_LISTED, seqs[:limit], reserve_memory)
     entries = []
     for row in rows:
         token, dead_lettered_at = row[columns.MESSAGE_COLUMN_COUNT :]

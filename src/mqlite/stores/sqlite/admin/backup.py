@@ -32,9 +32,9 @@ class Snapshot(NamedTuple):
     """A verified snapshot."""
 
     path: Path
-    size: int
+    size_bytes: int
     sha256: str
-    orphaned: list[str]
+    orphan_tables: list[str]
     """The application's tables that have rows which violate a foreign key."""
 
 

@@ -53,12 +53,12 @@ def probe_health(
         meter.record_success("read", started)
         ping_s = perf_counter() - started
     file_bytes = _database_bytes(path)
-    log_bytes = None if checkpointer is None or file_bytes is None else checkpointer.log_bytes()
+    wal_bytes = None if checkpointer is None or file_bytes is None else checkpointer.wal_bytes()
     return HealthProbe(
         ping_s=ping_s,
         free_pages=free_pages,
         file_bytes=file_bytes,
-        log_bytes=log_bytes,
+        wal_bytes=wal_bytes,
         is_at_original_location=not file_monitor.problem,
         sends_refused=disk_reserve.refuses_sends,
     )
@@ -98,12 +98,12 @@ def collect_warnings(
     disk_reserve: DiskReserve,
     latest_transaction: SqliteTransaction | None,
     *,
-    reset_bug_risk: bool,
+    has_wal_reset_risk: bool,
 ) -> list[str]:
     """Returns the problems that an operator should know about.
 
     `latest_transaction` is the application's most recent `mq.transaction()`, if any.
-    `reset_bug_risk` means that another connection's writes could trigger the WAL-reset bug, with
+    `has_wal_reset_risk` means that another connection's writes could trigger the WAL-reset bug, with
     which some SQLite versions lose pages.
     """
     problems = []
@@ -127,6 +127,6 @@ def collect_warnings(
             f"a transaction has been open for {latest_transaction.open_for_s:.1f} s; nothing else "
             "can be written"
         )
-    if reset_bug_risk:
+    if has_wal_reset_risk:
         problems.append(LOG_RESET_WARNING)
     return problems

@@ -45,8 +45,8 @@ class DiskReserve:
     _send_budget_bytes: int
     """The space that is left for sends. Each send lowers this until the next `measure_disk`."""
 
-    def __init__(self, database: Path | None, *, alone: bool = True) -> None:
-        """`database` is None for a database in memory, which never runs out of space. `alone` means
+    def __init__(self, database: Path | None, *, is_only_process: bool = True) -> None:
+        """`database` is None for a database in memory, which never runs out of space. `is_only_process` means
         that no other process has the database open."""
         self.creation_error = ""
         """Why the reserve file cannot be created, if the cause is not a full disk."""
@@ -57,7 +57,7 @@ class DiskReserve:
         self._is_released = False
         # Opening the database may need the space of a leftover reserve file. All processes share
         # that file, so only a process that is alone may delete it.
-        self.had_leftover_file = alone and self._file.delete()
+        self.had_leftover_file = is_only_process and self._file.delete()
         """If True, the store must call `restore` as soon as the database is open."""
         self._disk = DiskMeter(database)
         self._target_bytes = min(RESERVE_BYTES, self._disk.capacity_bytes() // 8)

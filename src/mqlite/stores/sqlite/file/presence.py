@@ -81,7 +81,7 @@ class FilePresenceMonitor:
             raise FileLost(self.problem)
 
     @property
-    def has_original_log_files(self) -> bool:
+    def has_original_wal_files(self) -> bool:
         """Whether neither the write-ahead log nor its index has been replaced by another file."""
         return all(self._problem_with(suffix) != _REPLACED for suffix in _WAL_FILE_LABELS)
 

@@ -25,8 +25,8 @@ from mqlite.stores.sqlite.file.disk_reserve import DiskReserve
 from mqlite.stores.sqlite.file.presence import FilePresenceMonitor
 from mqlite.stores.sqlite.location import wal_path_of
 from mqlite.stores.sqlite.maintenance.wal_file import (
-    log_has_reached,
     sync_wal,
+    wal_has_reached,
 )
 from mqlite.stores.sqlite.processes.board import (
     CHECKPOINT_COUNT,
@@ -81,7 +81,7 @@ class Checkpointer:
         self._database_path = path
         self.wal_path = wal_path_of(path)
         self._writer_connection = writer_connection
-        self._second = checkpoint_connection
+        self._checkpoint_connection = checkpoint_connection
         self._committer = committer
         self._wal = committer.wal
         self._file_monitor = file_monitor
@@ -101,7 +101,7 @@ class Checkpointer:
         self._made_progress = True
         """Whether the last of those checkpoints copied any new frames."""
 
-    def log_bytes(self) -> int:
+    def wal_bytes(self) -> int:
         """Returns the size of the WAL's file."""
         try:
             return os.stat(self.wal_path).st_size
@@ -124,13 +124,13 @@ class Checkpointer:
         should checkpoint now."""
         if self.is_backing_off():
             return False
-        if not log_has_reached(self.wal_path, limit_bytes or CHECKPOINT_BYTES):
+        if not wal_has_reached(self.wal_path, limit_bytes or CHECKPOINT_BYTES):
             return False
         running_for_ms = _now_ms() - self._shared_state.numbers[CHECKPOINT_STARTED_AT]
         if abs(running_for_ms) < _IN_PROGRESS_MS:  # some process has just started one
             return False
         if self.would_block_others_for_long():
-            return log_has_reached(self.wal_path, _GIL_CONTENDED_CHECKPOINT_BYTES)
+            return wal_has_reached(self.wal_path, _GIL_CONTENDED_CHECKPOINT_BYTES)
         return True
 
     def is_backing_off(self) -> bool:
@@ -172,7 +172,7 @@ class Checkpointer:
         if (
             may_block_them
             and self._made_progress
-            and log_has_reached(self.wal_path, _FORCE_RESET_BYTES)
+            and wal_has_reached(self.wal_path, _FORCE_RESET_BYTES)
         ):
             self.checkpoint()
 
@@ -213,12 +213,14 @@ class Checkpointer:
         # an overwritten database can be detected only before a checkpoint changes it.
         self._file_monitor.inspect_files()
         try:
-            if log_has_reached(self.wal_path, _PRECOPY_BYTES):
-                checkpoint_without_write_lock(self._writer_connection, self._second)
+            if wal_has_reached(self.wal_path, _PRECOPY_BYTES):
+                checkpoint_without_write_lock(self._writer_connection, self._checkpoint_connection)
             # While the writer connection has the write lock, no other can write or reset the WAL.
             self._committer.begin(monotonic() + wait_s)
             commit_count = self._wal.commit_count
-            run_checkpoint = partial(self._second.execute, "PRAGMA wal_checkpoint(PASSIVE)")
+            run_checkpoint = partial(
+                self._checkpoint_connection.execute, "PRAGMA wal_checkpoint(PASSIVE)"
+            )
             # Wrap the call, so that it first waits for each of our readers to finish its read.
             for reader in self.readers:
                 run_checkpoint = partial(reader.call_between_reads, run_checkpoint, READER_WAIT_S)
@@ -243,7 +245,7 @@ class Checkpointer:
         commit_count = self._wal.commit_count
         try:
             total_frames, copied_frames = checkpoint_without_write_lock(
-                self._writer_connection, self._second
+                self._writer_connection, self._checkpoint_connection
             )
         except sqlite3.Error as error:
             raise_if_database_failure(error)

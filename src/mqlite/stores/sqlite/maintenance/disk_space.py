@@ -75,13 +75,13 @@ class DiskSpaceManager:
     def report_pending_growth(self) -> None:
         """Tells the reserve how much the database file will grow at the next checkpoint, so that it
         can refuse sends before that checkpoint would run out of space."""
-        if self._checkpointer.log_bytes() > self._reserve.max_absorbable_growth_bytes:
+        if self._checkpointer.wal_bytes() > self._reserve.max_absorbable_growth_bytes:
             self._reserve.measure_disk(self._checkpointer.pending_growth_bytes())
 
     def truncate_wal_to_free_space(self) -> bool:
         """Truncates the WAL, unless copying it would grow the database file. Returns whether that
         freed any space."""
-        if self._checkpointer.pending_growth_bytes() > 0 or self._checkpointer.log_bytes() == 0:
+        if self._checkpointer.pending_growth_bytes() > 0 or self._checkpointer.wal_bytes() == 0:
             return False
         if not self.checkpoint_and_truncate_wal():
             return False
@@ -91,7 +91,7 @@ class DiskSpaceManager:
     def checkpoint_and_truncate_wal(self) -> bool:
         """Returns False if a reader or a full disk prevented this. No data is lost then, and the
         call can be retried."""
-        if not self._file_monitor.has_original_log_files:  # another file has replaced the WAL
+        if not self._file_monitor.has_original_wal_files:  # another file has replaced the WAL
             return True
         if self._file_monitor.overwritten_suffix is not None:
             # Another program has overwritten one of the files. The WAL is damaged or belongs to the
@@ -122,7 +122,7 @@ class DiskSpaceManager:
             return
         # The space that is needed to accept sends again, and to fit the largest refused send.
         lacking_bytes = self._reserve.shortfall_bytes + self._reserve.largest_refused_send_bytes
-        wal_bytes = self._checkpointer.log_bytes() if self._reserve.is_depleted else 0
+        wal_bytes = self._checkpointer.wal_bytes() if self._reserve.is_depleted else 0
         try:
             reclaiming_helps = 0 < lacking_bytes <= self._free_page_bytes() + wal_bytes
             if reclaiming_helps and self._checkpointer.checkpoint():

@@ -29,7 +29,7 @@ _SYNC_FILE_RANGE_WRITE: Final = 2
 """Linux's flag for starting to write dirty pages, without waiting for them."""
 
 
-def log_has_reached(wal: Path, size_bytes: int) -> bool:
+def wal_has_reached(wal: Path, size_bytes: int) -> bool:
     """Whether about `size_bytes` bytes were written to the WAL since its last reset.
 
     The file's size does not show this, because SQLite overwrites old frames instead of truncating
@@ -64,7 +64,7 @@ def start_background_wal_sync(wal: Path) -> None:
     """Asks the kernel to start writing the WAL to disk, if the system supports that."""
     if (sync_file_range := _load_sync_file_range()) is not None:
         with suppress(OSError):
-            (file,) = map(FileIO, (wal,))  # safe from signal handlers, as in `log_has_reached`
+            (file,) = map(FileIO, (wal,))  # safe from signal handlers, as in `wal_has_reached`
             with file:
                 sync_file_range(file.fileno(), 0, 0, _SYNC_FILE_RANGE_WRITE)  # 0, 0: the whole file
 

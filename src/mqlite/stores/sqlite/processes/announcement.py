@@ -28,7 +28,7 @@ _NEWER_VERSION_SUFFIX: Final = ", with a newer version of mqlite"
 """Appended to the program's name, which earlier versions print when they cannot open the file."""
 _CHALLENGE: Final = b"\n"
 """Appended to the owner file to test whether its owner is alive. A live owner rewrites the file."""
-_CHALLENGE_S: Final = 3.0
+_CHALLENGE_TIMEOUT_S: Final = 3.0
 """How long the owner gets to rewrite the file."""
 _POLL_INTERVAL_S: Final = 0.05
 
@@ -44,7 +44,7 @@ class OwnerRecord(msgspec.Struct, frozen=True):
     alone: bool = False
     """Tells earlier versions that the owner serves no requests. This version always sets it."""
     kernel: str = ""
-    """Identifies the owner's running system, or is empty if that is unknown: see `_kernel`."""
+    """Identifies the owner's running system, or is empty if that is unknown: see `_kernel_id`."""
 
     def __str__(self) -> str:
         since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(self.since_ms / 1000))
@@ -74,7 +74,7 @@ def write(database: Path, *, share: bool) -> None:
         since_ms=time.time_ns() // 1_000_000,
         secret=os.urandom(8).hex(),
         alone=True,
-        kernel=_kernel(),
+        kernel=_kernel_id(),
     )
     text = msgspec.json.encode(record)
     with suppress(OSError), CompanionFile(database, OWNER_FILE_SUFFIX) as file:
@@ -101,13 +101,13 @@ def check_not_open_on_other_machine(database: Path, *, is_locked: bool) -> None:
     `is_locked` means that file locks show that some other process has the database open.
     """
     owner = read(database)
-    if owner is None or not _kernel() or owner.kernel in ("", _kernel()):
+    if owner is None or not _kernel_id() or owner.kernel in ("", _kernel_id()):
         return
     if not is_locked:
         # The kernel's id changes at every boot, so the record may instead be a leftover from before
         # a power failure of this machine.
         owner = _challenge_owner(database, owner)
-        if owner is None or owner.kernel == _kernel():
+        if owner is None or owner.kernel == _kernel_id():
             return
     raise DatabaseLocked(
         f"{database} is open on another machine or virtual machine, in {owner}: only processes of "
@@ -120,7 +120,7 @@ def _challenge_owner(database: Path, original: OwnerRecord) -> OwnerRecord | Non
     None if no process writes one in time."""
     with suppress(OSError), CompanionFile(database, OWNER_FILE_SUFFIX, create=False) as file:
         file.write(_CHALLENGE, file.size)
-    deadline = time.monotonic() + _CHALLENGE_S
+    deadline = time.monotonic() + _CHALLENGE_TIMEOUT_S
     while time.monotonic() < deadline:
         time.sleep(_POLL_INTERVAL_S)
         latest = read(database)
@@ -129,7 +129,7 @@ def _challenge_owner(database: Path, original: OwnerRecord) -> OwnerRecord | Non
     return None
 
 
-def _kernel() -> str:
+def _kernel_id() -> str:
     """Identifies the running system: by its boot id on Linux, and elsewhere only by the platform's
     name. Returns "" if the boot id cannot be read."""
     if sys.platform != "linux":

@@ -37,7 +37,7 @@ def configure(connection: Any) -> None:
     if "sqlalchemy" in packages and hasattr(connection, "dialect"):
         _configure_engine(getattr(connection, "sync_engine", connection).engine)
     elif "aiosqlite" in packages:
-        submit_to_aiosqlite_thread(connection, _prepare)
+        submit_to_aiosqlite_thread(connection, _configure_sqlite3_connection)
     else:
         _configure_underlying_connection(connection)
         if "django" in packages:
@@ -54,10 +54,10 @@ def configure_app_locking(
 
 
 def _configure_underlying_connection(connection: Any) -> None:
-    _prepare(adapt_connection(connection).connection)
+    _configure_sqlite3_connection(adapt_connection(connection).connection)
 
 
-def _prepare(connection: Any) -> None:
+def _configure_sqlite3_connection(connection: Any) -> None:
     """Configures a `sqlite3` connection."""
     get_connection_state(connection).is_configured = True
     _begin_transactions_at_first_write(connection)
@@ -112,10 +112,10 @@ def _configure_on_checkout(connection: Any) -> None:
     try:
         if "aiosqlite" in class_packages_of(raw_connection):
             connection.connection.dbapi_connection.run_async(
-                lambda _: submit_to_aiosqlite_thread(raw_connection, _prepare)
+                lambda _: submit_to_aiosqlite_thread(raw_connection, _configure_sqlite3_connection)
             )
         else:
-            _prepare(adapt_connection(raw_connection).connection)
+            _configure_sqlite3_connection(adapt_connection(raw_connection).connection)
     except BaseException:  # such as a canceled task; the caller cannot return it to the pool
         connection.close()
         raise

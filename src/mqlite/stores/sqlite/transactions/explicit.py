@@ -64,7 +64,7 @@ class SqliteTransaction(BackendTransaction):
 
     @property
     def open_for_s(self) -> float:
-        return perf_counter() - self._began
+        return perf_counter() - self._began_at
 
     @property
     def is_open_too_long(self) -> bool:

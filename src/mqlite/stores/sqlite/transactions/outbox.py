@@ -25,26 +25,26 @@ from mqlite.stores.sqlite.maintenance.checkpoints import (
     CHECKPOINT_BYTES,
     checkpoint_without_write_lock,
 )
-from mqlite.stores.sqlite.maintenance.wal_file import log_has_reached
+from mqlite.stores.sqlite.maintenance.wal_file import wal_has_reached
 from mqlite.stores.sqlite.processes.wakeups import announce_outbox
 
-_UNATTENDED_BYTES: Final = 3 * CHECKPOINT_BYTES
+_LARGE_WAL_BYTES: Final = 3 * CHECKPOINT_BYTES
 """A maintenance thread would not let the WAL reach this size, so this module takes over."""
-_FORCE_RESET_BYTES: Final = 2 * _UNATTENDED_BYTES
+_BLOCK_WRITERS_AT_BYTES: Final = 2 * _LARGE_WAL_BYTES
 """From this size on, a checkpoint may block the writers so that the WAL can be reused."""
-_OWN_CHECKPOINT_PAGES: Final = _UNATTENDED_BYTES // 4096
+_MQLITE_AUTOCHECKPOINT_PAGES: Final = _LARGE_WAL_BYTES // 4096
 """The `wal_autocheckpoint` that this module sets. The unusual value shows that mqlite chose it."""
 
-_EVERY_S: Final = 0.05
+_SIZE_CHECK_INTERVAL_S: Final = 0.05
 """The normal pause between two checks of a WAL's size."""
-_STALLED_S: Final = 1.0
+_PAUSE_AFTER_NO_PROGRESS_S: Final = 1.0
 """The pause after a checkpoint that made no progress."""
 _WRITE_LOCK_TIMEOUT_S: Final = 1.0
-_SHARED_S: Final = 10.0
+_ASSUME_OTHER_WRITERS_S: Final = 10.0
 """How long after another connection's commit the database is assumed to have other writers."""
 _MAX_WATCHED_WALS: Final = 16
 
-_watched_logs: Final[dict[Path, _WatchedWal]] = {}
+_watched_wals: Final[dict[Path, _WatchedWal]] = {}
 """The WALs that `checkpoint_large_wals` checks, by the path of their database."""
 _limiters: Final[WeakKeyDictionary[ConnectionState, _InTransactionWalLimiter]] = WeakKeyDictionary()
 
@@ -67,7 +67,7 @@ def announce_send_and_limit_wal(app_connection: CallerConnection) -> None:
 
 def delegates_checkpoints_to_mqlite(connection: sqlite3.Connection) -> bool:
     """Whether the connection's automatic checkpoints are off, or were turned on by this module."""
-    return _run_pragma(connection, "wal_autocheckpoint") in (0, _OWN_CHECKPOINT_PAGES)
+    return _run_pragma(connection, "wal_autocheckpoint") in (0, _MQLITE_AUTOCHECKPOINT_PAGES)
 
 
 class _InTransactionWalLimiter:
@@ -93,16 +93,16 @@ class _InTransactionWalLimiter:
         data_version = _run_pragma(connection, "data_version")
         other_connection_committed = self._previous_data_version not in (None, data_version)
         if other_connection_committed:
-            self._has_other_writers_until = now + _SHARED_S
+            self._has_other_writers_until = now + _ASSUME_OTHER_WRITERS_S
             _run_pragma(connection, "wal_autocheckpoint = 0")
         self._previous_data_version = data_version
         if now < self._has_other_writers_until:
             watch_wal_size(app_connection.database_path)
             checkpoint_large_wals(in_background=True)
         elif now >= self._next_size_check_at:
-            self._next_size_check_at = now + _EVERY_S
-            if log_has_reached(wal_path_of(app_connection.database_path), _UNATTENDED_BYTES):
-                _run_pragma(connection, f"wal_autocheckpoint = {_OWN_CHECKPOINT_PAGES}")
+            self._next_size_check_at = now + _SIZE_CHECK_INTERVAL_S
+            if wal_has_reached(wal_path_of(app_connection.database_path), _LARGE_WAL_BYTES):
+                _run_pragma(connection, f"wal_autocheckpoint = {_MQLITE_AUTOCHECKPOINT_PAGES}")
 
 
 def _run_pragma(connection: sqlite3.Connection, pragma: str) -> int:
@@ -113,11 +113,11 @@ def _run_pragma(connection: sqlite3.Connection, pragma: str) -> int:
 def watch_wal_size(database: Path) -> None:
     """Includes the database in `checkpoint_large_wals`. If too many are included, the oldest one is
     dropped."""
-    if database not in _watched_logs:
-        if len(_watched_logs) >= _MAX_WATCHED_WALS:
-            oldest = next(iter(_watched_logs.copy()))  # another thread may change the original
-            _watched_logs.pop(oldest, None)
-        _watched_logs[database] = _WatchedWal(database)
+    if database not in _watched_wals:
+        if len(_watched_wals) >= _MAX_WATCHED_WALS:
+            oldest = next(iter(_watched_wals.copy()))  # another thread may change the original
+            _watched_wals.pop(oldest, None)
+        _watched_wals[database] = _WatchedWal(database)
 
 
 def checkpoint_large_wals(*, in_background: bool = False) -> None:
@@ -127,12 +127,12 @@ def checkpoint_large_wals(*, in_background: bool = False) -> None:
     that is not possible, pass `in_background` to use another thread.
     """
     now = monotonic()
-    for wal in _watched_logs.copy().values():
+    for wal in _watched_wals.copy().values():
         if now >= wal.next_size_check_at:
-            wal.next_size_check_at = now + _EVERY_S
-            if log_has_reached(wal_path_of(wal.database), _UNATTENDED_BYTES):
+            wal.next_size_check_at = now + _SIZE_CHECK_INTERVAL_S
+            if wal_has_reached(wal_path_of(wal.database), _LARGE_WAL_BYTES):
                 # `checkpoint` shortens this pause if it makes progress.
-                wal.next_size_check_at = now + _STALLED_S
+                wal.next_size_check_at = now + _PAUSE_AFTER_NO_PROGRESS_S
                 if in_background:
                     ThreadCall(wal.checkpoint).start()
                 else:
@@ -174,13 +174,13 @@ class _WatchedWal:
             if (
                 writers_keep_appending
                 and copying_is_unhindered
-                and log_has_reached(wal_path_of(self.database), _FORCE_RESET_BYTES)
+                and wal_has_reached(wal_path_of(self.database), _BLOCK_WRITERS_AT_BYTES)
             ):
                 _checkpoint_with_write_lock(lock_connection, checkpoint_connection)
             made_progress = copied_frames != self._previous_copied_frames
             if made_progress:
                 self._previous_copied_frames = copied_frames
-                self.next_size_check_at = monotonic() + _EVERY_S
+                self.next_size_check_at = monotonic() + _SIZE_CHECK_INTERVAL_S
 
 
 def _checkpoint_with_write_lock(

@@ -21,7 +21,7 @@ from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import CatalogChanged, CountMessageEvent, MessagesReady
 from mqlite.engine.steps import Operation, OperationSteps
 from mqlite.errors import MqliteError
-from mqlite.stores.deadlines import UNKNOWN_DEADLINE, MaintenanceDueTimes
+from mqlite.stores.deadlines import UNKNOWN_DUE_TIME, MaintenanceDueTimes
 from mqlite.stores.effects import EffectPublisher
 from mqlite.stores.sqlite.connection import BUSY_TIMEOUT_S
 from mqlite.stores.sqlite.external_commits import ExternalCommitWatcher
@@ -40,7 +40,11 @@ from mqlite.stores.sqlite.runner import SqliteRunner
 from mqlite.stores.sqlite.write.disk_full_recovery import DiskFullRecovery
 from mqlite.stores.sqlite.write.gil_contention import ShortSwitchInterval
 from mqlite.stores.sqlite.write.lock_wait import LockWait
-from mqlite.stores.sqlite.write.optimistic import NeedsWriteLock, StaleCatalogCache, UnlockedRunner
+from mqlite.stores.sqlite.write.optimistic import (
+    AutocommitRunner,
+    NeedsWriteLock,
+    StaleCatalogCache,
+)
 from mqlite.stores.sqlite.write.outcomes import (
     BUSY,
     NEEDS_TRANSACTION,
@@ -96,16 +100,16 @@ class Committer:
             due_times_are_current = (
                 external_commits.detection_count_at_invalidation == external_commits.detection_count
             )
-            return due_times.earliest(kind) if due_times_are_current else UNKNOWN_DEADLINE
+            return due_times.earliest(kind) if due_times_are_current else UNKNOWN_DUE_TIME
 
         self.runner = SqliteRunner(connection.cursor(), clock, name_cache, earliest_due_time)
         """Runs an operation's statements inside a transaction, and collects its effects."""
-        self._autocommit_runner = UnlockedRunner(
+        self._autocommit_runner = AutocommitRunner(
             connection.cursor(), clock, name_cache, earliest_due_time, self.runner.effects
         )
         self._execute = self.runner.execute
         self._space_guard = SpaceGuard(connection, reserve)
-        self.runner.has_space = self._space_guard.has_space
+        self.runner.has_disk_space = self._space_guard.has_space
         self.wal = WalTracker(connection, external_commits)
         self.disk_full_recovery = DiskFullRecovery(reserve, self.wal)
         self.next_file_check_at_s = inf
@@ -400,7 +404,7 @@ class Committer:
                 if type(effect) is MessagesReady:  # the publisher wakes other processes for these
                     self._name_cache.ready_queue_ids.add(effect.queue_id)
                 elif type(effect) is CatalogChanged:  # a queue or topic has changed
-                    self._name_cache.publish_version_hint()
+                    self._name_cache.publish_shared_version()
                 elif type(effect) is not CountMessageEvent:  # no process waits for these counts
                     needs_wakeups = True
             self._publisher.publish(effects)

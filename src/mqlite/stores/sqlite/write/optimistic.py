@@ -40,7 +40,7 @@ class StaleCatalogCache(Exception):
     """Queues or topics have changed since they were cached. Nothing was written."""
 
 
-class UnlockedRunner(SqliteRunner):
+class AutocommitRunner(SqliteRunner):
     """Runs an operation that only reads, or a send that writes with a single statement.
 
     That statement commits by itself, so a send must yield its wake-ups and other notifications
@@ -72,12 +72,12 @@ class UnlockedRunner(SqliteRunner):
         """Refuses the write. Unlike the base class, it leaves `before_write` set."""
         raise NeedsWriteLock
 
-    def _statement(self, step: Statement) -> list[Row]:
+    def _execute_statement(self, step: Statement) -> list[Row]:
         if self.is_send and step.sql not in _QUEUE_LOOKUPS:
             raise NeedsWriteLock
-        return super()._statement(step)
+        return super()._execute_statement(step)
 
-    def _last(self, step: FinalStatement) -> Any:
+    def _execute_final_statement(self, step: FinalStatement) -> Any:
         """Runs an operation's final statement if it is a send's INSERT, and returns the new row
         ids. Raises NeedsWriteLock for any other statement."""
         insert = step.step

@@ -163,7 +163,7 @@ class Writer:
 
     def submit(self, operation: Operation[Any], deadline: float, waiter: ResultSink) -> None:
         """Like `run_async`, but reports the outcome to `waiter`, so that no task is needed."""
-        ticket = AsyncTicket(operation, deadline, waiter=waiter)
+        ticket = AsyncTicket(operation, deadline, result_sink=waiter)
         self._loop_scheduler.schedule(ticket)
         self._deadline_watchers.for_loop(ticket.loop).watch(ticket)
 
