@@ -24,9 +24,9 @@ from broker.support import Api
 from docs import pages
 from mqlite.broker.limits import Timeouts
 from mqlite.broker.serve import serving
-from mqlite.cli import configuration, environment, serve
-from mqlite.cli.config import schema
-from mqlite.cli.settings import IGNORED_KEYS, LoadedConfiguration, load_configuration
+from mqlite.cli import environment, serve
+from mqlite.cli.config import reader, schema
+from mqlite.cli.config.settings import IGNORED_KEYS, LoadedConfiguration, load_configuration
 from mqlite.cli.streams import CommandError
 from mqlite.durations import to_ms
 from mqlite.stores.postgres.location import parse_location
@@ -64,7 +64,7 @@ def settings(write: Write, text: str) -> LoadedConfiguration:
 
 def test_the_example_has_every_key_with_its_default(write: Write) -> None:
     text = example()
-    said = configuration.read_configuration(write(text.replace("# dead_letter", "dead_letter")))
+    said = reader.read_configuration(write(text.replace("# dead_letter", "dead_letter")))
     every = {
         f"{name}.{key}"
         for name, section in schema.SECTIONS.items()
@@ -72,7 +72,7 @@ def test_the_example_has_every_key_with_its_default(write: Write) -> None:
         if name not in ("turso", "pgsql")
     }
     assert {*said.given, "http.tokens"} == every  # whose variable is not set
-    said = configuration.read_configuration(write(text))
+    said = reader.read_configuration(write(text))
     defaults = schema.Configuration()
     assert said.sqlite.db_name == "queue.db"
     for name in schema.SECTIONS:
@@ -176,7 +176,7 @@ def test_an_invalid_setting_is_reported_with_its_line_number(
 ) -> None:
     line += "\nhttp: {driver: pgsql}" if line.startswith("pgsql") else ""
     with pytest.raises(CommandError, match=f"^mqlite.yaml, line 2: {re.escape(refused)}"):
-        configuration.read_configuration(write(f"# the first line\n{line}"))
+        reader.read_configuration(write(f"# the first line\n{line}"))
 
 
 @pytest.mark.parametrize(
@@ -213,7 +213,7 @@ def test_variables_stand_for_text_and_nothing_else(
 ) -> None:
     monkeypatch.setenv("NAME", "a: ${PORT} # b\nhttp: {}")
     monkeypatch.setenv("PORT", "9000")
-    said = configuration.read_configuration(
+    said = reader.read_configuration(
         write(
             "pgsql:\n  password: $NAME-$$-${NAME}-${NOT_SET}-pa$$w0rd$\n"
             "http:\n  driver: pgsql\n  port: ${PORT}\n  host: ${NOT_SET}"
@@ -234,7 +234,7 @@ def test_a_secret_is_not_shown(write: Write, monkeypatch: pytest.MonkeyPatch) ->
 
 def test_string_settings_are_not_converted_by_yaml(write: Write) -> None:
     text = "http: {driver: pgsql}\npgsql: {password: 0123, username: no, name: 2024-01-01}"
-    said = configuration.read_configuration(write(text))
+    said = reader.read_configuration(write(text))
     assert (said.pgsql.password, said.pgsql.username, said.pgsql.name) == (
         "0123",
         "no",

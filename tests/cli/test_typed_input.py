@@ -12,7 +12,7 @@ import pytest
 import mqlite
 from broker.support import Api
 from mqlite import InvalidArgument
-from mqlite.cli import configuration
+from mqlite.cli.config import reader
 from mqlite.cli.streams import CommandError
 from mqlite.stores import urls
 from mqlite.testing import open_memory
@@ -118,7 +118,7 @@ def test_quotes_and_line_ends_are_no_part_of_a_token_or_an_endpoint(ok, mq, monk
 
 def configured(text, encoding="utf-8"):
     Path("c.yaml").write_text(text, encoding=encoding)
-    return configuration.read_configuration("~/c.yaml")
+    return reader.read_configuration("~/c.yaml")
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ import pytest
 import mqlite
 from contract.looks import DAY, HOUR, MINUTE, NOBODY, SECOND, counts, info, one, states
 from contract.ways import World, together
-from mqlite.engine.state.job_ending import job_ended_signal
+from mqlite.engine.state.jobs.job_ending import job_ended_signal
 from mqlite.queue import MQ
 from mqlite.requests.receiving import CancelReceive
 from patience import eventually, start

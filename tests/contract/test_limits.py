@@ -9,7 +9,8 @@ import pytest
 import mqlite
 from mqlite.engine import sizes
 from mqlite.engine.admin import topics
-from mqlite.engine.messages import browse, receive, send
+from mqlite.engine.messages import receive, send
+from mqlite.engine.messages.views import browse
 from mqlite.types.limits import MAX_PROPERTIES, MAX_PROPERTIES_BYTES, MAX_TEXT_BYTES
 from mqlite.types.messages import MESSAGE_TEXT_FIELDS
 

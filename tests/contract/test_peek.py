@@ -8,7 +8,7 @@ import mqlite
 from contract.looks import HOUR, SECOND, bodies, counts, one, peeked, seqs
 from contract.ways import World
 from mqlite import OutMessage
-from mqlite.engine.messages import browse
+from mqlite.engine.messages.views import browse
 from mqlite.queue import MQ
 from mqlite.types.messages import Hold
 

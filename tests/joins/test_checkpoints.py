@@ -15,7 +15,7 @@ from mqlite.stores.sqlite.connection import open_extra_writer
 from mqlite.stores.sqlite.location import SqliteLocation, wal_path_of
 from mqlite.stores.sqlite.maintenance import checkpoints
 from mqlite.stores.sqlite.maintenance.checkpoints import checkpoint_without_write_lock
-from mqlite.stores.sqlite.transactions import outbox
+from mqlite.stores.sqlite.transactions import wal_limit
 from patience import PATIENCE_S, eventually
 
 from .helpers import noticed
@@ -27,13 +27,13 @@ INSERT = "INSERT INTO rows VALUES (zeroblob(20000))"
 
 @pytest.fixture
 def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(outbox, "_watched_wals", {})
-    monkeypatch.setattr(outbox, "_LARGE_WAL_BYTES", LIMIT)
-    monkeypatch.setattr(outbox, "_BLOCK_WRITERS_AT_BYTES", 2 * LIMIT)
-    monkeypatch.setattr(outbox, "_MQLITE_AUTOCHECKPOINT_PAGES", LIMIT // 4096)
-    monkeypatch.setattr(outbox, "_ASSUME_OTHER_WRITERS_S", float("inf"))
-    monkeypatch.setattr(outbox, "_SIZE_CHECK_INTERVAL_S", 0)
-    monkeypatch.setattr(outbox, "_PAUSE_AFTER_NO_PROGRESS_S", 0)
+    monkeypatch.setattr(wal_limit, "_watched_wals", {})
+    monkeypatch.setattr(wal_limit, "_LARGE_WAL_BYTES", LIMIT)
+    monkeypatch.setattr(wal_limit, "_BLOCK_WRITERS_AT_BYTES", 2 * LIMIT)
+    monkeypatch.setattr(wal_limit, "_MQLITE_AUTOCHECKPOINT_PAGES", LIMIT // 4096)
+    monkeypatch.setattr(wal_limit, "_ASSUME_OTHER_WRITERS_S", float("inf"))
+    monkeypatch.setattr(wal_limit, "_SIZE_CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr(wal_limit, "_PAUSE_AFTER_NO_PROGRESS_S", 0)
     path = tmp_path / "unattended.db"
     with mqlite.open(path, synchronous="OFF") as mq:
         mq.create_queue("q")

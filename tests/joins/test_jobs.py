@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 import mqlite
-from mqlite.engine.state.job_ending import job_ended_signal
+from mqlite.engine.state.jobs.job_ending import job_ended_signal
 from patience import eventually, start
 
 from .helpers import Undo, waiting_receiver

@@ -4,7 +4,8 @@ import pytest
 
 from mqlite.engine import sizes
 from mqlite.engine.maintenance import janitor
-from mqlite.engine.messages import browse, deadletters, receive, settle_batch
+from mqlite.engine.messages import deadletters, receive, settle_batch
+from mqlite.engine.messages.views import browse
 from mqlite.engine.state import delayed, failure_history, finished, lease_expiry
 
 from .strategies import ANSWER_BYTES, MAX_FAILURES

@@ -57,8 +57,8 @@ HOT: Final[dict[str, list[str]]] = {
         "rowid (rowid=?)",
         "mqlite_failures_message (seq=?)",
     ],
-    "uncounted_starts.SELECT_MESSAGES_WITH_LATEST_RUN": [ROWID, "mqlite_failures_message (seq=?)"],
-    "uncounted_starts.DELETE_OLDEST": [
+    "uncounted_runs.SELECT_MESSAGES_WITH_LATEST_RUN": [ROWID, "mqlite_failures_message (seq=?)"],
+    "uncounted_runs.DELETE_OLDEST": [
         "mqlite_failures_message (seq=? AND id<?)",
         "mqlite_failures_message (seq=?)",
     ],
@@ -210,16 +210,20 @@ HOT: Final[dict[str, list[str]]] = {
         _JOB,
     ],
     "dependents.MARK_LEFT_CANCELED": [ROWID, "rowid (rowid>?)"],
-    "canceled_steps.SELECT_UNSUCCESSFUL_PREDECESSORS": [ROWID, "key (job_id=? AND place>?)", _JOB],
-    "canceled_steps.KEEP_MESSAGES": [ROWID],
-    "canceled_steps.DELETE_KEPT_MESSAGES": [ROWID],
-    "canceled_steps.SELECT_KEPT_OR_PREDECESSOR": [
+    "canceled_dependents.SELECT_UNSUCCESSFUL_PREDECESSORS": [
+        ROWID,
+        "key (job_id=? AND place>?)",
+        _JOB,
+    ],
+    "canceled_dependents.KEEP_MESSAGES": [ROWID],
+    "canceled_dependents.DELETE_KEPT_MESSAGES": [ROWID],
+    "canceled_dependents.SELECT_KEPT_OR_PREDECESSOR": [
         _JOB,
         ROWID,
         "mqlite_dependencies_after (after_id=?)",
     ],
-    "canceled_steps.SELECT_RETRYABLE": ["mqlite_jobs_workflow (workflow=?)", ROWID],
-    "canceled_steps.SELECT_ORPHANS": ["mqlite_finished_queue (queue_id=?)", ROWID],
+    "canceled_dependents.SELECT_RETRYABLE": ["mqlite_jobs_workflow (workflow=?)", ROWID],
+    "canceled_dependents.SELECT_ORPHANS": ["mqlite_finished_queue (queue_id=?)", ROWID],
     "job_retention.SET_FORGET_AT": [_JOB],
     # Jobs
     "job_insertion.INSERT_JOB": [],
@@ -633,7 +637,7 @@ COLD: Final[dict[str, str]] = {
     "job_limits.SELECT_ANY_LIMITED": _REORDER,
     **{
         f"fifo.{name}[{i}]": _REORDER
-        for name in ("ASSIGN_SINGLE_LINE", "ASSIGN_GROUP_LINES")
+        for name in ("ASSIGN_SINGLE_GROUP", "ASSIGN_SENDERS_GROUPS")
         for i in range(5)
     },
 }

@@ -18,7 +18,6 @@ from mqlite.engine.jobs import job_enqueueing
 from mqlite.engine.maintenance import janitor, retention
 from mqlite.engine.maintenance.retention import DeadLetterLimits
 from mqlite.engine.messages import (
-    browse,
     deadletters,
     deferred_receives,
     deliveries,
@@ -31,8 +30,8 @@ from mqlite.engine.messages import (
     settle_batch,
     undo_claims,
 )
-from mqlite.engine.messages.browse import PeekCriteria
-from mqlite.engine.messages.views import delivery_listing
+from mqlite.engine.messages.views import browse, delivery_listing
+from mqlite.engine.messages.views.browse import PeekCriteria
 from mqlite.engine.schedules import run_history, runs
 from mqlite.engine.state import delayed, finished, lease_expiry, ttl_expiry
 from mqlite.engine.steps import Operation

@@ -12,7 +12,7 @@ import pytest
 import mqlite
 from mqlite.embedded import recent_counts
 from mqlite.engine.jobs import job_search
-from mqlite.engine.messages import browse
+from mqlite.engine.messages.views import browse
 from mqlite.requests import reports
 from mqlite.stores.sqlite.runner import SqliteRunner
 from mqlite.types.jobs import JOB_STATES

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import mqlite
-from mqlite.stores.sqlite.processes import announcement
+from mqlite.stores.sqlite.processes import owner_file
 from patience import PATIENCE_S, eventually
 from smalldisk import on_small_disk
 
@@ -77,7 +77,7 @@ def test_an_older_version_is_named_and_its_file_left_alone(path, share):
 def test_an_older_version_finds_the_file_locked(mq, path):
     with open(f"{path}.lock") as lock, pytest.raises(BlockingIOError):
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    assert announcement.read(path).alone  # or it would wait a minute to be served
+    assert owner_file.read(path).alone  # or it would wait a minute to be served
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere any hard link is refused")
@@ -89,19 +89,19 @@ def test_sharing_needs_one_name(mq, path, other):
 
 @pytest.mark.parametrize("locks_reach", [True, False])
 def test_another_kernel_is_refused_while_its_process_lives(path, other, monkeypatch, locks_reach):
-    monkeypatch.setattr(announcement, "_CHALLENGE_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr(owner_file, "_CHALLENGE_TIMEOUT_S", PATIENCE_S)
     elsewhere = other()
     elsewhere.run(
         "from mqlite.stores.sqlite.processes import announcement\n"
-        "announcement._kernel_id = lambda: 'another'\n"
+        "owner_file._kernel_id = lambda: 'another'\n"
         "mq = mqlite.open(path); mq.create_queue('q'); mq.receive('q')"
     )
     with pytest.raises(mqlite.DatabaseLocked, match="another machine"):
-        mqlite.open(path) if locks_reach else announcement.check_not_open_on_other_machine(
+        mqlite.open(path) if locks_reach else owner_file.check_not_open_on_other_machine(
             path, is_locked=False
         )
     elsewhere.kill()
-    monkeypatch.setattr(announcement, "_CHALLENGE_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(owner_file, "_CHALLENGE_TIMEOUT_S", 0.1)
     mqlite.open(path).close()
 
 

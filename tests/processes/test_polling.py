@@ -69,7 +69,7 @@ def test_a_quiet_receiver_keeps_polling_for_an_announced_commit(path, monkeypatc
     monkeypatch.setattr(process_watcher, "_IDLE_SLOWDOWN_FACTOR", 10_000)
     with mqlite.open(path) as mq, closing(sqlite3.connect(path)) as connection:
         mq.create_queue("q")
-        watch = mq.core.store._watch
+        watch = mq.core.store._process_watcher
         receiving = start(mq.receive, "q", wait="20s")
         eventually(lambda: watch._schedule.is_idle)
         mqlite.outbox(connection).send("q", "x")

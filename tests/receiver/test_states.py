@@ -31,8 +31,8 @@ def test_a_claim_is_settled_once_and_never_after_its_lease(seed):
                     "hold",
                     "forfeit",
                     "confirm_settlement",
-                    "abort_settling",
-                    "give_up_settling",
+                    "abort_settlement",
+                    "give_up_settlement",
                     "mark_lost",
                     "cancel",
                     "time",
@@ -52,7 +52,7 @@ def test_a_claim_is_settled_once_and_never_after_its_lease(seed):
                     waiting += waits
                 case "mark_lost" | "cancel" as event:
                     assert getattr(claim, event)() == (before is ClaimState.HELD)
-                case "confirm_settlement" | "abort_settling" | "give_up_settling" as event:
+                case "confirm_settlement" | "abort_settlement" | "give_up_settlement" as event:
                     getattr(claim, event)()
                     assert (claim.state is not before) == (before is ClaimState.SETTLING)
             assert claim.state is before or before not in FINAL

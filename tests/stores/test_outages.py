@@ -12,7 +12,7 @@ from mqlite.engine.steps import MaintenancePass
 from mqlite.errors import Unavailable
 from mqlite.observation.maintenance import MaintenanceMeter
 from mqlite.observation.reporting import FailureLog
-from mqlite.stores.deadlines import NEVER, MaintenanceDueTimes
+from mqlite.stores.due_times import NEVER, MaintenanceDueTimes
 from mqlite.stores.maintenance import Maintenance
 from patience import PATIENCE_S, eventually
 

@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from mqlite.requests.activity import Heartbeat
-from mqlite.supervisor.start_watch import ChildStartBackoff
+from mqlite.supervisor.start_backoff import ChildStartBackoff
 from mqlite.types.activity import WorkerReport
 from patience import eventually
 from supervisor.conftest import alive

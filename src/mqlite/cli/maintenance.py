@@ -13,12 +13,12 @@ import msgspec
 import mqlite
 from mqlite.cli import streams
 from mqlite.cli.command import command, has_location_option, session_command, with_location_options
+from mqlite.cli.config.settings import config_option, load_configuration
 from mqlite.cli.connect import CommandSession, embedded_handle
 from mqlite.cli.environment import database_from_env, read_env_var
 from mqlite.cli.output import OUTPUT_FORMATS, Output, ProgressLine, format_value
 from mqlite.cli.parsing.parameter_types import OneOf
 from mqlite.cli.parsing.parameters import flag, option, positional
-from mqlite.cli.settings import config_option, load_configuration
 from mqlite.cli.streams import CommandError
 from mqlite.stores.urls import is_server_url
 from mqlite.wire.responses import BrokerStatus

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 import mqlite
 from mqlite.cli import streams
 from mqlite.cli.command import command, has_location_option, with_location_options
+from mqlite.cli.config.settings import config_option, load_configuration
 from mqlite.cli.connect import embedded_handle
 from mqlite.cli.environment import (
     database_from_env,
@@ -24,7 +25,6 @@ from mqlite.cli.environment import (
     read_env_var,
 )
 from mqlite.cli.parsing.parameters import flag, option
-from mqlite.cli.settings import config_option, load_configuration
 from mqlite.cli.streams import CommandError
 from mqlite.errors import InvalidArgument
 from mqlite.requests.checks import validate_bearer_token

@@ -21,7 +21,7 @@ from mqlite.engine.activity import (
     task_history,
 )
 from mqlite.engine.admin import inventory
-from mqlite.engine.messages import browse
+from mqlite.engine.messages.views import browse
 from mqlite.engine.names import check_nonempty_text, queue_not_found_error
 from mqlite.engine.steps import BlockingCall, TransactionPlan
 from mqlite.observation.schema import Observation

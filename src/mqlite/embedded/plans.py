@@ -15,11 +15,8 @@ from mqlite.engine import filters
 from mqlite.engine.admin import (
     topics as engine_topics,
 )
-from mqlite.engine.messages import (
-    browse,
-    deadletters as engine_deadletters,
-    send,
-)
+from mqlite.engine.messages import deadletters as engine_deadletters, send
+from mqlite.engine.messages.views import browse
 from mqlite.engine.schedules import schedules as engine_schedules
 from mqlite.engine.steps import BlockingCall, TransactionPlan
 from mqlite.requests import (

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
-from mqlite.engine.activity import uncounted_starts
+from mqlite.engine.activity import uncounted_runs
 from mqlite.engine.jobs import checkpoints, parking
 from mqlite.engine.messages import (
     renew,
@@ -61,7 +61,7 @@ def _record_uncounted_run(
     if request.attempt is None:
         return operation
     reports_by_lease = {(request.seq_number, request.lock_token): request.attempt}
-    return uncounted_starts.wrap_to_record_runs(operation, request.queue, outcome, reports_by_lease)
+    return uncounted_runs.wrap_to_record_runs(operation, request.queue, outcome, reports_by_lease)
 
 
 def complete(request: settling.Complete, max_result_bytes: int) -> Operation[None]:
@@ -143,7 +143,7 @@ def _release_batch(request: settling.ReleaseBatch) -> Operation[Any]:
         if len(request.attempts) != len(leases):
             raise InvalidArgument(f"attempts must be none or {len(leases)}, one for each message")
         reports_by_lease = dict(zip(leases, request.attempts, strict=True))
-        operation = uncounted_starts.wrap_to_record_runs(
+        operation = uncounted_runs.wrap_to_record_runs(
             operation, request.queue, "released", reports_by_lease
         )
     if request.messages:

@@ -14,8 +14,9 @@ from typing import Any, Final
 from mqlite.embedded.long_poll_stopper import LongPollStopper
 from mqlite.engine.effects import WakeWaiters
 from mqlite.engine.jobs import job_tracking
-from mqlite.engine.messages import readiness
-from mqlite.engine.state import job_ending, stored_values
+from mqlite.engine.messages.views import readiness
+from mqlite.engine.state import stored_values
+from mqlite.engine.state.jobs import job_ending
 from mqlite.engine.steps import Operation
 from mqlite.errors import Closed
 from mqlite.requests.base import WatchRequest

@@ -15,8 +15,8 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, Final, cast
 
-from mqlite.engine.messages import readiness
-from mqlite.engine.state import job_ending
+from mqlite.engine.messages.views import readiness
+from mqlite.engine.state.jobs import job_ending
 from mqlite.stores.store import Store
 from mqlite.stores.waiters import ThreadWaiter
 

@@ -15,7 +15,9 @@ from mqlite.engine import content
 from mqlite.engine.admin import topics
 from mqlite.engine.catalog import queue_exists_sql
 from mqlite.engine.effects import CatalogChanged
-from mqlite.engine.state import admission, failure_history, fifo, waits
+from mqlite.engine.state import failure_history, fifo
+from mqlite.engine.state.jobs import waits
+from mqlite.engine.state.limits import admission
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import OperationSteps, Statement, operation
 

@@ -52,7 +52,7 @@ from mqlite.engine.steps import (
     Statement,
     SupportsCombinedWrites,
 )
-from mqlite.stores.deadlines import UNKNOWN_DUE_TIME
+from mqlite.stores.due_times import UNKNOWN_DUE_TIME
 from mqlite.stores.name_cache import NameCache
 
 T = TypeVar("T")

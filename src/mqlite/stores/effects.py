@@ -25,7 +25,7 @@ from mqlite.engine.effects import (
     WorkDue,
 )
 from mqlite.observation.effects import MessageEventCounter
-from mqlite.stores.deadlines import MaintenanceDueTimes
+from mqlite.stores.due_times import MaintenanceDueTimes
 from mqlite.stores.waiters import Waiters
 
 _decoder: Final = msgspec.json.Decoder(list[Effect])

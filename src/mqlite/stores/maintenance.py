@@ -22,7 +22,7 @@ from mqlite.runtime.interrupts import InterruptibleEvent
 from mqlite.runtime.lazy_imports import import_lazy_modules
 from mqlite.runtime.locks import new_rlock
 from mqlite.runtime.threads import new_daemon_thread
-from mqlite.stores.deadlines import NEVER, UNKNOWN_DUE_TIME, MaintenanceDueTimes
+from mqlite.stores.due_times import NEVER, UNKNOWN_DUE_TIME, MaintenanceDueTimes
 from mqlite.stores.plan_driver import StopRequest, run_plan
 
 OperationRunner = Callable[[Operation[Any]], Any]

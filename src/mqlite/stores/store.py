@@ -21,7 +21,7 @@ from mqlite.observation.schema import Pool
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import InterruptSafeLogger
 from mqlite.runtime.locks import new_lock
-from mqlite.stores.deadlines import MaintenanceDueTimes
+from mqlite.stores.due_times import MaintenanceDueTimes
 from mqlite.stores.effects import EffectPublisher
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.name_cache import NameCache

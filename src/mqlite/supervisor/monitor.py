@@ -18,7 +18,7 @@ from mqlite.supervisor.crash_recovery import recover_batches
 from mqlite.supervisor.health_checks import ChildHealthChecker
 from mqlite.supervisor.pool import ChildPool
 from mqlite.supervisor.processes import describe_exit, reap_orphans
-from mqlite.supervisor.start_watch import ChildStartBackoff
+from mqlite.supervisor.start_backoff import ChildStartBackoff
 
 _BUSY_CHECK_INTERVAL_MS: Final = 25
 _RECENTLY_BUSY_CHECK_INTERVAL_MS: Final = 100

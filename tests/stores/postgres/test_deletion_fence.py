@@ -9,7 +9,7 @@ import configured
 import mqlite
 import postgres
 from contract.ways import together
-from mqlite.stores.postgres import fence
+from mqlite.stores.postgres.locking import catalog_lock
 from patience import eventually, start
 
 pytestmark = pytest.mark.slow
@@ -70,7 +70,7 @@ def test_a_send_that_waited_for_a_deletion_finds_the_queue_gone(level):
         for _ in range(12):  # by then the server reuses a plan
             mq.send("q", "x")
         with psycopg.connect(url) as deleter:
-            deleter.execute(fence.LOCK_EXCLUSIVE)
+            deleter.execute(catalog_lock.LOCK_EXCLUSIVE)
             deleter.execute("UPDATE mqlite_queues SET deleted_at = 1")
             deleter.execute("UPDATE mqlite_catalogue SET version = version + 1")
             sending = start(mq.send, "q", "x")

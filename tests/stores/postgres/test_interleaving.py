@@ -17,8 +17,8 @@ from contract.looks import HOUR, one
 from mqlite.clock import ManualClock
 from mqlite.engine.admin import queues, topics
 from mqlite.engine.maintenance import retention
-from mqlite.engine.messages import browse, delivery_status
-from mqlite.engine.messages.views import delivery_listing
+from mqlite.engine.messages import delivery_status
+from mqlite.engine.messages.views import browse, delivery_listing
 from mqlite.engine.schedules import schedules
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Operation

@@ -24,7 +24,7 @@ import mqlite
 import postgres
 from contract.ways import together
 from mqlite.clock import ManualClock
-from mqlite.engine.state import job_ending
+from mqlite.engine.state.jobs import job_ending
 from mqlite.requests.receiving import CancelReceive
 from mqlite.stores.postgres import store
 from mqlite.stores.postgres.connections import connect

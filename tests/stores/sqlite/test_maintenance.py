@@ -33,13 +33,13 @@ from mqlite.errors import Canceled, NotFound, Unavailable
 from mqlite.observation.maintenance import MaintenanceMeter
 from mqlite.observation.reporting import FailureLog
 from mqlite.runtime.interrupts import try_acquire
-from mqlite.stores.deadlines import NEVER, UNKNOWN_DUE_TIME, MaintenanceDueTimes
+from mqlite.stores.due_times import NEVER, UNKNOWN_DUE_TIME, MaintenanceDueTimes
 from mqlite.stores.effects import decode, encode
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.plan_driver import StopRequest, run_plan, run_plan_async
 from mqlite.stores.sqlite import SqliteStore
 from mqlite.stores.sqlite.connection import has_log_reset_bug
-from mqlite.stores.sqlite.processes.board import CHECKPOINT_COUNT
+from mqlite.stores.sqlite.processes.shared_memory import CHECKPOINT_COUNT
 from patience import PATIENCE_S, eventually, start
 from stores.toys import bodies, failing, foreign, put
 

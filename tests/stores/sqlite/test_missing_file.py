@@ -170,7 +170,7 @@ def test_an_open_transaction_does_not_commit_to_a_moved_file(
     tx = transaction.__enter__()
     tx.send("q", "lost")
     moved = path.rename(beside(path, ".old"))
-    mq.core.store.presence.inspect_files()
+    mq.core.store.file_monitor.inspect_files()
     assert refused(lambda: transaction.__exit__(None, None, None))
     moved.rename(path)
     mq.maintain()
@@ -206,7 +206,7 @@ def test_a_damaged_log_is_not_checkpointed_into_the_file(
     """Also where what is written before it is noticed makes the log long again."""
     let_rest(mq)
     mq.send_batch("q", ["in the log only" * 1000] * 100)
-    mq.core.store.presence.inspect_files()
+    mq.core.store.file_monitor.inspect_files()
     HARMS[harm](path)
     with suppress(mqlite.Unavailable):
         for _ in range(after):

@@ -14,6 +14,6 @@ if not TYPE_CHECKING:
         "task_history",
         "timeline",
         "traffic",
-        "uncounted_starts",
+        "uncounted_runs",
         "workers",
     )

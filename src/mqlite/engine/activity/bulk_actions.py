@@ -25,9 +25,11 @@ from mqlite.engine.activity.bulk_selection import (
 from mqlite.engine.catalog import Queue, require_queue
 from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.jobs import job_retry, job_search
-from mqlite.engine.messages import browse, dependents, redriving
+from mqlite.engine.messages import dependents, redriving
+from mqlite.engine.messages.views import browse
 from mqlite.engine.names import check_choice, check_name
-from mqlite.engine.state import chunks, delayed, job_retention, message_refs, removal
+from mqlite.engine.state import chunks, delayed, message_refs, removal
+from mqlite.engine.state.jobs import job_retention
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GetQueueById,

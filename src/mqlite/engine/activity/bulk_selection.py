@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from mqlite.engine.messages.browse import PeekCriteria
+from mqlite.engine.messages.views.browse import PeekCriteria
 from mqlite.errors import InvalidArgument
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.jobs import JOB_STATE_BY_MESSAGE_STATE

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from mqlite.engine.activity.uncounted_starts import UNCOUNTED_OUTCOME_BY_CODE
+from mqlite.engine.activity.uncounted_runs import UNCOUNTED_OUTCOME_BY_CODE
 from mqlite.engine.activity.workers import list_workers
 from mqlite.engine.catalog import Queue, require_queue
 from mqlite.engine.jobs.job_tracking import job_not_found_error

@@ -26,7 +26,8 @@ from mqlite.engine.catalog import (
 from mqlite.engine.effects import CatalogChanged, QueueDeleted, QueuePaused
 from mqlite.engine.names import check_choice, check_name, check_range
 from mqlite.engine.schedules import schedules
-from mqlite.engine.state import fifo, job_limits
+from mqlite.engine.state import fifo
+from mqlite.engine.state.limits import job_limits
 from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (

@@ -18,7 +18,7 @@ import msgspec
 
 from mqlite.engine.jobs import job_tracking
 from mqlite.engine.names import check_name, check_range
-from mqlite.engine.state import waits
+from mqlite.engine.state.jobs import waits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,

@@ -15,7 +15,8 @@ from typing import Final
 from mqlite.engine.catalog import require_queue
 from mqlite.engine.messages import settle
 from mqlite.engine.names import check_choice, check_name
-from mqlite.engine.state import follow_ups, waits
+from mqlite.engine.state import follow_ups
+from mqlite.engine.state.jobs import waits
 from mqlite.engine.state.text_truncation import MAX_BYTES_ON_FULL_DISK
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (

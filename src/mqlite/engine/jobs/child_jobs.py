@@ -15,7 +15,7 @@ from typing import Final
 
 from mqlite.engine.catalog import require_queue
 from mqlite.engine.jobs import job_enqueueing, job_predecessors
-from mqlite.engine.state import waits
+from mqlite.engine.state.jobs import waits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     ExecuteMany,

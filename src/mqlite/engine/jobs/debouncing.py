@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from mqlite.engine import content
 from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, TTL_EXPIRY_DUE, WorkDue
 from mqlite.engine.jobs.unique_keys import KeyHolder
-from mqlite.engine.state import job_limits
+from mqlite.engine.state.limits import job_limits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement
 from mqlite.types.jobs import OutJob

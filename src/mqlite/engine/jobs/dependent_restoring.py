@@ -23,12 +23,8 @@ from mqlite.engine.jobs import job_predecessors
 from mqlite.engine.jobs.unique_keys import DIGEST_SEPARATOR, UniqueKey, lock_keys_statement
 from mqlite.engine.messages import dependents
 from mqlite.engine.messages.dependents import CanceledDependent, RestoreOutcome
-from mqlite.engine.state import (
-    canceled_steps,
-    fifo,
-    job_state,
-    removal,
-)
+from mqlite.engine.state import fifo, removal
+from mqlite.engine.state.jobs import canceled_dependents, job_propagation
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, GetQueueById, OperationSteps, Statement
 
@@ -222,15 +218,17 @@ def _restore_messages_and_jobs(
         yield from fifo.correct_heads(queue_id, {group for group in groups if group is not None})
     seqs = [dependent.seq for dependent in restorable]
     yield ExecuteMany(RESTORE_JOBS, [(json.dumps(seqs),)])
-    yield from canceled_steps.delete_kept_messages(seqs)
+    yield from canceled_dependents.delete_kept_messages(seqs)
 
 
 def _update_blocked_jobs(restored: Sequence[CanceledDependent]) -> OperationSteps[None]:
     """Recomputes how many predecessors the restored jobs wait for, and then does the same for the
     blocked failure handlers after them. Either update cancels a job that it finds cannot run."""
-    canceled_messages, _ = yield from job_state.recount_predecessors([job.seq for job in restored])
+    canceled_messages, _ = yield from job_propagation.recount_predecessors(
+        [job.seq for job in restored]
+    )
     yield from removal.delete_canceled_job_messages(canceled_messages)
-    canceled_messages = yield from job_state.update_dependents([job.id for job in restored])
+    canceled_messages = yield from job_propagation.update_dependents([job.id for job in restored])
     yield from removal.delete_canceled_job_messages(canceled_messages)
 
 

@@ -16,7 +16,7 @@ from collections.abc import Collection
 from typing import Final
 
 from mqlite.engine.jobs import checkpoints
-from mqlite.engine.state import waits
+from mqlite.engine.state.jobs import waits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     OperationSteps,

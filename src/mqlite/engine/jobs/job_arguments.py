@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
-from mqlite.engine.state import job_ending
+from mqlite.engine.state.jobs import job_ending
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import OperationSteps, Statement
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES, Job

@@ -20,7 +20,8 @@ from mqlite.engine.jobs.debouncing import debounce_delay_ms
 from mqlite.engine.jobs.job_predecessors import WorkflowPosition
 from mqlite.engine.jobs.unique_keys import key_without_job_id
 from mqlite.engine.messages import insertion, send
-from mqlite.engine.state import job_phases, job_state, removal
+from mqlite.engine.state import removal
+from mqlite.engine.state.jobs import job_phases, job_propagation
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     ExecuteMany,
@@ -170,7 +171,7 @@ def _cancel_jobs_that_cannot_run(
         for seq, job in jobs_by_seq.items()
         if job.if_failed and not positions[job.id].blocker_count
     ]
-    canceled_messages = yield from job_state.cancel_unneeded_failure_handlers(
+    canceled_messages = yield from job_propagation.cancel_unneeded_failure_handlers(
         unblocked_handler_seqs
     )
     yield from removal.delete_canceled_job_messages(canceled_messages)
@@ -181,7 +182,7 @@ def _cancel_jobs_that_cannot_run(
         for id_, position in stored_predecessors.items()
         if position.phase in ("failed", "canceled")
     }
-    canceled_messages, _ = yield from job_state.recount_predecessors(
+    canceled_messages, _ = yield from job_propagation.recount_predecessors(
         [seq for seq, job in jobs_by_seq.items() if not unsuccessful_ids.isdisjoint(job.after)]
     )
     yield from removal.delete_canceled_job_messages(canceled_messages)

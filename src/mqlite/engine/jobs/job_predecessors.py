@@ -14,7 +14,8 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from mqlite.engine.jobs import job_tracking
-from mqlite.engine.state import follow_ups, job_ending, workflows
+from mqlite.engine.state import follow_ups
+from mqlite.engine.state.jobs import job_ending, workflows
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     IN_APP_TRANSACTION,

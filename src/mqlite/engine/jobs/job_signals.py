@@ -13,7 +13,7 @@ from typing import Final
 
 from mqlite.engine.jobs import job_tracking
 from mqlite.engine.names import check_name
-from mqlite.engine.state import job_phases
+from mqlite.engine.state.jobs import job_phases
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,

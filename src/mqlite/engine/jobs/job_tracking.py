@@ -18,14 +18,10 @@ from mqlite.engine.catalog import Queue, require_queue
 from mqlite.engine.jobs import job_arguments
 from mqlite.engine.messages import settle
 from mqlite.engine.messages.deliveries import cancel_unfinished_message
-from mqlite.engine.messages.readiness import check_queue_names
+from mqlite.engine.messages.views.readiness import check_queue_names
 from mqlite.engine.names import check_name
-from mqlite.engine.state import (
-    canceled_steps,
-    message_refs,
-    removal,
-    text_truncation,
-)
+from mqlite.engine.state import message_refs, removal, text_truncation
+from mqlite.engine.state.jobs import canceled_dependents
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -183,7 +179,7 @@ def cancel_job(job_id: str, reason: str) -> OperationSteps[Job]:
         is_still_canceled = yield Statement(LOCK_CANCELED_AND_CLEAR_KEY, (job.seq_number,))
         if not is_still_canceled:
             return (yield from cancel_job(job_id, reason).create_steps())
-        yield from canceled_steps.delete_kept_messages([job.seq_number])
+        yield from canceled_dependents.delete_kept_messages([job.seq_number])
     return job
 
 

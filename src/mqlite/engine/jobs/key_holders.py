@@ -24,7 +24,7 @@ from mqlite.engine.jobs.unique_keys import (
     key_with_predecessor_digest,
     lock_keys_statement,
 )
-from mqlite.engine.state import waits
+from mqlite.engine.state.jobs import waits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     OperationSteps,

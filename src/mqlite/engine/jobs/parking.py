@@ -1,7 +1,7 @@
 """Parks a running job: ends its lease, and makes it wait without occupying a worker.
 
 A job waits for a time, a signal or its child jobs. The wait is stored as a row of
-`mqlite_checkpoints`, of the kind "sleep", "wait" or "gather" respectively, and `state/waits.py`
+`mqlite_checkpoints`, of the kind "sleep", "wait" or "gather" respectively, and `state/jobs/waits.py`
 ends it. A job and its message share one sequence number, `seq`.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
@@ -19,14 +19,9 @@ from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, CountMessageEvent, Work
 from mqlite.engine.jobs import checkpoints, child_jobs
 from mqlite.engine.messages import send, settle
 from mqlite.engine.names import check_choice, check_name, check_range
-from mqlite.engine.state import (
-    job_limits,
-    lease_release,
-    message_refs,
-    receipts,
-    superseded,
-    waits,
-)
+from mqlite.engine.state import lease_release, message_refs, receipts
+from mqlite.engine.state.jobs import superseded, waits
+from mqlite.engine.state.limits import job_limits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,

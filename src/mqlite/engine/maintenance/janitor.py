@@ -13,7 +13,8 @@ import json
 from typing import Final
 
 from mqlite.engine import content
-from mqlite.engine.state import canceled_steps, chunks, failure_history, finished, removal
+from mqlite.engine.state import chunks, failure_history, finished, removal
+from mqlite.engine.state.jobs import canceled_dependents
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS
 from mqlite.engine.statements import Sql
@@ -227,7 +228,7 @@ def delete_orphans() -> TransactionPlan[None]:
         while after_id := (yield drop_orphans_of(table, after_id)):
             pass
     # Delete the messages that were kept for canceled jobs which no longer exist.
-    while (yield canceled_steps.drop_orphaned_steps()):
+    while (yield canceled_dependents.drop_orphaned_steps()):
         pass
     yield from delete_expired_receipts(full_scan=True)
 

@@ -26,12 +26,12 @@ from mqlite.engine.state import (
     delayed,
     finished,
     follow_up_runner,
-    job_limits,
-    job_retention,
     lease_expiry,
     stored_values,
     ttl_expiry,
 )
+from mqlite.engine.state.jobs import job_retention
+from mqlite.engine.state.limits import job_limits
 from mqlite.engine.steps import MaintenancePass, Operation, TransactionPlan
 
 SECOND_MS: Final = 1000

@@ -9,7 +9,6 @@ if not TYPE_CHECKING:
     __getattr__ = defer_submodules(
         __name__,
         "batching",
-        "browse",
         "claim_sql",
         "claimed",
         "deadletters",

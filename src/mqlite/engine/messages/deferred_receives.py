@@ -27,7 +27,8 @@ from mqlite.engine.sizes import (
     count_rows_fitting_response,
     split_into_read_batches,
 )
-from mqlite.engine.state import job_phases, lease_tokens
+from mqlite.engine.state import lease_tokens
+from mqlite.engine.state.jobs import job_phases
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_PROCESS_MARK, GET_TIME, OperationSteps, Statement, operation
 from mqlite.errors import InvalidArgument

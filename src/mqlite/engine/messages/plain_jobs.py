@@ -14,7 +14,8 @@ from typing import Final
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.messages import job_results
-from mqlite.engine.state import failure_history, job_ending, receipts, removal
+from mqlite.engine.state import failure_history, receipts, removal
+from mqlite.engine.state.jobs import job_ending
 from mqlite.engine.state.worker_leases import lease_is_live_sql
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (

@@ -46,9 +46,9 @@ from mqlite.engine.state import (
     lease_release,
     lease_tokens,
     retries,
-    standbys,
     worker_leases,
 )
+from mqlite.engine.state.limits import standbys
 from mqlite.engine.state.ttl_expiry import expire_active
 from mqlite.engine.steps import (
     FOLLOW_UPS_EXPECTED,

@@ -24,7 +24,8 @@ from mqlite.engine.messages.claimed import ClaimedMessages, count_deliveries
 from mqlite.engine.sizes import (
     size_of,
 )
-from mqlite.engine.state import job_ending, removal
+from mqlite.engine.state import removal
+from mqlite.engine.state.jobs import job_ending
 from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Row, Statement
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES

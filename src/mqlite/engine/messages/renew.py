@@ -16,7 +16,7 @@ from mqlite.engine.catalog import require_queue
 from mqlite.engine.effects import LEASE_EXPIRY_DUE, WorkDue
 from mqlite.engine.messages.settle import HOLDS_LIVE_LEASE, lock_lost_error
 from mqlite.engine.names import check_nonempty_text
-from mqlite.engine.state import job_limits
+from mqlite.engine.state.limits import job_limits
 from mqlite.engine.state.worker_leases import is_worker_token, lease_is_live_sql
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, FinalStatement, OperationSteps, Statement, operation

@@ -18,8 +18,9 @@ from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.messages import job_results, plain_jobs
 from mqlite.engine.messages.settle import IS_SIMPLE_MESSAGE
 from mqlite.engine.names import check_nonempty_text
-from mqlite.engine.state import job_limits, receipts, removal
+from mqlite.engine.state import receipts, removal
 from mqlite.engine.state.lease_release import release
+from mqlite.engine.state.limits import job_limits
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.state.worker_leases import is_worker_token, lease_is_live_sql
 from mqlite.engine.statements import Sql

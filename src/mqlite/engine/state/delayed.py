@@ -21,7 +21,8 @@ from mqlite.engine.effects import (
     MessagesReady,
     WorkDue,
 )
-from mqlite.engine.state import follow_ups, job_phases
+from mqlite.engine.state import follow_ups
+from mqlite.engine.state.jobs import job_phases
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
 

@@ -32,7 +32,7 @@ MAX_FAILURES_PER_MESSAGE: Final = 100
 
 IS_COUNTED_FAILURE_SQL: Final = "rejected < 2"
 """The `rejected` column is 0 for a failed delivery and 1 for a rejection. Higher values mark runs
-that did not count as attempts, such as snoozes; see `activity/uncounted_starts.py`."""
+that did not count as attempts, such as snoozes; see `activity/uncounted_runs.py`."""
 INSERT_FAILURE: Final = Sql.write(
     """
     INSERT INTO mqlite_failures (

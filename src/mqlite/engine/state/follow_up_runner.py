@@ -14,17 +14,9 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from mqlite.engine.effects import WorkDue
-from mqlite.engine.state import (
-    admission,
-    fifo,
-    follow_ups,
-    job_phases,
-    job_state,
-    removal,
-    superseded,
-    waits,
-    workflows,
-)
+from mqlite.engine.state import fifo, follow_ups, removal
+from mqlite.engine.state.jobs import job_phases, job_propagation, superseded, waits, workflows
+from mqlite.engine.state.limits import admission
 from mqlite.engine.statements import LockKeySpec, Sql
 from mqlite.engine.steps import GET_TIME, OperationSteps, Row, Statement, operation
 
@@ -107,7 +99,9 @@ def _run_follow_ups(rows: Sequence[Row]) -> OperationSteps[None]:
     new_job_ids = names_by_kind[follow_ups.LINK_TO_PREDECESSORS]
     canceled = yield from workflows.link_to_predecessors(new_job_ids)
     yield from removal.delete_canceled_job_messages(canceled)
-    canceled = yield from job_state.update_dependents(names_by_kind[follow_ups.UPDATE_DEPENDENTS])
+    canceled = yield from job_propagation.update_dependents(
+        names_by_kind[follow_ups.UPDATE_DEPENDENTS]
+    )
     yield from removal.delete_canceled_job_messages(canceled)
 
     yield from _check_waits(names_by_kind[follow_ups.CHECK_WAITS])
@@ -119,7 +113,7 @@ def _run_follow_ups(rows: Sequence[Row]) -> OperationSteps[None]:
 def _check_waits(job_ids: set[str]) -> OperationSteps[None]:
     """Handles jobs that can pause to wait for a signal or for child jobs. The follow-up does not
     say what has happened to a job, so each call below picks out the jobs to which it applies."""
-    canceled = yield from job_state.cancel_children(job_ids)
+    canceled = yield from job_propagation.cancel_children(job_ids)
     yield from removal.delete_canceled_job_messages(canceled)
     parent_ids = yield from waits.select_parent_ids(job_ids)
     yield from job_phases.resume_parked_jobs(job_ids | parent_ids)

@@ -18,15 +18,8 @@ from typing import Final, Literal
 from mqlite.engine import content
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import CountMessageEvent
-from mqlite.engine.state import (
-    canceled_steps,
-    failure_history,
-    fifo,
-    finished,
-    job_ending,
-    job_state,
-    text_truncation,
-)
+from mqlite.engine.state import failure_history, fifo, finished, text_truncation
+from mqlite.engine.state.jobs import canceled_dependents, job_ending, job_propagation
 from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps
@@ -127,7 +120,7 @@ def end_jobs(
     jobs that this cancels."""
     if seqs := [ref.seq for ref in refs if ref.job_id]:
         error = text_truncation.truncate_for_storage(error)
-        canceled = yield from job_state.end_jobs_and_update_dependents(
+        canceled = yield from job_propagation.end_jobs_and_update_dependents(
             seqs, ending, error, reports, results
         )
         yield from delete_canceled_job_messages(canceled)
@@ -138,7 +131,7 @@ def delete_canceled_job_messages(
 ) -> OperationSteps[None]:
     """Deletes the messages of jobs that were canceled as a consequence of another job's end. If
     that job failed, copies are kept, so that retrying it can restore them."""
-    yield from canceled_steps.keep_messages_for_retry(
+    yield from canceled_dependents.keep_messages_for_retry(
         [ref.seq for refs in refs_by_queue.values() for ref in refs]
     )
     for queue_id, refs in refs_by_queue.items():

@@ -20,7 +20,7 @@ from mqlite.clock import SystemClock
 from mqlite.engine.activity import timeline
 from mqlite.engine.admin import queues
 from mqlite.engine.jobs import job_tracking
-from mqlite.engine.messages import browse
+from mqlite.engine.messages.views import browse
 from mqlite.engine.migrations import load_migrations
 from mqlite.engine.names import check_name
 from mqlite.engine.statements import Sql

@@ -21,7 +21,7 @@ from mqlite.engine.steps import Row
 from mqlite.errors import MqliteError
 from mqlite.runtime.interrupts import InterruptibleEvent, InterruptSafeLogger
 from mqlite.runtime.threads import new_daemon_thread
-from mqlite.stores.deadlines import MaintenanceDueTimes
+from mqlite.stores.due_times import MaintenanceDueTimes
 from mqlite.stores.libsql.clock import LibsqlClock
 from mqlite.stores.libsql.failures import TRANSACTION_LOST_ERRORS, translate_error
 from mqlite.stores.libsql.hrana import HranaClient, Query, Stream

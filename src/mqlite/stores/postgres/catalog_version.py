@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from mqlite.stores.postgres import fence, settings
+from mqlite.stores.postgres import settings
+from mqlite.stores.postgres.locking import catalog_lock
 from mqlite.stores.postgres.statements import qualify_tables
 
 _SELECT_VERSION: Final = "SELECT version FROM mqlite_catalogue"
@@ -18,7 +19,7 @@ SELECT_VERSION_AND_ISOLATION: Final = (
     f"SELECT version, {settings.IS_READ_COMMITTED_SQL} FROM mqlite_catalogue"
 )
 CHECK_VERSION: Final = (
-    f"{_SELECT_VERSION} WHERE version = $1 AND {fence.LOCK_SHARED_AS_CONDITION}"
+    f"{_SELECT_VERSION} WHERE version = $1 AND {catalog_lock.LOCK_SHARED_AS_CONDITION}"
     f" AND {settings.IS_READ_COMMITTED_SQL}"
 )
 """A subquery for a write that runs outside a transaction. It takes the shared lock that keeps
@@ -42,12 +43,12 @@ def build_begin_sql(
     the version. A `lock_timeout_ms` of 0 leaves the session's timeout in place."""
     commands = ["BEGIN ISOLATION LEVEL READ COMMITTED"]
     if exclude_other_writers:
-        exclusive_timeout_ms = min(lock_timeout_ms, fence.EXCLUSIVE_WAIT_MS)
+        exclusive_timeout_ms = min(lock_timeout_ms, catalog_lock.EXCLUSIVE_WAIT_MS)
         commands.append(f"SET LOCAL lock_timeout = {exclusive_timeout_ms}")
-        commands.append(qualify_tables(schema, fence.LOCK_EXCLUSIVE))
+        commands.append(qualify_tables(schema, catalog_lock.LOCK_EXCLUSIVE))
     if lock_timeout_ms:
         commands.append(f"SET LOCAL lock_timeout = {lock_timeout_ms}")
     if not (exclude_other_writers or read_only):
-        commands.append(qualify_tables(schema, fence.LOCK_SHARED))
+        commands.append(qualify_tables(schema, catalog_lock.LOCK_SHARED))
     select_version = _SELECT_AND_LOCK_VERSION if block_catalog_changes else _SELECT_VERSION
     return "; ".join([*commands, qualify_tables(schema, select_version)])

@@ -26,7 +26,7 @@ from mqlite.errors import (
     TransactionNotWritable,
 )
 from mqlite.stores.effects import log_filter_failure
-from mqlite.stores.postgres import fence, settings
+from mqlite.stores.postgres import settings
 from mqlite.stores.postgres.caller_connections import (
     ApplicationPostgresConnection,
     adapt_connection,
@@ -35,6 +35,7 @@ from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.failures import CONFLICT_ERRORS, is_lost_insert_race, raise_translated
 from mqlite.stores.postgres.greenlet_bridge import run_in_greenlet
 from mqlite.stores.postgres.location import check_schema_name
+from mqlite.stores.postgres.locking import catalog_lock
 from mqlite.stores.postgres.name_cache import SharedNameCache
 from mqlite.stores.postgres.notifications.channels import (
     FOLLOW_UP_WAKE_CODE,
@@ -171,7 +172,7 @@ class PostgresJoinedTransaction:
     def _lock_and_check_schema(self, runner: PostgresRunner, *, writes: bool) -> None:
         """Raises unless mqlite can work with the connection's settings and with its tables."""
         if writes:  # keep queues from being deleted until the transaction ends
-            runner.execute(fence.LOCK_SHARED_WITH_ROW_FALLBACK)
+            runner.execute(catalog_lock.LOCK_SHARED_WITH_ROW_FALLBACK)
         [row] = runner.execute(_SELECT_SCHEMA_STATUS)
         status = _SchemaStatus(*row)
         if status.is_unfinished_copy:

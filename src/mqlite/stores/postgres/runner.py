@@ -39,8 +39,8 @@ from mqlite.stores.postgres import autocommit_send, catalog_version, columns, se
 from mqlite.stores.postgres.catalog_version import CHECK_VERSION
 from mqlite.stores.postgres.columns import Columns
 from mqlite.stores.postgres.failures import CatalogLockBusy, classify_commit_errors
+from mqlite.stores.postgres.locking.key_locks import NO_LOCKS, KeyLocks
 from mqlite.stores.postgres.locking.locker import TransactionLocker, open_transaction_error
-from mqlite.stores.postgres.locks import NO_LOCKS, KeyLocks
 from mqlite.stores.postgres.name_cache import SharedNameCache, VersionedNameCache
 from mqlite.stores.postgres.scan_floors import FloorScanner, ScanFloorsByQueue
 from mqlite.stores.postgres.statements import qualify_tables, render, render_insert

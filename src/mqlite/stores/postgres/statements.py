@@ -12,13 +12,14 @@ from typing import Final, NamedTuple
 
 from mqlite.engine.statements import LockKeySpec, LockMode, Sql
 from mqlite.engine.steps import key_column
-from mqlite.stores.postgres import columns, locks, translation
+from mqlite.stores.postgres import columns, translation
+from mqlite.stores.postgres.locking import key_locks
 
 ASYNC_COMMIT_CONDITION: Final = "set_config('synchronous_commit', 'off', true) = 'off'"
 """An always true condition whose side effect is that the commit does not wait for the disk."""
 _GROUP_LOCK_KEY: Final = "queue_id || E'\\n' || line"
 """SQL: the key of the lock for a message's FIFO group. The column `line` identifies that group."""
-_TRY_LOCK_GROUP: Final = f"AND (line IS NULL OR {locks.try_engine_lock_sql(_GROUP_LOCK_KEY)})"
+_TRY_LOCK_GROUP: Final = f"AND (line IS NULL OR {key_locks.try_engine_lock_sql(_GROUP_LOCK_KEY)})"
 """SQL: tries to lock the message's FIFO group, and is false if that lock is taken."""
 _ROW_LOCK_CLAUSES: Final[dict[LockMode, str]] = {
     "for_update": " FOR UPDATE",

@@ -32,8 +32,8 @@ from mqlite.stores.postgres.clock import DatabaseClock
 from mqlite.stores.postgres.connections import Connection, connect, probe_prepared_statements
 from mqlite.stores.postgres.failures import classify_commit_errors, raise_translated
 from mqlite.stores.postgres.location import PostgresLocation, parse_location
+from mqlite.stores.postgres.locking.key_locks import NO_LOCKS
 from mqlite.stores.postgres.locking.locker import RestartWithLocks
-from mqlite.stores.postgres.locks import NO_LOCKS
 from mqlite.stores.postgres.name_cache import SharedNameCache
 from mqlite.stores.postgres.notifications.poller import Poller
 from mqlite.stores.postgres.notifications.wakeups import Wakeups

@@ -31,7 +31,7 @@ from mqlite.stores.sqlite.maintenance.disk_space import DiskSpaceManager
 from mqlite.stores.sqlite.maintenance.periodic import FileUpkeep
 from mqlite.stores.sqlite.name_cache import SqliteNameCache
 from mqlite.stores.sqlite.process_watcher import ProcessWatcher
-from mqlite.stores.sqlite.processes.membership import ProcessCoordinator
+from mqlite.stores.sqlite.processes.coordinator import ProcessCoordinator
 from mqlite.stores.sqlite.reader import Reader
 from mqlite.stores.sqlite.write.group_commit import GroupCommitter
 from mqlite.stores.sqlite.write.writer import Writer

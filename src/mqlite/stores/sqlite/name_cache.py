@@ -12,7 +12,7 @@ from typing import Final
 from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.statements import Sql
 from mqlite.stores.name_cache import CatalogCache
-from mqlite.stores.sqlite.processes.board import CATALOG_CHANGE_MARK, SharedMemoryState
+from mqlite.stores.sqlite.processes.shared_memory import CATALOG_CHANGE_MARK, SharedMemoryState
 
 CATALOG_VERSION_SQL: Final = "coalesce((SELECT value FROM mqlite_meta WHERE key = 'catalog'), '')"
 """An SQL expression for the catalog version, or '' if none is stored yet."""

@@ -22,10 +22,10 @@ from mqlite.engine.state import lease_expiry
 from mqlite.engine.steps import Operation
 from mqlite.errors import MqliteError, Unavailable
 from mqlite.runtime.threads import new_daemon_thread
-from mqlite.stores.deadlines import MaintenanceDueTimes
+from mqlite.stores.due_times import MaintenanceDueTimes
 from mqlite.stores.sqlite.external_commits import MAX_EFFECT_ROWS
-from mqlite.stores.sqlite.processes.board import OTHER_PROCESS_JOINED
-from mqlite.stores.sqlite.processes.membership import ProcessCoordinator
+from mqlite.stores.sqlite.processes.coordinator import ProcessCoordinator
+from mqlite.stores.sqlite.processes.shared_memory import OTHER_PROCESS_JOINED
 from mqlite.stores.sqlite.processes.wakeups import OUTBOX_BUCKET
 from mqlite.stores.sqlite.wakeup_relay import WakeupRelay
 from mqlite.stores.sqlite.write.committer import Committer

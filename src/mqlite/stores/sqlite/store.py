@@ -38,7 +38,7 @@ from mqlite.stores.sqlite.file.preflight import check_sqlite_library
 from mqlite.stores.sqlite.fork_safety import delay_forks
 from mqlite.stores.sqlite.location import SqliteLocation, parse_location
 from mqlite.stores.sqlite.name_cache import SqliteNameCache
-from mqlite.stores.sqlite.processes.membership import ProcessCoordinator
+from mqlite.stores.sqlite.processes.coordinator import ProcessCoordinator
 from mqlite.stores.sqlite.transactions import joined
 from mqlite.stores.sqlite.transactions.explicit import SqliteTransaction, SqliteTransactionFactory
 from mqlite.stores.sqlite.write.outcomes import WouldWait

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from mqlite.clock import Clock
 from mqlite.engine.effects import WakeWaiters
-from mqlite.stores.deadlines import MaintenanceDueTimes
+from mqlite.stores.due_times import MaintenanceDueTimes
 from mqlite.stores.sqlite.processes import wakeups
 from mqlite.stores.sqlite.write.committer import Committer
 from mqlite.stores.waiters import Waiters

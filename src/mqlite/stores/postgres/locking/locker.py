@@ -15,7 +15,7 @@ from psycopg.errors import LockNotAvailable
 from mqlite.engine.statements import LockKeySpec
 from mqlite.engine.steps import Operation, Row
 from mqlite.errors import Unavailable
-from mqlite.stores.postgres.locks import NO_LOCKS, TRY_ENGINE_LOCKS, KeyLocks
+from mqlite.stores.postgres.locking.key_locks import NO_LOCKS, TRY_ENGINE_LOCKS, KeyLocks
 
 _DEADLOCK_RISK_TIMEOUT_MS: Final = 150
 """The timeout for a wait that may be a deadlock. The server would take much longer to detect one,

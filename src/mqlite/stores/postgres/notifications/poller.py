@@ -11,7 +11,7 @@ from time import monotonic
 from typing import Final
 
 from mqlite.engine.maintenance import due_times
-from mqlite.stores.deadlines import MaintenanceDueTimes
+from mqlite.stores.due_times import MaintenanceDueTimes
 from mqlite.stores.postgres.clock import SYNC_EVERY_S, DatabaseClock
 from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.name_cache import SharedNameCache

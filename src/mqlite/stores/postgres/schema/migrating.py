@@ -26,9 +26,10 @@ from mqlite.engine.migrations import (
     unfinished_copy_error,
 )
 from mqlite.errors import SchemaMismatch
-from mqlite.stores.postgres import failures, fence
+from mqlite.stores.postgres import failures
 from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.location import PostgresLocation
+from mqlite.stores.postgres.locking import catalog_lock
 from mqlite.stores.postgres.schema import functions
 from mqlite.stores.postgres.schema.triggers import TRIGGERS_BY_MIGRATION
 from mqlite.stores.postgres.statements import qualify_tables
@@ -54,9 +55,9 @@ _DISABLE_TIMEOUTS: Final = "SET LOCAL statement_timeout = 0; SET LOCAL lock_time
 #
 # Neither change is recorded as a migration, so that an older release can still open the schema.
 _INSTALL_OLD_VERSION_TRIGGER: Final = f"""
-SET LOCAL lock_timeout = {fence.EXCLUSIVE_WAIT_MS};
+SET LOCAL lock_timeout = {catalog_lock.EXCLUSIVE_WAIT_MS};
 ALTER TABLE mqlite_catalogue REPLICA IDENTITY FULL;
-{fence.CREATE_OLD_VERSION_TRIGGER}
+{catalog_lock.CREATE_OLD_VERSION_TRIGGER}
 """
 
 _TUNE_BUSY_TABLES: Final = "".join(
@@ -148,7 +149,7 @@ def _apply_missing(
         # First lock out all writers. They lock the tables in any order, so the migration could
         # otherwise deadlock with them.
         connection.execute(
-            f"SET LOCAL lock_timeout = {fence.EXCLUSIVE_WAIT_MS}; {fence.LOCK_EXCLUSIVE}"
+            f"SET LOCAL lock_timeout = {catalog_lock.EXCLUSIVE_WAIT_MS}; {catalog_lock.LOCK_EXCLUSIVE}"
         )
     for migration in missing:
         triggers = TRIGGERS_BY_MIGRATION.get(migration.name, "")

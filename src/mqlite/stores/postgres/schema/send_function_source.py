@@ -14,7 +14,8 @@ from mqlite.engine import content, names
 from mqlite.engine.messages import insertion
 from mqlite.engine.state import dedup, fifo, follow_ups
 from mqlite.engine.statements import LockKind, Sql
-from mqlite.stores.postgres import fence, locks, settings, statements
+from mqlite.stores.postgres import settings, statements
+from mqlite.stores.postgres.locking import catalog_lock, key_locks
 from mqlite.stores.postgres.notifications.channels import (
     FOLLOW_UP_WAKE_CODE,
     NOTIFY_ENABLED_CONDITION,
@@ -61,13 +62,13 @@ def _lock_key(kind: LockKind, key_expression: str) -> str:
     """Returns statements that lock a FIFO group or a deduplication key of the queue. They take the
     same locks as a send from Python in an application's transaction."""
     key = f"target.id || E'\\n' || {key_expression}"
-    # These three arrays correspond to the fields of `locks.KeyLocks`.
+    # These three arrays correspond to the fields of `key_locks.KeyLocks`.
     legacy_lock_keys = f"ARRAY[{key}]"
     engine_lock_keys = "ARRAY[]::text[]"  # an application's transaction must not hold these
-    row_lock_keys = f"ARRAY['{locks.row_lock_key(kind, '')}' || {key}]"
+    row_lock_keys = f"ARRAY['{key_locks.row_lock_key(kind, '')}' || {key}]"
     key_arrays = (legacy_lock_keys, engine_lock_keys, row_lock_keys)
-    lock_rows = _inline_parameters(Sql.no_lock(locks.LOCK_ROWS), *key_arrays).strip()
-    lock_advisory = _inline_parameters(Sql.no_lock(locks.LOCK_ADVISORY), *key_arrays)
+    lock_rows = _inline_parameters(Sql.no_lock(key_locks.LOCK_ROWS), *key_arrays).strip()
+    lock_advisory = _inline_parameters(Sql.no_lock(key_locks.LOCK_ADVISORY), *key_arrays)
     return f"{lock_rows}; {_as_perform(lock_advisory)}"
 
 
@@ -134,7 +135,7 @@ _VALIDATE_ARGUMENTS: Final = f"""
 # Reads the queue's row into `target`, after taking the lock that keeps queues from being deleted.
 # If the name is that of a topic, the function instead calls itself for each subscription.
 _FIND_QUEUE_OR_SEND_TO_TOPIC: Final = f"""
-    {fence.LOCK_SHARED};
+    {catalog_lock.LOCK_SHARED};
     SELECT * INTO target FROM mqlite_queues WHERE name = queue AND deleted_at IS NULL;
     IF NOT FOUND THEN
         PERFORM 1 FROM mqlite_topics WHERE name = queue;

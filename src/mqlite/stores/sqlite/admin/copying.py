@@ -25,7 +25,7 @@ from mqlite.stores.sqlite.file import migration_ledger
 from mqlite.stores.sqlite.file.preflight import GoDatabaseError, check_file, check_sqlite_library
 from mqlite.stores.sqlite.location import SqliteLocation, parse_location
 from mqlite.stores.sqlite.processes.access import FileAccess
-from mqlite.stores.sqlite.processes.board import SharedMemoryState
+from mqlite.stores.sqlite.processes.shared_memory import SharedMemoryState
 
 if TYPE_CHECKING:
     from mqlite.stores.copied_tables import CopiedTable

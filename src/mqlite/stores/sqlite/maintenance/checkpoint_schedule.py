@@ -9,7 +9,7 @@ from __future__ import annotations
 from mqlite.engine.steps import TransactionPlan
 from mqlite.stores.sqlite.maintenance.checkpoints import Checkpointer
 from mqlite.stores.sqlite.maintenance.wal_file import sync_wal
-from mqlite.stores.sqlite.processes.board import CHECKPOINT_COUNT, SharedMemoryState
+from mqlite.stores.sqlite.processes.shared_memory import CHECKPOINT_COUNT, SharedMemoryState
 from mqlite.stores.sqlite.write.wal_tracker import WalTracker
 
 

@@ -28,7 +28,7 @@ from mqlite.stores.sqlite.maintenance.wal_file import (
     sync_wal,
     wal_has_reached,
 )
-from mqlite.stores.sqlite.processes.board import (
+from mqlite.stores.sqlite.processes.shared_memory import (
     CHECKPOINT_COUNT,
     CHECKPOINT_STARTED_AT,
     OTHER_PROCESS_JOINED,

@@ -21,7 +21,7 @@ from mqlite.stores.sqlite.file.presence import FilePresenceMonitor
 from mqlite.stores.sqlite.maintenance.checkpoints import CHECKPOINT_BYTES, Checkpointer
 from mqlite.stores.sqlite.maintenance.disk_space import DiskSpaceManager
 from mqlite.stores.sqlite.maintenance.wal_file import start_background_wal_sync
-from mqlite.stores.sqlite.processes.membership import ProcessCoordinator
+from mqlite.stores.sqlite.processes.coordinator import ProcessCoordinator
 from mqlite.stores.sqlite.write.gil_contention import is_gil_contended
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 

@@ -24,13 +24,13 @@ from mqlite.runtime.interrupts import reraise_if_interrupt
 from mqlite.stores.sqlite.companion_files import CompanionFile, open_descriptor, remove_companion
 from mqlite.stores.sqlite.inode import InodeLock, is_same_file, lock_database_under_one_name
 from mqlite.stores.sqlite.location import wal_path_of
-from mqlite.stores.sqlite.processes import announcement
-from mqlite.stores.sqlite.processes.board import (
+from mqlite.stores.sqlite.processes import owner_file
+from mqlite.stores.sqlite.processes.registry import ProcessRegistration
+from mqlite.stores.sqlite.processes.shared_memory import (
     DATABASE_INODE,
     STATE_FILE_SUFFIX,
     SharedMemoryState,
 )
-from mqlite.stores.sqlite.processes.registry import ProcessRegistration
 
 _LOCK_FILE_SUFFIX: Final = ".lock"
 """The lock file is never deleted on release: one process could then lock the deleted file, while
@@ -96,7 +96,7 @@ class FileAccess:
         self.is_only_process = self.registry.is_first_process and not (
             self.inode_lock and self.inode_lock.has_other_holders()
         )
-        announcement.check_not_open_on_other_machine(database, is_locked=not self.is_only_process)
+        owner_file.check_not_open_on_other_machine(database, is_locked=not self.is_only_process)
         _record_opened_path(database)
 
     def _check_same_file_as_other_processes(self, *, delete_if_not: bool) -> None:
@@ -127,7 +127,7 @@ class FileAccess:
             ) from error
         self._shared_state.numbers[DATABASE_INODE] = self._inode_number
         if self.is_only_process:
-            announcement.write(self._database, share=self._share)
+            owner_file.write(self._database, share=self._share)
 
     def recreate_missing_files(self, now_ms: int) -> bool:
         """Recreates the lock, owner and registry files if they were deleted or replaced. Returns
@@ -137,7 +137,7 @@ class FileAccess:
                 old_lock_file = self._lock_file
                 self._lock_file = _acquire_lock_file(self._database, share=self._share)
                 old_lock_file.close()
-            announcement.rewrite_if_missing_or_challenged(self._database, share=self._share)
+            owner_file.rewrite_if_missing_or_challenged(self._database, share=self._share)
             return self.registry.reregister_if_files_replaced(now_ms)
         return False
 
@@ -157,7 +157,7 @@ class FileAccess:
 
     def _unregister(self) -> None:
         if self._is_last:
-            remove_companion(self._database, announcement.OWNER_FILE_SUFFIX)
+            remove_companion(self._database, owner_file.OWNER_FILE_SUFFIX)
         # If opening has failed, closing never started. This process is then the last one if it was
         # also the first.
         is_last = self.registry.is_first_process if self._is_last is None else self._is_last
@@ -237,7 +237,7 @@ def _has_registered_process(database: Path) -> bool:
 def _in_use_error(database: Path, *, share: bool) -> DatabaseLocked:
     if share:
         return DatabaseLocked(
-            f"{database} is open in {announcement.read(database) or 'a process'}, which does not "
+            f"{database} is open in {owner_file.read(database) or 'a process'}, which does not "
             "share it: it has opened the file with share=False, or with a clock"
         )
     return DatabaseLocked(
@@ -247,7 +247,7 @@ def _in_use_error(database: Path, *, share: bool) -> DatabaseLocked:
 
 
 def _older_version_error(database: Path) -> DatabaseLocked:
-    owner = announcement.read(database)
+    owner = owner_file.read(database)
     # This version always sets `alone`, so a record with that flag may not be the older process's.
     where = f", in {owner}" if owner and not owner.alone else ""
     return DatabaseLocked(

@@ -11,7 +11,7 @@ from typing import Final
 
 from mqlite.clock import Clock
 from mqlite.sleep_watch import SuspendDetector
-from mqlite.stores.sqlite.processes.board import (
+from mqlite.stores.sqlite.processes.shared_memory import (
     CLOCK_OFFSET,
     LEASE_EXPIRY_POSTPONED_UNTIL,
     SharedMemoryState,

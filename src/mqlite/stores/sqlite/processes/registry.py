@@ -23,7 +23,7 @@ from typing import Final
 from mqlite.errors import DatabaseLocked
 from mqlite.runtime.lazy_imports import random
 from mqlite.stores.sqlite.companion_files import CompanionFile, companion_path, remove_companion
-from mqlite.stores.sqlite.processes.board import (
+from mqlite.stores.sqlite.processes.shared_memory import (
     LEASE_HOLDER_FLAGS_START,
     MAX_PROCESS_SLOTS,
     OPENED_AT,

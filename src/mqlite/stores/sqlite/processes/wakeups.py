@@ -24,7 +24,8 @@ from mqlite.engine.effects import DUE_KINDS
 from mqlite.runtime.interrupts import reraise_if_interrupt
 from mqlite.stores.sqlite.companion_files import companion_path, copy_permissions, remove_companion
 from mqlite.stores.sqlite.inode import FileIdentity, file_identity
-from mqlite.stores.sqlite.processes.board import (
+from mqlite.stores.sqlite.processes.registry import socket_suffix
+from mqlite.stores.sqlite.processes.shared_memory import (
     LEASE_HOLDER_FLAGS_START,
     MAX_PROCESS_SLOTS,
     OTHER_PROCESS_JOINED,
@@ -35,7 +36,6 @@ from mqlite.stores.sqlite.processes.board import (
     WAKEUP_FLAGS_PER_PROCESS,
     SharedMemoryState,
 )
-from mqlite.stores.sqlite.processes.registry import socket_suffix
 
 OUTBOX_BUCKET: Final = 0
 """Signaled when an application's own transaction has sent messages and is about to commit."""

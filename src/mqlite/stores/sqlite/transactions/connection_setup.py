@@ -18,7 +18,7 @@ from mqlite.stores.sqlite.caller_connections import (
     submit_to_aiosqlite_thread,
 )
 from mqlite.stores.sqlite.connection_state import get_connection_state, mark_engine_configured
-from mqlite.stores.sqlite.transactions import django_setup, outbox
+from mqlite.stores.sqlite.transactions import django_setup, wal_limit
 from mqlite.stores.sqlite.transactions.buffered_cursor import BufferedCursor, buffer_open_reads
 from mqlite.stores.sqlite.transactions.django_write_lock import AliasContext, AtomicLock
 from mqlite.stores.sqlite.transactions.statement_kinds import WRITE_STATEMENT_PATTERN, only_reads
@@ -72,7 +72,7 @@ def _configure_sqlite3_connection(connection: Any) -> None:
     # if two connections write and checkpoint.
     cursor.execute("PRAGMA wal_autocheckpoint = 0")
     with suppress(InvalidArgument):  # a database in memory has no path
-        outbox.watch_wal_size(main_database_path(connection))
+        wal_limit.watch_wal_size(main_database_path(connection))
     cursor.execute("PRAGMA busy_timeout")
     if cursor.fetchone()[0] < _MIN_BUSY_TIMEOUT_MS:
         cursor.execute(f"PRAGMA busy_timeout = {_MIN_BUSY_TIMEOUT_MS}")
@@ -136,9 +136,9 @@ def _prepare_for_write(
     if may_write:
         if isinstance(raw_connection, sqlite3.Connection):
             buffer_open_reads(raw_connection)
-            outbox.checkpoint_large_wals()
+            wal_limit.checkpoint_large_wals()
         else:  # aiosqlite, whose event loop must not wait for the disk
-            outbox.checkpoint_large_wals(in_background=True)
+            wal_limit.checkpoint_large_wals(in_background=True)
     # This test is narrower than `may_write`. It leaves out statements such as PRAGMA and VACUUM,
     # which may not work inside a transaction.
     needs_transaction = is_for_update or WRITE_STATEMENT_PATTERN.match(statement)

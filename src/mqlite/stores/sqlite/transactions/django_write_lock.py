@@ -18,7 +18,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.stores.sqlite.failures import is_busy
-from mqlite.stores.sqlite.transactions import outbox
+from mqlite.stores.sqlite.transactions import wal_limit
 from mqlite.stores.sqlite.transactions.buffered_cursor import buffer_open_reads
 from mqlite.stores.sqlite.transactions.joined import TAKE_WRITE_LOCK
 from mqlite.stores.sqlite.transactions.statement_kinds import (
@@ -213,7 +213,7 @@ def _prepare_for_write(raw_connection: sqlite3.Connection, writing_cursor: objec
     # Unread rows would keep the connection on an old snapshot, from which it cannot write.
     buffer_open_reads(raw_connection, except_for=writing_cursor)
     # After a checkpoint, the coming write can reuse the write-ahead log from its start.
-    outbox.checkpoint_large_wals()
+    wal_limit.checkpoint_large_wals()
 
 
 def _iter_and_buffer_reads(

@@ -35,7 +35,7 @@ from mqlite.stores.sqlite.external_commits import DELEGATES_CHECKPOINTS_PREFIX
 from mqlite.stores.sqlite.failures import as_unavailable_error
 from mqlite.stores.sqlite.processes.access import check_no_wal_under_other_name
 from mqlite.stores.sqlite.runner import SqliteRunner
-from mqlite.stores.sqlite.transactions import outbox
+from mqlite.stores.sqlite.transactions import wal_limit
 from mqlite.stores.sqlite.transactions.buffered_cursor import buffer_open_reads
 from mqlite.stores.store import AsyncJoinedTransaction
 from mqlite.stores.transactions.orm import is_async, no_transaction_error
@@ -85,7 +85,7 @@ class SqliteJoinedTransaction:
         except sqlite3.Error as error:
             raise _translate_error(error, self._app_connection.library) from error
         if not operation.read_only:
-            outbox.announce_send_and_limit_wal(self._app_connection)
+            wal_limit.announce_send_and_limit_wal(self._app_connection)
         return result
 
     def _run(self, operation: Operation[T]) -> T:
@@ -130,7 +130,7 @@ class SqliteJoinedTransaction:
                 text = effects.encode(pending_effects)
                 # The process that publishes these effects warns of connections that run their own
                 # checkpoints, which is unsafe on some SQLite versions. The prefix prevents that.
-                if outbox.delegates_checkpoints_to_mqlite(self._connection):
+                if wal_limit.delegates_checkpoints_to_mqlite(self._connection):
                     text = DELEGATES_CHECKPOINTS_PREFIX + text
                 cursor.execute(INSERT_EFFECTS, (text,))
         except BaseException:

@@ -21,7 +21,7 @@ from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import CatalogChanged, CountMessageEvent, MessagesReady
 from mqlite.engine.steps import Operation, OperationSteps
 from mqlite.errors import MqliteError
-from mqlite.stores.deadlines import UNKNOWN_DUE_TIME, MaintenanceDueTimes
+from mqlite.stores.due_times import UNKNOWN_DUE_TIME, MaintenanceDueTimes
 from mqlite.stores.effects import EffectPublisher
 from mqlite.stores.sqlite.connection import BUSY_TIMEOUT_S
 from mqlite.stores.sqlite.external_commits import ExternalCommitWatcher
@@ -34,17 +34,17 @@ from mqlite.stores.sqlite.failures import (
 from mqlite.stores.sqlite.file.disk_reserve import DiskReserve
 from mqlite.stores.sqlite.file.presence import FilePresenceMonitor
 from mqlite.stores.sqlite.name_cache import SqliteNameCache
-from mqlite.stores.sqlite.processes.board import OTHER_PROCESS_JOINED, WRITER_PRIORITY_UNTIL
-from mqlite.stores.sqlite.processes.membership import ProcessCoordinator
+from mqlite.stores.sqlite.processes.coordinator import ProcessCoordinator
+from mqlite.stores.sqlite.processes.shared_memory import OTHER_PROCESS_JOINED, WRITER_PRIORITY_UNTIL
 from mqlite.stores.sqlite.runner import SqliteRunner
-from mqlite.stores.sqlite.write.disk_full_recovery import DiskFullRecovery
-from mqlite.stores.sqlite.write.gil_contention import ShortSwitchInterval
-from mqlite.stores.sqlite.write.lock_wait import LockWait
-from mqlite.stores.sqlite.write.optimistic import (
+from mqlite.stores.sqlite.write.autocommit_runner import (
     AutocommitRunner,
     NeedsWriteLock,
     StaleCatalogCache,
 )
+from mqlite.stores.sqlite.write.disk_full_recovery import DiskFullRecovery
+from mqlite.stores.sqlite.write.gil_contention import ShortSwitchInterval
+from mqlite.stores.sqlite.write.lock_wait import LockWait
 from mqlite.stores.sqlite.write.outcomes import (
     BUSY,
     NEEDS_TRANSACTION,

@@ -15,7 +15,7 @@ import sqlite3
 import time
 from typing import Final
 
-from mqlite.stores.sqlite.processes.board import (
+from mqlite.stores.sqlite.processes.shared_memory import (
     WAITING_SINCE,
     WRITER_PRIORITY_UNTIL,
     SharedMemoryState,

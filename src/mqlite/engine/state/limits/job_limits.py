@@ -20,7 +20,8 @@ from typing import Final
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import LIMIT_SLOT_DUE, WorkDue
-from mqlite.engine.state import admission, follow_ups
+from mqlite.engine.state import follow_ups
+from mqlite.engine.state.limits import admission
 from mqlite.engine.state.worker_leases import held_by_worker_sql
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation

@@ -2,7 +2,7 @@
 
 A job is a row next to its message, and has the same sequence number (`seq`). When the job ends, its
 row gets the outcome and `forget_at`, the time at which it may be deleted; until then `forget_at` is
-0. Callers go through `job_state`, which also updates the jobs that run after the ended ones.
+0. Callers go through `job_propagation`, which also updates the jobs that run after the ended ones.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
@@ -19,11 +19,8 @@ import msgspec
 
 from mqlite.engine import content
 from mqlite.engine.effects import WakeWaiters
-from mqlite.engine.state import (
-    failure_history,
-    job_phases,
-    waits,
-)
+from mqlite.engine.state import failure_history
+from mqlite.engine.state.jobs import job_phases, waits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, HasDiskSpace, OperationSteps, Statement
 from mqlite.types.activity import AttemptReport

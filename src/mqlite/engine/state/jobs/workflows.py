@@ -15,7 +15,8 @@ from collections import defaultdict
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
-from mqlite.engine.state import follow_ups, job_state
+from mqlite.engine.state import follow_ups
+from mqlite.engine.state.jobs import job_propagation
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement
 
@@ -97,7 +98,7 @@ class WorkflowUnion:
 
 def link_to_predecessors(
     job_ids: Collection[str],
-) -> OperationSteps[job_state.CanceledMessagesByQueue]:
+) -> OperationSteps[job_propagation.CanceledMessagesByQueue]:
     """Marks the predecessors of these jobs as having dependents, and merges their workflows. This
     runs after the commit of an enqueue that could not lock the predecessors itself.
 
@@ -129,7 +130,7 @@ def link_to_predecessors(
     if not (yield from union.try_renumber({*workflow_by_seq.values()})):
         ids_to_retry.update(job_id_by_seq.values())
 
-    canceled, skipped_seqs = yield from job_state.recount_predecessors([*job_id_by_seq])
+    canceled, skipped_seqs = yield from job_propagation.recount_predecessors([*job_id_by_seq])
     skipped_ids = {job_id_by_seq[seq] for seq in skipped_seqs}
     yield from follow_ups.record_retry(follow_ups.LINK_TO_PREDECESSORS, ids_to_retry | skipped_ids)
     return canceled

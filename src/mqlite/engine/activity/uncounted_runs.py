@@ -17,7 +17,8 @@ from msgspec.structs import replace
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.names import check_nonempty_text
-from mqlite.engine.state import failure_history, job_ending, text_truncation
+from mqlite.engine.state import failure_history, text_truncation
+from mqlite.engine.state.jobs import job_ending
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,

@@ -17,20 +17,15 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
-from mqlite.engine.state import (
-    follow_ups,
-    job_dependents,
-    job_ending,
-    job_limits,
-    job_phases,
-    waits,
-)
-from mqlite.engine.state.job_dependents import (
+from mqlite.engine.state import follow_ups
+from mqlite.engine.state.jobs import job_dependents, job_ending, job_phases, waits
+from mqlite.engine.state.jobs.job_dependents import (
     ALL_DEPENDENTS,
     FAILURE_HANDLERS,
     ORDINARY_DEPENDENTS,
     IfFailedRange,
 )
+from mqlite.engine.state.limits import job_limits
 from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.steps import IN_APP_TRANSACTION, OperationSteps, Row, Statement
 from mqlite.types.activity import AttemptReport

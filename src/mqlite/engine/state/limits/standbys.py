@@ -17,8 +17,9 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from mqlite.engine.catalog import Queue
-from mqlite.engine.state import admission, follow_ups, slot_changes, slot_queries
-from mqlite.engine.state.slot_queries import LimitKeyState, UnstartedJob, WaitingJob
+from mqlite.engine.state import follow_ups
+from mqlite.engine.state.limits import admission, slot_changes, slot_queries
+from mqlite.engine.state.limits.slot_queries import LimitKeyState, UnstartedJob, WaitingJob
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, GetQueueById, OperationSteps, Statement
 

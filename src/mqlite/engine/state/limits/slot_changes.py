@@ -17,12 +17,12 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from mqlite.engine.effects import MessagesReady
-from mqlite.engine.state.entry_positions import (
+from mqlite.engine.state.limits.entry_positions import (
     QueueIdAndPriority,
     SortAtBySeq,
     choose_entry_positions,
 )
-from mqlite.engine.state.slot_queries import (
+from mqlite.engine.state.limits.slot_queries import (
     LOCK_DEFERRED_OR_ACTIVE,
     LimitKeyState,
     UnstartedJob,

@@ -16,15 +16,15 @@ from mqlite.engine.effects import Effect, QueueDeleted, QueuePaused, WakeWaiters
 from mqlite.observation.recorder import StoreMeters
 from mqlite.stores.sqlite.processes import wakeups
 from mqlite.stores.sqlite.processes.access import FileAccess
-from mqlite.stores.sqlite.processes.board import (
+from mqlite.stores.sqlite.processes.counters import SharedCounters
+from mqlite.stores.sqlite.processes.expiry_postponement import ExpiryPostponement
+from mqlite.stores.sqlite.processes.shared_memory import (
     BROKER_SEEN_AT,
     MAINTENANCE_HEARTBEAT_AT,
     MAX_PROCESS_SLOTS,
     OPENED_AT,
     SharedMemoryState,
 )
-from mqlite.stores.sqlite.processes.counters import SharedCounters
-from mqlite.stores.sqlite.processes.expiry_postponement import ExpiryPostponement
 from mqlite.stores.sqlite.processes.wakeups import WakeupListener, WakeupSender
 
 _WAKE_IF_DUE_WITHIN_MS: Final = 2_000

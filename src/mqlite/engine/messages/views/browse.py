@@ -30,7 +30,8 @@ from mqlite.engine.names import check_nonempty_text
 from mqlite.engine.sizes import (
     size_with_dead_letter_text,
 )
-from mqlite.engine.state import failure_causes, job_phases, removal
+from mqlite.engine.state import failure_causes, removal
+from mqlite.engine.state.jobs import job_phases
 from mqlite.engine.state.state_ranges import index_ranges
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (

@@ -16,7 +16,8 @@ from typing import Final
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import CountMessageEvent
-from mqlite.engine.state import follow_ups, removal, waits
+from mqlite.engine.state import follow_ups, removal
+from mqlite.engine.state.jobs import waits
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import IN_APP_TRANSACTION, GetQueueById, OperationSteps, Statement

@@ -12,7 +12,8 @@ import json
 from collections.abc import Sequence
 from typing import Final
 
-from mqlite.engine.state import canceled_steps, chunks, failure_history
+from mqlite.engine.state import chunks, failure_history
+from mqlite.engine.state.jobs import canceled_dependents
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
 
@@ -95,7 +96,7 @@ def _delete_unless_needed(
     """
     new_forget_at = now + _RETENTION_EXTENSION_MS
     if keep_if_needed_for_retry:
-        needed_ids = yield from canceled_steps.find_jobs_needed_for_retry(job_ids)
+        needed_ids = yield from canceled_dependents.find_jobs_needed_for_retry(job_ids)
         if needed_ids:
             yield ExecuteMany(SET_FORGET_AT, [(new_forget_at, json.dumps([*needed_ids]))])
             job_ids = job_ids - needed_ids
@@ -107,6 +108,6 @@ def _delete_unless_needed(
     # Yielding a tuple of statements returns one list of rows for each.
     deleted_jobs, _, _ = yield tuple(Statement(sql, (ids_json,)) for sql in DELETE_JOB_ROWS)
     dependent_seqs = [seq for seq, depth in deleted_jobs if depth]
-    yield from canceled_steps.delete_kept_messages(dependent_seqs)
+    yield from canceled_dependents.delete_kept_messages(dependent_seqs)
     yield from failure_history.delete_history([seq for seq, _ in deleted_jobs])
     return len(deleted_jobs)

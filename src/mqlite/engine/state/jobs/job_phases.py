@@ -20,13 +20,8 @@ from typing import Final
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import TTL_EXPIRY_DUE, MessagesReady, WorkDue
-from mqlite.engine.state import (
-    admission,
-    job_dependents,
-    job_limits,
-    slot_changes,
-    waits,
-)
+from mqlite.engine.state.jobs import job_dependents, waits
+from mqlite.engine.state.limits import admission, job_limits, slot_changes
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 

@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import Final
 
-from mqlite.engine.state.slot_queries import LOCK_DEFERRED_OR_ACTIVE, select_each
+from mqlite.engine.state.limits.slot_queries import LOCK_DEFERRED_OR_ACTIVE, select_each
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,

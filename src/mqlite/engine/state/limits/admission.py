@@ -15,11 +15,9 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from itertools import starmap
 
-from mqlite.engine.state import follow_ups, slot_changes, slot_queries
-from mqlite.engine.state.slot_queries import (
-    LimitKeyState,
-    WaitingJob,
-)
+from mqlite.engine.state import follow_ups
+from mqlite.engine.state.limits import slot_changes, slot_queries
+from mqlite.engine.state.limits.slot_queries import LimitKeyState, WaitingJob
 from mqlite.engine.steps import (
     IN_APP_TRANSACTION,
     OperationSteps,

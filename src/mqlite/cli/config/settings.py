@@ -14,8 +14,8 @@ from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import quote, unquote
 
+from mqlite.cli.config.reader import read_configuration
 from mqlite.cli.config.schema import Configuration, PgsqlSection
-from mqlite.cli.configuration import read_configuration
 from mqlite.cli.parsing.parameters import option
 from mqlite.cli.streams import CommandError
 from mqlite.errors import MqliteError

@@ -1,0 +1,19 @@
+"""State changes of jobs: their phases, their end, and the jobs that depend on them."""
+
+from typing import TYPE_CHECKING
+
+from mqlite.runtime.lazy_imports import defer_submodules
+
+if not TYPE_CHECKING:
+    __getattr__ = defer_submodules(
+        __name__,
+        "canceled_dependents",
+        "job_dependents",
+        "job_ending",
+        "job_phases",
+        "job_propagation",
+        "job_retention",
+        "superseded",
+        "waits",
+        "workflows",
+    )
