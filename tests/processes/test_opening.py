@@ -92,7 +92,7 @@ def test_another_kernel_is_refused_while_its_process_lives(path, other, monkeypa
     monkeypatch.setattr(owner_file, "_CHALLENGE_TIMEOUT_S", PATIENCE_S)
     elsewhere = other()
     elsewhere.run(
-        "from mqlite.stores.sqlite.processes import announcement\n"
+        "from mqlite.stores.sqlite.processes import owner_file\n"
         "owner_file._kernel_id = lambda: 'another'\n"
         "mq = mqlite.open(path); mq.create_queue('q'); mq.receive('q')"
     )

@@ -17,7 +17,7 @@ from mqlite.types.times import Duration
 
 Handler = Callable[..., Any]
 """Called with a message; returns or raises an outcome."""
-HandlerT = TypeVar("H", bound=Handler)
+HandlerT = TypeVar("HandlerT", bound=Handler)
 
 
 class Outcome(Exception):
