@@ -57,7 +57,7 @@ COMMAND_GROUPS: Final[dict[str, tuple[CommandEntry, ...]]] = {
         CommandEntry("cancel", "messages.cancel", "delete a scheduled message; with --force, any"),
         CommandEntry(
             "receive-deferred",
-            "deferred_receives.receive_deferred",
+            "receive.receive_deferred",
             "lock deferred messages by sequence number",
         ),
     ),
