@@ -10,7 +10,8 @@ from hypothesis import given, settings, strategies as st
 
 from mqlite.expr import Budget
 from mqlite.expr.errors import EvaluationError
-from mqlite.expr.jsontext import parse_json_with_go_errors, parse_json_without_recursion
+from mqlite.expr.json_reader import parse_json_without_recursion
+from mqlite.expr.jsontext import parse_json_with_go_errors
 
 VALUES = st.recursive(
     st.none() | st.booleans() | st.floats(allow_nan=False, allow_infinity=False) | st.text(),

@@ -14,6 +14,14 @@ from mqlite.expr.access import call_method, call_value, contains_value, get_memb
 from mqlite.expr.builtins import BUILTINS
 from mqlite.expr.builtins.loops import initial_locals, loop_items, require_readable
 from mqlite.expr.checker import check
+from mqlite.expr.comparisons import (
+    ORDERINGS,
+    equal,
+    equal_ints,
+    equal_strings,
+    is_descending_order,
+    sort_by_keys,
+)
 from mqlite.expr.errors import EvaluationError
 from mqlite.expr.nodes import (
     Array,
@@ -38,19 +46,13 @@ from mqlite.expr.nodes import (
     Unary,
 )
 from mqlite.expr.operations import (
-    ORDERINGS,
     contains,
     ends_with,
-    equal,
-    equal_ints,
-    equal_strings,
     in_set,
-    is_descending_order,
     matches,
     matches_compiled,
     new_array,
     new_map,
-    sort_by_keys,
     starts_with,
 )
 from mqlite.expr.optimiser import optimise

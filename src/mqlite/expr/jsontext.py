@@ -13,9 +13,9 @@ from itertools import accumulate
 from typing import Any
 
 from .budget import Budget
-from .json_reader import (  # MOVED
+from .json_reader import (
     parse_json_number,
-    parse_json_without_recursion as parse_json_without_recursion,
+    parse_json_without_recursion,
 )
 from .text import replace_invalid_utf8
 from .values import Value

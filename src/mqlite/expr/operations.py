@@ -14,15 +14,6 @@ from typing import Any
 
 from . import regex
 from .budget import Budget
-from .comparisons import (  # MOVED
-    ORDERINGS as ORDERINGS,
-    equal as equal,
-    equal_ints as equal_ints,
-    equal_strings as equal_strings,
-    is_descending_order as is_descending_order,
-    sort_by_keys as sort_by_keys,
-    sort_values as sort_values,
-)
 from .errors import EvaluationError
 from .text import to_bytes_if_any_invalid
 from .values import (

@@ -22,7 +22,7 @@ from mqlite.engine.jobs import job_tracking, unique_jobs
 from mqlite.engine.jobs.job_insertion import MAX_SUBJECT_CHARS, insert_jobs, job_send_times
 from mqlite.engine.jobs.job_validation import check_jobs
 from mqlite.engine.messages import insertion, send
-from mqlite.engine.state.jobs import superseded
+from mqlite.engine.state import superseded
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,

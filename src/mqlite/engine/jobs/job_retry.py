@@ -19,8 +19,7 @@ from mqlite.engine.jobs.fatal_waits import reset_fatal_waits
 from mqlite.engine.messages import redriving
 from mqlite.engine.messages.dependents import RestoreOutcome
 from mqlite.engine.names import check_name
-from mqlite.engine.state import follow_up_runner
-from mqlite.engine.state.jobs import superseded
+from mqlite.engine.state import follow_up_runner, superseded
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GetQueueById,

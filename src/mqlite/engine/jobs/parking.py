@@ -19,8 +19,8 @@ from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, CountMessageEvent, Work
 from mqlite.engine.jobs import checkpoints, child_jobs
 from mqlite.engine.messages import send, settle
 from mqlite.engine.names import check_choice, check_name, check_range
-from mqlite.engine.state import lease_release, message_refs, receipts
-from mqlite.engine.state.jobs import superseded, waits
+from mqlite.engine.state import lease_release, message_refs, receipts, superseded
+from mqlite.engine.state.jobs import waits
 from mqlite.engine.state.limits import job_limits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (

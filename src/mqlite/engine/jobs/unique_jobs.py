@@ -31,7 +31,7 @@ class DeduplicatedJobs(NamedTuple):
     original_id_by_duplicate_id: dict[str, str]
     supersedable_ids: set[str]
     """The stored jobs whose place a new debounced job may take, because it came too late to be
-    merged into them. They must then not be retried; see `state/jobs/superseded.py`."""
+    merged into them. They must then not be retried; see `state/superseded.py`."""
 
 
 def deduplicate_jobs(

@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 from mqlite.engine import columns
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import TTL_EXPIRY_DUE, CountMessageEvent, MessagesReady, WorkDue
-from mqlite.engine.state import failure_history, fifo, removal
-from mqlite.engine.state.jobs import job_phases, superseded
+from mqlite.engine.state import failure_history, fifo, removal, superseded
+from mqlite.engine.state.jobs import job_phases
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, OperationSteps, Row, Statement

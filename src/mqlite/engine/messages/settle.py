@@ -25,9 +25,9 @@ from mqlite.engine.state import (
     receipts,
     removal,
     retries,
+    superseded,
     text_truncation,
 )
-from mqlite.engine.state.jobs import superseded
 from mqlite.engine.state.worker_leases import lease_is_live_sql
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (

@@ -20,5 +20,6 @@ if not TYPE_CHECKING:
         "retries",
         "stored_values",
         "text_truncation",
+        "superseded",
         "ttl_expiry",
     )

@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from mqlite.engine.effects import WorkDue
-from mqlite.engine.state import fifo, follow_ups, removal
-from mqlite.engine.state.jobs import job_phases, job_propagation, superseded, waits, workflows
+from mqlite.engine.state import fifo, follow_ups, removal, superseded
+from mqlite.engine.state.jobs import job_phases, job_propagation, waits, workflows
 from mqlite.engine.state.limits import admission
 from mqlite.engine.statements import LockKeySpec, Sql
 from mqlite.engine.steps import GET_TIME, OperationSteps, Row, Statement, operation

@@ -15,7 +15,8 @@ from typing import Final, Literal
 from mqlite.durations import MAX_MS
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, CountMessageEvent, MessagesReady, WorkDue
-from mqlite.engine.state.jobs import job_phases, superseded
+from mqlite.engine.state import superseded
+from mqlite.engine.state.jobs import job_phases
 from mqlite.engine.state.worker_leases import lease_is_live_sql
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import OperationSteps, Statement

@@ -12,8 +12,8 @@ from typing import Final
 from mqlite.durations import MAX_MS
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, MessagesReady, WorkDue
-from mqlite.engine.state import failure_history, removal
-from mqlite.engine.state.jobs import job_phases, superseded
+from mqlite.engine.state import failure_history, removal, superseded
+from mqlite.engine.state.jobs import job_phases
 from mqlite.engine.state.message_refs import (
     MESSAGE_REF_COLUMN_COUNT,
     MESSAGE_REF_COLUMNS,

@@ -12,9 +12,9 @@ from collections.abc import Hashable
 
 from mqlite.expr.access import get_member, slice_of
 from mqlite.expr.budget import Budget
+from mqlite.expr.comparisons import equal, is_descending_order, sort_values
 from mqlite.expr.errors import EvaluationError
 from mqlite.expr.gotime.time_types import INTEGER_TIME_TYPES
-from mqlite.expr.operations import equal, is_descending_order, sort_values
 from mqlite.expr.textform import format_as_text
 from mqlite.expr.types import ANY, ARRAY, PAIRS_MAP, STRING, STRINGS, Type, TypeCheckError
 from mqlite.expr.values import (

@@ -14,8 +14,8 @@ from typing import Any, TypeAlias
 
 from mqlite.expr.arithmetic import add
 from mqlite.expr.budget import Budget
+from mqlite.expr.comparisons import is_descending_order, sort_by_keys
 from mqlite.expr.errors import EvaluationError
-from mqlite.expr.operations import is_descending_order, sort_by_keys
 from mqlite.expr.text import encode_go_string
 from mqlite.expr.types import ARRAY, BOOL, GROUP_BY_MAP, INT, UNKNOWN, Type, array_of
 from mqlite.expr.values import (

@@ -13,9 +13,9 @@ from collections.abc import Callable
 
 from mqlite.expr import trampoline
 from mqlite.expr.budget import Budget
+from mqlite.expr.comparisons import ORDERINGS
 from mqlite.expr.errors import EvaluationError
 from mqlite.expr.gotime.time_types import INTEGER_TIME_TYPES
-from mqlite.expr.operations import ORDERINGS
 from mqlite.expr.trampoline import Walk
 from mqlite.expr.types import ANY, FLOAT, INT, Type, TypeCheckError
 from mqlite.expr.values import Value, go_type_name, is_array, is_int, is_number, wrap_to_int64

@@ -13,7 +13,6 @@ if not TYPE_CHECKING:
         "job_phases",
         "job_propagation",
         "job_retention",
-        "superseded",
         "waits",
         "workflows",
     )
