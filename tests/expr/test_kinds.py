@@ -10,7 +10,9 @@ import pytest
 
 from mqlite.expr import Budget, Env, ExprRuntimeError, ExprTypeError, Program, compile
 from mqlite.expr.builtins import BUILTINS
-from mqlite.expr.gotime.time_types import UTC, Duration, Month, Time, Weekday
+from mqlite.expr.gotime.durations import Duration
+from mqlite.expr.gotime.time_types import Month, Time, Weekday
+from mqlite.expr.gotime.zones import UTC
 from mqlite.expr.message import MESSAGE_ENV
 from mqlite.expr.parser import BINARY_PRECEDENCE
 from mqlite.expr.types import ANY

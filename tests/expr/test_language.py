@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from mqlite.expr import Env, ExprRuntimeError, ExprTypeError, compile, regex
-from mqlite.expr.gotime.time_types import Duration
+from mqlite.expr.gotime.durations import Duration
 from mqlite.expr.message import MESSAGE_ENV, FilterInput
 from mqlite.expr.values import MAX_INT, MIN_INT, AnyMap
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from client.stub import StubBroker
-from mqlite.mcp.forwarding import Argument
+from mqlite.mcp.arguments import Argument
 from mqlite.mcp.tools import TOOLS
 
 from .support import EXAMPLES, NOT_SENT, Agent

@@ -10,12 +10,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from mqlite.expr.gotime.durations import Duration
+from mqlite.expr.gotime.time_types import Time
+from mqlite.expr.gotime.zones import TimeZone
+
 from .arithmetic import to_int
 from .budget import Budget
 from .comparisons import equal
 from .errors import EvaluationError
 from .gotime.methods import find_method
-from .gotime.time_types import Duration, Time, TimeZone
 from .text import decode_go_string, encode_go_string
 from .textform import format_as_text
 from .types import Signature, Type

@@ -10,10 +10,12 @@ from __future__ import annotations
 import math
 from typing import NoReturn
 
+from mqlite.expr.gotime.durations import Duration
+from mqlite.expr.gotime.time_types import Time
+
 from .budget import Budget
 from .errors import EvaluationError
 from .float_power import float_power
-from .gotime.time_types import Duration, Time
 from .text import redecode_utf8
 from .values import (
     Int64,

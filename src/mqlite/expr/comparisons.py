@@ -11,9 +11,11 @@ from functools import cmp_to_key
 from operator import ge, gt, le, lt
 from typing import Any
 
+from mqlite.expr.gotime.durations import Duration
+from mqlite.expr.gotime.time_types import Time
+
 from .budget import Budget
 from .errors import EvaluationError
-from .gotime.time_types import Duration, Time
 from .text import encode_go_string, has_invalid_utf8
 from .values import (
     AnyMap,

@@ -11,13 +11,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from operator import attrgetter
 
+from mqlite.expr.gotime.durations import DURATION_UNITS, Duration, parse_extended_duration
+from mqlite.expr.gotime.time_types import Time
 from mqlite.runtime.quoting import quote
 from mqlite.runtime.text_input import to_utf8_without_bom
 
 from .arithmetic import to_int
 from .budget import Budget
 from .errors import EvaluationError, ExprRuntimeError, ExprSyntaxError, OverBudget
-from .gotime.time_types import DURATION_UNITS, Duration, Time, parse_extended_duration
 from .jsontext import parse_json
 from .lexer import is_blank
 from .program import Program, compile

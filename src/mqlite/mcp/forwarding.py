@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from mqlite.errors import InvalidArgument
 from mqlite.mcp.arguments import (
-    Argument as Argument,  # MOVED
     ToolArguments,
     check_arguments,
     normalize_arguments,

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from .layout_tokens import ISO_OFFSET_TOKENS, OFFSET_FORMS, split_layout
-from .time_parsing import parse_time as parse_time  # MOVED
 from .time_types import MONTH_NAMES, CivilDateTime, Time
 
 RFC3339_NANO = "2006-01-02T15:04:05.999999999Z07:00"

@@ -13,15 +13,13 @@ from typing import NamedTuple
 from mqlite.expr.values import MAX_INT, MIN_INT, register_go_type_names
 
 from .durations import (
-    DURATION_UNITS as DURATION_UNITS,  # MOVED
     NS_PER_MILLISECOND,
     NS_PER_SECOND,
-    Duration as Duration,  # MOVED
-    parse_extended_duration as parse_extended_duration,  # MOVED
+    Duration,
 )
 from .zones import (
-    UTC as UTC,  # MOVED
-    TimeZone as TimeZone,  # MOVED
+    UTC,
+    TimeZone,
 )
 
 SECONDS_PER_DAY = 86_400
