@@ -71,7 +71,7 @@ def destinations(client: Any) -> int:
 
 def hanging(receiver: Any) -> int:
     """How many handlers have timed out, and not come back."""
-    return len(receiver._dispatcher.groups[0].executor._hanging)
+    return len(receiver._dispatcher.groups[0].executor._hung_batches)
 
 
 def held(receiver: Any) -> list[Any]:

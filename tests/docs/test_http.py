@@ -57,7 +57,7 @@ OF_OTHERS = set().union(*MATTERS.values())
 
 @pytest.mark.parametrize("path", RPC_BY_PATH)
 def test_request_fields(path: str) -> None:
-    request = RPC_BY_PATH[path].request
+    request = RPC_BY_PATH[path].request_type
     ignored = OF_OTHERS - MATTERS.get(request, set()) if issubclass(request, Settlement) else set()
     expected = [name for name in request.__struct_fields__ if name not in ignored]
     assert documented()[path][0] == expected

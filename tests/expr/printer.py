@@ -16,20 +16,20 @@ from mqlite.expr.nodes import (
     Call,
     Chain,
     Conditional,
-    Folded,
+    FoldedConstant,
     Let,
     Literal,
+    LoopBody,
+    LoopVariable,
     Map,
     MapEntry,
     Member,
     Name,
     Node,
-    Pointer,
-    Predicate,
-    Recall,
-    Remember,
+    ReusedOperand,
     Sequence,
     Slice,
+    StoredOperand,
     Unary,
 )
 from mqlite.expr.text import is_identifier_char, replace_invalid_utf8
@@ -80,7 +80,7 @@ def _escape(char: str) -> str:
     return char if char.isprintable() else f"\\u{{{ord(char):x}}}"
 
 
-def _folded(node: Folded) -> Walk[str]:
+def _folded(node: FoldedConstant) -> Walk[str]:
     return completed_walk(repr(node.value))
 
 
@@ -88,7 +88,7 @@ def _name(node: Name) -> Walk[str]:
     return completed_walk(node.name)
 
 
-def _pointer(node: Pointer) -> Walk[str]:
+def _pointer(node: LoopVariable) -> Walk[str]:
     # In brackets, lest a name that follows be taken for the pointer's own.
     return completed_walk(f"#{node.name}" if node.name else "(#)")
 
@@ -99,23 +99,23 @@ def _unary(node: Unary) -> Walk[str]:
 
 
 def _binary(node: Binary) -> Walk[str]:
-    if isinstance(node.left, Recall):
+    if isinstance(node.left, ReusedOperand):
         # The rest of a chain of comparisons; what comes before is printed by the `&&` around.
         tail: str = yield _print(node.right)
         return f" {node.op} {tail}"
     left: str = yield _print(node.left)
     right: str = yield _print(node.right)
-    if isinstance(node.right, Binary) and isinstance(node.right.left, Recall):
+    if isinstance(node.right, Binary) and isinstance(node.right.left, ReusedOperand):
         return f"{left[:-1]}{right})"
     return f"({left} {node.op} {right})"
 
 
-def _remember(node: Remember) -> Walk[str]:
+def _remember(node: StoredOperand) -> Walk[str]:
     text: str = yield _print(node.node)
     return text
 
 
-def _recall(node: Recall) -> Walk[str]:
+def _recall(node: ReusedOperand) -> Walk[str]:
     return completed_walk("_")
 
 
@@ -171,7 +171,7 @@ def _builtin(node: Builtin) -> Walk[str]:
     return f"map({node.name}({arguments}), {{{mapped}}})"
 
 
-def _predicate(node: Predicate) -> Walk[str]:
+def _predicate(node: LoopBody) -> Walk[str]:
     body: str = yield _print(node.body)
     return f"{{{body}}}"
 
@@ -211,17 +211,17 @@ _PRINTERS: dict[type[Node], Callable[[Any], Walk[str]]] = {
     Call: _call,
     Chain: _chain,
     Conditional: _conditional,
-    Folded: _folded,
+    FoldedConstant: _folded,
     Let: _let,
     Literal: _literal,
     Map: _map,
     Member: _member,
     Name: _name,
     MapEntry: _map_entry,
-    Pointer: _pointer,
-    Predicate: _predicate,
-    Recall: _recall,
-    Remember: _remember,
+    LoopVariable: _pointer,
+    LoopBody: _predicate,
+    ReusedOperand: _recall,
+    StoredOperand: _remember,
     Sequence: _sequence,
     Slice: _slice,
     Unary: _unary,

@@ -104,14 +104,14 @@ def use_up(seconds: float) -> None:
 
 def test_a_full_garbage_collection_is_not_charged_to_the_budget() -> None:
     budget = Budget(seconds=ALLOWED_S)
-    budget.check_clock()
+    budget.check_limits()
     gc.collect()
     use_up(ALLOWED_S)
-    budget.check_clock()
+    budget.check_limits()
     gc.collect()
     use_up(ALLOWED_S)
     with pytest.raises(OverBudget):
-        budget.check_clock()
+        budget.check_limits()
 
 
 @pytest.mark.parametrize("name", BUILTINS)

@@ -30,26 +30,26 @@ from mqlite.expr.nodes import (
     Call,
     Chain,
     Conditional,
-    Folded,
+    FoldedConstant,
     Let,
     Literal,
+    LoopBody,
+    LoopVariable,
     Map,
     Member,
     Name,
     Node,
-    Pointer,
-    Predicate,
-    Recall,
-    Remember,
+    ReusedOperand,
     Sequence,
     Slice,
+    StoredOperand,
     Unary,
 )
 from mqlite.expr.operations import (
+    compile_and_match,
     contains,
     ends_with,
     in_set,
-    matches,
     matches_compiled,
     new_array,
     new_map,
@@ -83,16 +83,16 @@ class Walker:
     def walk(self, node: Node | None, scope: dict[str, Any]) -> Any:
         """The value of a node; `scope` holds `let` names, and pointers with a # in front."""
         match node:
-            case Literal(value=value) | Folded(value=value):
+            case Literal(value=value) | FoldedConstant(value=value):
                 return value
             case Name(name=name):
                 return self.name(name, scope)
-            case Pointer(name=name):
+            case LoopVariable(name=name):
                 return require_readable(scope[f"#{name}"])
-            case Remember(node=inner):
+            case StoredOperand(node=inner):
                 self.remembered[id(node)] = self.walk(inner, scope)
                 return self.remembered[id(node)]
-            case Recall(source=source):
+            case ReusedOperand(source=source):
                 return self.remembered[id(source)]
             case Unary(op="not" | "!", operand=operand):
                 return not require_bool(self.walk(operand, scope))
@@ -122,7 +122,7 @@ class Walker:
                 return self.call(node, scope)
             case Builtin():
                 return self.builtin(node, scope)
-            case Predicate(body=body):
+            case LoopBody(body=body):
                 return self.walk(body, scope)
             case Array(items=items):
                 return new_array(self.budget, *[self.walk(item, scope) for item in items])
@@ -181,7 +181,7 @@ class Walker:
             case "matches" if isinstance(node.right, Literal) and isinstance(right, str):
                 return matches_compiled(regex.compile(right), budget, left)
         words = {
-            "matches": matches,
+            "matches": compile_and_match,
             "contains": contains,
             "startsWith": starts_with,
             "endsWith": ends_with,
@@ -228,7 +228,7 @@ class Walker:
         return loop(node, items, scope, *extra)
 
     def body(self, node: Builtin, scope: dict[str, Any], item: Any, **named: Any) -> Any:
-        self.budget.visit()
+        self.budget.charge_work()
         inner = {**scope, "#": item, **{f"#{name}": value for name, value in named.items()}}
         return (
             self.walk(node.arguments[1], inner)
@@ -266,12 +266,12 @@ class Walker:
 
     def loop_filter(self, node: Builtin, items: Any, scope: dict[str, Any]) -> list[Any]:
         kept = [self.mapped(node, scope, item) for item in self.hits(node, items, scope)]
-        self.budget.grow(len(kept))
+        self.budget.charge_memory(len(kept))
         return kept
 
     def loop_map(self, node: Builtin, items: Any, scope: dict[str, Any]) -> list[Any]:
         made = [self.body(node, scope, item, index=i) for i, item in enumerate(items)]
-        self.budget.grow(len(made))
+        self.budget.charge_memory(len(made))
         return made
 
     def loop_find(self, node: Builtin, items: Any, scope: dict[str, Any]) -> Any:
@@ -311,7 +311,7 @@ class Walker:
     ) -> Any:
         downwards = is_descending_order(order, "unknown order, use asc or desc")
         keys = [self.body(node, scope, item) for item in items]
-        self.budget.grow(len(keys))
+        self.budget.charge_memory(len(keys))
         return sort_by_keys(
             self.budget, [require_readable(item) for item in items], keys, downwards
         )

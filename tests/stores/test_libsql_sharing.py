@@ -186,7 +186,9 @@ def test_signals_that_are_no_longer_kept_wake_every_caller(pair, server: HranaSe
     for first, number in enumerate(
         (1, signals.MAX_KEPT_SIGNALS, 3, signals.MAX_KEPT_SIGNALS + 1, 2)
     ):
-        channels = range(WakeWaiters.FIRST + first, WakeWaiters.FIRST + first + number)
+        channels = range(
+            WakeWaiters.FIRST_CHANNEL + first, WakeWaiters.FIRST_CHANNEL + first + number
+        )
         assert record(channels) == ({*channels} if number <= signals.MAX_KEPT_SIGNALS else None)
 
 

@@ -231,7 +231,7 @@ async def _run_and_encode(rpc: Rpc, call: ServerCall, request: Request[Any]) -> 
 
 def _decode_request(rpc: Rpc, body: bytes | bytearray) -> Request[Any]:
     """Decodes the body. A request class without fields is instantiated instead."""
-    return decode(rpc.request_decoder, body) if rpc.takes_fields else rpc.request()
+    return decode(rpc.request_decoder, body) if rpc.takes_fields else rpc.request_type()
 
 
 def _error_response(error: MqliteError, path: str) -> HttpResponse:
@@ -250,13 +250,13 @@ def _build_route(rpc: Rpc) -> HttpRoute:
         "takes_body": rpc.takes_fields,
         "is_settlement": rpc.settles,
     }
-    if rpc.request is Receive:
+    if rpc.request_type is Receive:
         return FastPathRoute(
             **route_fields,
             try_submit=_try_submit_on_fast_path,
             to_response=_build_fast_path_receive_response,
         )
-    if rpc.settles or rpc.request is Send:
+    if rpc.settles or rpc.request_type is Send:
         return FastPathRoute(
             **route_fields,
             try_submit=_try_submit_on_fast_path,

@@ -79,13 +79,13 @@ class WakeWaiters(_Effect, frozen=True, tag="Signal"):
     condition, such as the end of a job.
 
     Receivers wait in the same table, with their queue's id as the number. So the channels of this
-    effect are the 2**32 numbers from `FIRST` on, which is above any queue id. The libSQL store
+    effect are the 2**32 numbers from `FIRST_CHANNEL` on, which is above any queue id. The libSQL store
     records a channel as a 32-bit offset from there.
     """
 
-    FIRST: ClassVar[int] = 2**32
+    FIRST_CHANNEL: ClassVar[int] = 2**32
     RARE_CHANNEL_COUNT: ClassVar[int] = 2**20
-    FIRST_RARE: ClassVar[int] = FIRST + 2**32 - RARE_CHANNEL_COUNT
+    FIRST_RARE_CHANNEL: ClassVar[int] = FIRST_CHANNEL + 2**32 - RARE_CHANNEL_COUNT
     """The highest channels are set aside for rare wake-ups, so that a store can spare their waiters
     the notifications about frequent ones."""
 
@@ -96,8 +96,8 @@ class WakeWaiters(_Effect, frozen=True, tag="Signal"):
         """Hashes a name to its channel. A collision only causes a spurious wake-up."""
         name_hash = crc32(name.encode())
         if rare:
-            return cls(cls.FIRST_RARE + name_hash % cls.RARE_CHANNEL_COUNT)
-        return cls(cls.FIRST + name_hash)
+            return cls(cls.FIRST_RARE_CHANNEL + name_hash % cls.RARE_CHANNEL_COUNT)
+        return cls(cls.FIRST_CHANNEL + name_hash)
 
 
 class CatalogChanged(_Effect, frozen=True, tag="Changed"):

@@ -98,7 +98,7 @@ def _byte(budget: Budget, base: str, key: Value) -> Uint8:
     """Indexes a string by byte, as Go does."""
     if base.isascii():
         return Uint8(ord(base[_position(key, len(base))]))
-    budget.read(base)
+    budget.charge_scan(base)
     data = encode_go_string(base)
     return Uint8(data[_position(key, len(data))])
 
@@ -111,7 +111,7 @@ def slice_of(budget: Budget, base: Value, stop: Value, start: Value) -> Value:
     Out-of-range bounds are clamped, so this fails only for values of the wrong type.
     """
     if type(base) is str:
-        budget.read(base)
+        budget.charge_scan(base)
         if base.isascii():
             return base[_bounds(start, stop, len(base))]
         data = encode_go_string(base)
@@ -125,7 +125,7 @@ def slice_of(budget: Budget, base: Value, stop: Value, start: Value) -> Value:
     if type(base) is NilArray:
         return base
     part = base[_bounds(start, stop, len(base))]
-    budget.visit(len(part))
+    budget.charge_work(len(part))
     # Slicing a subclass of list gives a plain list, so restore the class, which represents the Go
     # type.
     return type(base)(part) if type(base) in (WrappedIntRange, Pairs) else part
@@ -148,7 +148,7 @@ def contains_value(budget: Budget, needle: Value, haystack: Value) -> bool:
     if haystack is None:
         return False
     if is_array(haystack):
-        budget.visit(len(haystack))
+        budget.charge_work(len(haystack))
         if type(needle) is str and type(haystack) in (list, tuple):
             return needle in haystack
         return any(equal(budget, item, needle) for item in haystack)
@@ -209,14 +209,14 @@ def call_value(budget: Budget, function: Value, *arguments: Value) -> Value:
 def _check_arguments(budget: Budget, signature: Signature, arguments: tuple[Value, ...]) -> None:
     """Charges the budget for a call, and raises EvaluationError unless the arguments match the
     signature."""
-    budget.visit(_CALL_COST)
+    budget.charge_work(_CALL_COST)
     if len(arguments) != len(signature.parameters):
         raise EvaluationError("reflect: Call with wrong number of input arguments")
     for wanted, value in zip(signature.parameters, arguments, strict=True):
         if not _fits(wanted, value):
             raise EvaluationError(f"reflect: Call using {go_type_name(value)} as type {wanted}")
         if isinstance(value, str):
-            budget.visit(len(value))
+            budget.charge_work(len(value))
 
 
 def _fits(wanted: Type, value: Value) -> bool:

@@ -41,7 +41,7 @@ def add(budget: Budget, a: Value, b: Value) -> Value:
     if is_number(a) and is_number(b):
         return _wrap_if_int(a + b)
     if type(a) is str and type(b) is str:
-        budget.build(len(a) + len(b))
+        budget.charge_new_string(len(a) + len(b))
         return redecode_utf8(a + b)
     match a, b:
         case Time(), Duration():
@@ -124,7 +124,7 @@ def int_range(budget: Budget, a: Value, b: Value) -> range | WrappedIntRange:
     size = wrap_to_int64(last - first + 1)
     if size <= 0:
         return range(0)
-    budget.grow(size)
+    budget.charge_memory(size)
     if first <= last:
         return range(first, last + 1)
     # Here `last < first`, and `size` is positive only because it overflowed. The range wraps

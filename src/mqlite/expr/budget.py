@@ -45,18 +45,18 @@ class Budget:
         "_gc_count_at_start",
         "_next_check_at_work",
         "_was_restarted",
+        "allowed_seconds",
         "locals",
-        "memory",
-        "seconds",
-        "work",
+        "remaining_work",
+        "used_memory",
     )
 
     def __init__(self, work: int = WORK_BUDGET, seconds: float = math.inf) -> None:
-        self.work = work
+        self.remaining_work = work
         """The units of work that remain. Negative once the work or time allowance is used up."""
-        self.seconds = seconds
+        self.allowed_seconds = seconds
         """The processor time that is allowed, counted from the first check of the clock."""
-        self.memory = 0
+        self.used_memory = 0
         """The memory units that the current evaluation has used."""
         self.locals: list[Any] = []
         """The local variables of the current evaluation, such as `let` variables and a loop's
@@ -71,32 +71,32 @@ class Budget:
         self._was_restarted = False
         """Whether `_restart_after_gc` has granted its one restart."""
 
-    def grow(self, units: int) -> None:
+    def charge_memory(self, units: int) -> None:
         """Charges memory. Raises OverBudget when the evaluation has used its allowance."""
-        self.memory += units
-        if self.memory >= MEMORY_BUDGET:
+        self.used_memory += units
+        if self.used_memory >= MEMORY_BUDGET:
             raise OverBudget("memory budget exceeded")
 
-    def visit(self, units: int = 1) -> None:
+    def charge_work(self, units: int = 1) -> None:
         """Charges work. Raises OverBudget when the work or time allowance is used up."""
-        self.work -= units
-        if self.work < self._next_check_at_work:
-            self.check_clock()
+        self.remaining_work -= units
+        if self.remaining_work < self._next_check_at_work:
+            self.check_limits()
 
-    def check_clock(self) -> None:
+    def check_limits(self) -> None:
         """Raises OverBudget if the work or time allowance is used up. The first call starts the
         clock."""
         now = thread_time()
         if self._deadline is None:
-            self._deadline = now + self.seconds
+            self._deadline = now + self.allowed_seconds
             self._gc_count_at_start = _full_collections()
         if now > self._deadline and not self._restart_after_gc(now):
             # The time is up. Use up the work allowance too, so that this and every later charge
             # fail.
-            self.work = -1
-        if self.work < 0:
+            self.remaining_work = -1
+        if self.remaining_work < 0:
             raise OverBudget("work budget exceeded")
-        self._next_check_at_work = max(self.work - _WORK_UNITS_PER_CLOCK_CHECK, 0)
+        self._next_check_at_work = max(self.remaining_work - _WORK_UNITS_PER_CLOCK_CHECK, 0)
 
     def _restart_after_gc(self, now: float) -> bool:
         """Restarts the time allowance if a full garbage collection has consumed part of it. Returns
@@ -109,18 +109,18 @@ class Budget:
         if self._was_restarted or self._gc_count_at_start == _full_collections():
             return False
         self._was_restarted = True
-        self._deadline = now + self.seconds
+        self._deadline = now + self.allowed_seconds
         return True
 
-    def read(self, text: Sized) -> None:
+    def charge_scan(self, text: Sized) -> None:
         """Charges for scanning a text."""
         if len(text) > _BYTES_SCANNED_PER_WORK_UNIT:
-            self.visit(len(text) // _BYTES_SCANNED_PER_WORK_UNIT)
+            self.charge_work(len(text) // _BYTES_SCANNED_PER_WORK_UNIT)
 
-    def build(self, size: int) -> None:
+    def charge_new_string(self, size: int) -> None:
         """Charges for a new string of this size. Call it before building the string."""
         if size > _BYTES_BUILT_PER_WORK_UNIT:
-            self.visit(size // _BYTES_BUILT_PER_WORK_UNIT)
+            self.charge_work(size // _BYTES_BUILT_PER_WORK_UNIT)
 
 
 def _full_collections() -> int:

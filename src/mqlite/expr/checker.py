@@ -145,7 +145,7 @@ class _Checker(nodes.Visitor[Type]):
         hint = None if suggestion is None else f'did you mean "{suggestion}"?'
         return self._error_at(node, f"unknown name {name}", hint)
 
-    def visit_loop_variable(self, node: nodes.Pointer) -> Walk[Type]:
+    def visit_loop_variable(self, node: nodes.LoopVariable) -> Walk[Type]:
         """Returns the type of a loop's variable. The element, `#`, has an empty name."""
         scope = self.loop_scopes[-1]
         if not node.name:
@@ -174,11 +174,11 @@ class _Checker(nodes.Visitor[Type]):
             except regex.PatternError as problem:
                 raise self._error_at(node, str(problem)) from None
 
-    def visit_stored_operand(self, stored: nodes.Remember) -> Walk[Type]:
+    def visit_stored_operand(self, stored: nodes.StoredOperand) -> Walk[Type]:
         """Checks the `b` of `a < b < c`, which is evaluated once and used twice."""
         return self.visit(stored.node)
 
-    def visit_reused_operand(self, node: nodes.Recall) -> Walk[Type]:
+    def visit_reused_operand(self, node: nodes.ReusedOperand) -> Walk[Type]:
         return completed_walk(node.source.type)
 
     def visit_conditional(self, node: nodes.Conditional) -> Walk[Type]:
@@ -375,7 +375,7 @@ class _Checker(nodes.Visitor[Type]):
                 raise self._error_at(node.arguments[2], message)
         return rule.compute_result_type(collection, body)
 
-    def visit_loop_body(self, node: nodes.Predicate) -> Walk[Type]:
+    def visit_loop_body(self, node: nodes.LoopBody) -> Walk[Type]:
         return self.visit(node.body)
 
     # -- collections and scopes ------------------------------------------------------------

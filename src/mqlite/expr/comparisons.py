@@ -42,7 +42,7 @@ def equal_strings(budget: Budget, a: Value, b: Value) -> bool:
     if type(a) is not str or type(b) is not str:
         raise type_mismatch_error(a if type(a) is not str else b, "string")
     if len(a) == len(b):
-        budget.read(a)
+        budget.charge_scan(a)
     return a == b
 
 
@@ -66,7 +66,7 @@ def equal(budget: Budget, a: Value, b: Value) -> bool:
         a_type, b_type = type(a), type(b)
         if a_type is b_type and a_type in _SCALAR_TYPES:
             if a_type is str and len(a) == len(b):
-                budget.read(a)
+                budget.charge_scan(a)
             if a != b:
                 return False
         elif is_number(a) and is_number(b):
@@ -78,7 +78,7 @@ def equal(budget: Budget, a: Value, b: Value) -> bool:
         elif _compares_elementwise(a, b):
             if len(a) != len(b):
                 return False
-            budget.visit(len(a))
+            budget.charge_work(len(a))
             pairs.extend(zip(reversed(a), reversed(b), strict=True))
         elif not (is_nil(a) and is_nil(b)) and not _deep_equal(budget, a, b):
             return False
@@ -108,7 +108,7 @@ def _deep_equal(budget: Budget, a: Value, b: Value) -> bool:
                 continue
             if len(a) != len(b):
                 return False
-            budget.visit(len(a))
+            budget.charge_work(len(a))
             element_pairs = _paired_elements(a, b)
             if element_pairs is None:
                 return False
@@ -120,7 +120,7 @@ def _deep_equal(budget: Budget, a: Value, b: Value) -> bool:
 
 def _scalars_equal(budget: Budget, a: Value, b: Value) -> bool:
     if isinstance(a, (str, bytes)):
-        budget.read(a)
+        budget.charge_scan(a)
     if type(a) is Time:
         return bool(a.ns == b.ns and a.zone.name == b.zone.name)
     return bool(a == b)
@@ -154,7 +154,7 @@ def _make_ordering_operator(op: str, compare: Callable[[Any, Any], bool]) -> Cal
             if a_type is Duration or a_type is Time:
                 return compare(a.ns, b.ns)
             if a_type is str:
-                budget.read(a)
+                budget.charge_scan(a)
                 return compare(*_in_byte_order(a, b))
         if is_number(a) and is_number(b):
             if float in (a_type, type(b)):
@@ -189,22 +189,22 @@ ordered."""
 # -- sorting ------------------------------------------------------------------------------
 
 
-def is_descending_order(order: Value, problem: str) -> bool:
+def is_descending_order(order: Value, error_template: str) -> bool:
     """Returns whether a sort order is "desc". Raises EvaluationError unless it is "asc" or "desc".
-    `problem` is the error message for any other string, and may contain `{}` for that string."""
+    `error_template` is the error message for any other string, and may contain `{}` for that string."""
     if type(order) is not str:
         raise EvaluationError(
             f"interface conversion: interface {{}} is {go_type_name(order)}, not string"
         )
     if order not in ("asc", "desc"):
-        raise EvaluationError(problem.format(order))
+        raise EvaluationError(error_template.format(order))
     return bool(order == "desc")
 
 
 def sort_values(budget: Budget, items: list[Value], reverse_order: bool) -> list[Value]:
     """Sorts a list stably in place, and returns it. Raises EvaluationError if two items cannot be
     ordered."""
-    budget.visit(len(items))
+    budget.charge_work(len(items))
     items.sort(key=_sort_key(budget, items), reverse=reverse_order)
     return items
 
@@ -213,7 +213,7 @@ def sort_by_keys(
     budget: Budget, items: list[Value], keys: list[Value], reverse_order: bool
 ) -> list[Value]:
     """Returns the items sorted by their corresponding keys."""
-    budget.visit(len(items))
+    budget.charge_work(len(items))
     key_function = _sort_key(budget, keys)
     indexes = range(len(items))
     order = sorted(indexes, key=lambda index: key_function(keys[index]), reverse=reverse_order)
@@ -230,7 +230,7 @@ def _sort_key(budget: Budget, values: list[Value]) -> Callable[[Value], Any]:
     less = ORDERINGS["<"]
 
     def compare(a: Value, b: Value) -> int:
-        budget.visit()
+        budget.charge_work()
         if less(budget, a, b):
             return -1
         return 1 if less(budget, b, a) else 0

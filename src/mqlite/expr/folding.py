@@ -11,7 +11,17 @@ from .arithmetic import add, divide, modulo, multiply, negate, power, subtract
 from .budget import Budget
 from .comparisons import equal
 from .errors import ExprTypeError
-from .nodes import Array, Binary, Builtin, Folded, Literal, Node, Predicate, Unary, is_literal
+from .nodes import (
+    Array,
+    Binary,
+    Builtin,
+    FoldedConstant,
+    Literal,
+    LoopBody,
+    Node,
+    Unary,
+    is_literal,
+)
 from .types import BOOL
 
 _ARITHMETIC = {"+": add, "-": subtract, "*": multiply, "/": divide, "**": power, "^": power}
@@ -32,7 +42,9 @@ def fold_constants(source: str, node: Node) -> Node | None:
             return _fold_and_or(left, right, neutral=True)
         case Binary("or" | "||", left, right):
             return _fold_and_or(left, right, neutral=False)
-        case Binary("==", Folded(a), Folded(b)):  # two arrays that were folded below
+        case Binary(
+            "==", FoldedConstant(a), FoldedConstant(b)
+        ):  # two arrays that were folded below
             return Literal(equal(Budget(), a, b))
         case Binary("==", Literal(a), Literal(b)) if type(a) is type(b) and type(a) in (
             int,
@@ -53,11 +65,11 @@ def fold_constants(source: str, node: Node) -> Node | None:
         case Array([_, *_] as items):
             # A non-empty array of literals becomes one constant.
             values = [item.value for item in items if is_literal(item, int, float, str, bool)]
-            return Folded(values) if len(values) == len(items) else None
-        case Builtin("filter", [Builtin("filter", [collection, Predicate(p)]), Predicate(q)]):
+            return FoldedConstant(values) if len(values) == len(items) else None
+        case Builtin("filter", [Builtin("filter", [collection, LoopBody(p)]), LoopBody(q)]):
             # `filter(filter(xs, p), q)` becomes `filter(xs, p && q)`.
             both = Binary("&&", p, q, pos=node.pos, type=BOOL)
-            return Builtin("filter", [collection, Predicate(both, pos=node.pos, type=BOOL)])
+            return Builtin("filter", [collection, LoopBody(both, pos=node.pos, type=BOOL)])
     return None
 
 

@@ -59,7 +59,7 @@ class _JsonReader:
         # Each unfinished container, with the key of the value being read, or None for an array.
         open_containers: list[tuple[Any, str | None]] = []
         while True:
-            self.budget.visit(_VALUE_COST)
+            self.budget.charge_work(_VALUE_COST)
             value = self.read_scalar_or_opening()
             if isinstance(value, (list, dict)):
                 if len(open_containers) >= _MAX_DEPTH:

@@ -38,7 +38,7 @@ class Literal(Node):
 
 
 @dataclass(slots=True, eq=False)
-class Folded(Node):
+class FoldedConstant(Node):
     """A constant that the optimiser created: an array of literals, or the set on the right of
     `in`."""
 
@@ -53,7 +53,7 @@ class Name(Node):
 
 
 @dataclass(slots=True, eq=False)
-class Pointer(Node):
+class LoopVariable(Node):
     """A variable of a loop such as `filter`."""
 
     name: str
@@ -80,17 +80,17 @@ class Binary(Node):
 
 
 @dataclass(slots=True, eq=False)
-class Remember(Node):
+class StoredOperand(Node):
     """An operand that is evaluated once and stored for a second use: the `b` of `a < b < c`."""
 
     node: Node
 
 
 @dataclass(slots=True, eq=False)
-class Recall(Node):
+class ReusedOperand(Node):
     """The second use of a stored operand."""
 
-    source: Remember = field(repr=False, compare=False)
+    source: StoredOperand = field(repr=False, compare=False)
 
 
 @dataclass(slots=True, eq=False)
@@ -158,7 +158,7 @@ class Builtin(Node):
 
 
 @dataclass(slots=True, eq=False)
-class Predicate(Node):
+class LoopBody(Node):
     """The argument that a loop builtin evaluates for each element: the `# > 1` of `filter(xs, # >
     1)`."""
 
@@ -205,20 +205,20 @@ class Sequence(Node):
 
 _VISITOR_METHOD_NAMES: dict[type[Node], str] = {
     Literal: "visit_literal",
-    Folded: "visit_folded_constant",
+    FoldedConstant: "visit_folded_constant",
     Name: "visit_name",
-    Pointer: "visit_loop_variable",
+    LoopVariable: "visit_loop_variable",
     Unary: "visit_unary",
     Binary: "visit_binary",
-    Remember: "visit_stored_operand",
-    Recall: "visit_reused_operand",
+    StoredOperand: "visit_stored_operand",
+    ReusedOperand: "visit_reused_operand",
     Conditional: "visit_conditional",
     Member: "visit_member",
     Chain: "visit_chain",
     Slice: "visit_slice",
     Call: "visit_call",
     Builtin: "visit_builtin",
-    Predicate: "visit_loop_body",
+    LoopBody: "visit_loop_body",
     Array: "visit_array",
     MapEntry: "visit_map_entry",
     Map: "visit_map",

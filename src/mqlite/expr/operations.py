@@ -61,7 +61,7 @@ def _string_operator(test: Callable[[Any, Any], bool]) -> Callable[..., bool]:
             return False
         if type(a) is not str or type(b) is not str:
             raise type_mismatch_error(a if type(a) is not str else b, "string")
-        budget.read(a)
+        budget.charge_scan(a)
         return test(*to_bytes_if_any_invalid(a, b))
 
     return apply
@@ -81,7 +81,7 @@ def matches_compiled(pattern: regex.Pattern, budget: Budget, text: Value) -> boo
     return pattern.search(budget, text)
 
 
-def matches(budget: Budget, text: Value, pattern: Value) -> bool:
+def compile_and_match(budget: Budget, text: Value, pattern: Value) -> bool:
     """The operator `text matches pattern`, for a pattern that must be compiled at run time."""
     if is_nil(text) or is_nil(pattern):
         return False
@@ -89,7 +89,7 @@ def matches(budget: Budget, text: Value, pattern: Value) -> bool:
         raise type_mismatch_error(pattern, "string")
     if type(text) is not str and type(text) is not bytes:
         raise type_mismatch_error(text, _GO_BYTES_TYPE)
-    budget.visit(_COMPILE_BASE_COST + _COMPILE_COST_PER_CHARACTER * len(pattern))
+    budget.charge_work(_COMPILE_BASE_COST + _COMPILE_COST_PER_CHARACTER * len(pattern))
     try:
         compiled = regex.compile(pattern)
     except regex.PatternError as problem:
@@ -99,13 +99,13 @@ def matches(budget: Budget, text: Value, pattern: Value) -> bool:
 
 def new_array(budget: Budget, *items: Value) -> list[Value]:
     """An array literal."""
-    budget.grow(len(items))
+    budget.charge_memory(len(items))
     return list(items)
 
 
 def new_map(budget: Budget, *keys_and_values: Value) -> dict[str, Value]:
     """A map literal, from alternating keys and values. For duplicate keys, the first one wins."""
-    budget.grow(len(keys_and_values) // 2)
+    budget.charge_memory(len(keys_and_values) // 2)
     result: dict[str, Value] = {}
     for key, value in zip(keys_and_values[::2], keys_and_values[1::2], strict=True):
         if type(key) is not str:

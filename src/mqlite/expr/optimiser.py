@@ -20,9 +20,9 @@ from .nodes import (
     Binary,
     Builtin,
     Literal,
+    LoopBody,
+    LoopVariable,
     Node,
-    Pointer,
-    Predicate,
     copy_position_and_type,
     is_literal,
 )
@@ -88,7 +88,7 @@ def _in_list_becomes_set(node: Node) -> None:
             item_types = (str, int) if needle.type == INT else (str,)
             if any(all(is_literal(item, item_type) for item in items) for item_type in item_types):
                 values = frozenset(item.value for item in items if isinstance(item, Literal))
-                node.right = copy_position_and_type(node.right, nodes.Folded(values))
+                node.right = copy_position_and_type(node.right, nodes.FoldedConstant(values))
 
 
 def _in_range_becomes_comparison(node: Node) -> Node | None:
@@ -98,8 +98,8 @@ def _in_range_becomes_comparison(node: Node) -> Node | None:
             needle.type == INT and is_literal(low, int) and is_literal(high, int)
         ):
             # The first comparison stores the value of `x`, so that `x` is evaluated only once.
-            first_use = nodes.Remember(needle, pos=needle.pos, type=INT)
-            second_use = nodes.Recall(first_use, pos=needle.pos, type=INT)
+            first_use = nodes.StoredOperand(needle, pos=needle.pos, type=INT)
+            second_use = nodes.ReusedOperand(first_use, pos=needle.pos, type=INT)
             lower_check = Binary(">=", first_use, low, pos=node.pos, type=BOOL)
             upper_check = Binary("<=", second_use, high, pos=node.pos, type=BOOL)
             return Binary("and", lower_check, upper_check)
@@ -113,7 +113,7 @@ def _merge_map_into_filter(node: Node) -> Node | None:
     """Merges `map(filter(xs, p), e)` into one loop that both filters and maps. This is not done if
     `e` uses `#index`."""
     match node:
-        case Builtin("map", [Builtin("filter", arguments, merged_map_body=None), Predicate(body)]):
+        case Builtin("map", [Builtin("filter", arguments, merged_map_body=None), LoopBody(body)]):
             return None if _uses_index(body) else Builtin("filter", arguments, merged_map_body=body)
     return None
 
@@ -121,7 +121,7 @@ def _merge_map_into_filter(node: Node) -> Node | None:
 def _uses_index(node: Node) -> bool:
     """Returns whether a loop body uses `#index`, the index of the current element."""
     return any(
-        isinstance(descendant, Pointer) and descendant.name == "index"
+        isinstance(descendant, LoopVariable) and descendant.name == "index"
         for descendant in nodes.descendants(node)
     )
 
@@ -211,8 +211,8 @@ def _merge_loops(node: Node) -> Node | None:
     match node:
         case Binary(
             op,
-            Builtin(name, [collection, Predicate(left_body)]),
-            Builtin(right_name, [right_collection, Predicate(right_body)]),
+            Builtin(name, [collection, LoopBody(left_body)]),
+            Builtin(right_name, [right_collection, LoopBody(right_body)]),
         ) if (
             name == right_name
             and (name, op) in _JOINING_OPERATORS
@@ -221,7 +221,7 @@ def _merge_loops(node: Node) -> Node | None:
             joined = Binary(_JOINING_OPERATORS[name, op], left_body, right_body, type=BOOL)
             # The two bodies may themselves be loops over one collection.
             body = copy_position_and_type(joined, _merge_loops(joined) or joined)
-            return Builtin(name, [collection, Predicate(body, type=BOOL)])
+            return Builtin(name, [collection, LoopBody(body, type=BOOL)])
     return None
 
 
@@ -257,13 +257,16 @@ def _compute_range_sum(name: str, arguments: Sequence[Node], total: int, count: 
     """
     # In the patterns, the loop variable with the empty name is the element `#`.
     match name, arguments:
-        case ("sum", []) | ("sum", [Predicate(Pointer(""))]):
+        case ("sum", []) | ("sum", [LoopBody(LoopVariable(""))]):
             return total
-        case "sum", [Predicate(Binary(op, Pointer(""), Literal(k)))] if type(k) is int:
+        case "sum", [LoopBody(Binary(op, LoopVariable(""), Literal(k)))] if type(k) is int:
             return {"*": total * k, "+": total + count * k, "-": total - count * k}.get(op)
-        case "sum", [Predicate(Binary(op, Literal(k), Pointer("")))] if type(k) is int:
+        case "sum", [LoopBody(Binary(op, Literal(k), LoopVariable("")))] if type(k) is int:
             return {"*": total * k, "+": total + count * k, "-": count * k - total}.get(op)
-        case "reduce", [Predicate(Binary("+", Pointer(left), Pointer(right))), *initial_values]:
+        case "reduce", [
+            LoopBody(Binary("+", LoopVariable(left), LoopVariable(right))),
+            *initial_values,
+        ]:
             if {left, right} != {"", "acc"}:  # the operands must be `#` and `#acc`
                 return None
             match initial_values:

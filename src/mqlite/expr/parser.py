@@ -228,7 +228,7 @@ class _Parser(TokenCursor):
             is_chained = next_token.kind == OPERATOR and next_token.value in _COMPARISONS
             # If another comparison follows, `right` is also its left operand. Its value is then
             # stored, and the next comparison reuses it.
-            stored_right = nodes.Remember(right, pos=right.pos) if is_chained else None
+            stored_right = nodes.StoredOperand(right, pos=right.pos) if is_chained else None
             comparison = self.count_node(
                 nodes.Binary(token.value, left, stored_right or right, pos=token.offset)
             )
@@ -240,7 +240,7 @@ class _Parser(TokenCursor):
                 )
             if stored_right is None:
                 return conjunction
-            left = nodes.Recall(stored_right, pos=right.pos)
+            left = nodes.ReusedOperand(stored_right, pos=right.pos)
             token = self.advance()
 
     def parse_operand(self) -> Walk[Node]:
@@ -280,7 +280,7 @@ class _Parser(TokenCursor):
         name = ""
         if self.accept(OPERATOR, "#") and self.current.kind == IDENTIFIER:
             name = self.advance().value
-        return self.count_node(nodes.Pointer(name, pos=start))
+        return self.count_node(nodes.LoopVariable(name, pos=start))
 
     def parse_number(self) -> Node:
         token = self.advance()
@@ -409,7 +409,7 @@ class _Parser(TokenCursor):
             if self.next_is(OPERATOR, ";"):
                 raise self.error("wrap predicate with brackets { and }")
         self.loop_body_depth -= 1
-        return self.count_node(nodes.Predicate(body, pos=start.offset))
+        return self.count_node(nodes.LoopBody(body, pos=start.offset))
 
     # -- postfix ---------------------------------------------------------------------------
 

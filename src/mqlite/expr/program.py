@@ -56,7 +56,7 @@ class Program:
         """
         if budget is None:
             budget = Budget()
-        budget.memory = 0
+        budget.used_memory = 0
         if self._local_count:
             budget.locals = [None] * self._local_count
         try:

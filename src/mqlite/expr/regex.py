@@ -67,17 +67,17 @@ class Pattern:
     def search(self, budget: Budget, text: str | bytes) -> bool:
         """Returns whether the pattern matches anywhere in the text. An invalid byte counts as
         U+FFFD."""
-        budget.visit(_SEARCH_COST)
+        budget.charge_work(_SEARCH_COST)
         if isinstance(text, bytes):
             text = text.decode("utf-8", "surrogateescape")
         data = replace_invalid_utf8(text).encode()
         worst_case_s = len(data) * self._seconds_per_byte
         if worst_case_s < _UNCHECKED_S:
             return self._compiled.search(data) is not None
-        if worst_case_s > _MAX_SEARCH_FRACTION * budget.seconds:
+        if worst_case_s > _MAX_SEARCH_FRACTION * budget.allowed_seconds:
             return self._search_in_steps(budget, data)
-        budget.read(data)
-        budget.check_clock()
+        budget.charge_scan(data)
+        budget.check_limits()
         return self._compiled.search(data) is not None
 
     def _search_in_steps(self, budget: Budget, data: bytes) -> bool:
@@ -88,16 +88,16 @@ class Pattern:
         for its new bytes. An ordinary compiled pattern would not do: RE2 falls back to a slower
         engine for it when the cache of states seems ineffective.
         """
-        budget.visit(_STEPS_COST + self._instructions)
+        budget.charge_work(_STEPS_COST + self._instructions)
         pattern_set = re2.Set.SearchSet(_options(_STEPS_MAX_MEMORY_BYTES))
         pattern_set.Add(self._source)
         pattern_set.Compile()
-        step_bytes = int(_STEP_FRACTION * budget.seconds / self._seconds_per_byte) + 1
+        step_bytes = int(_STEP_FRACTION * budget.allowed_seconds / self._seconds_per_byte) + 1
         found = None
         for end in range(step_bytes, len(data) + step_bytes, step_bytes):
             prefix = memoryview(data)[:end]
-            budget.read(prefix)
-            budget.check_clock()
+            budget.charge_scan(prefix)
+            budget.check_limits()
             found = pattern_set.Match(prefix)
         # Only the last search counts, because `$` can match at the end of a prefix.
         return found is not None

@@ -50,11 +50,11 @@ def _format(
     parts: list[str] = []
     open_containers: list[_ContainerParts] = []
     while True:
-        budget.visit()
+        budget.charge_work()
         container = open_container(value, len(open_containers))
         if container is None:
             text = format_scalar(value)
-            budget.build(len(text))
+            budget.charge_new_string(len(text))
             parts.append(text)
         else:
             open_containers.append(container)
@@ -63,7 +63,7 @@ def _format(
             member = next(open_containers[-1].members, None)
             if member is not None:
                 prefix, value = member
-                budget.build(len(prefix))
+                budget.charge_new_string(len(prefix))
                 parts.append(prefix)
                 break
             parts.append(open_containers.pop().closing)

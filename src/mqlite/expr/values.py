@@ -98,10 +98,10 @@ class AnyMap:
 
     __slots__ = ("default_value", "entries", "name")
 
-    def __init__(self, name: str, missing: Value) -> None:
+    def __init__(self, name: str, default_value: Value) -> None:
         self.name = name
         """The name of the Go type."""
-        self.default_value = missing
+        self.default_value = default_value
         """What reading an absent key returns."""
         self.entries: dict[Hashable, tuple[Value, Value]] = {}
         """The original key and the value of each entry, by `hashable_map_key(key)`."""

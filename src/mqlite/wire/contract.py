@@ -78,7 +78,7 @@ class Rpc(msgspec.Struct, frozen=True, dict=True):
 
     name: str
     """The service and the method, such as "QueueService/Send"."""
-    request: type[Request[Any]]
+    request_type: type[Request[Any]]
     """The request's class."""
     response_type: type[msgspec.Struct]
     permission: RequiredPermission
@@ -109,11 +109,11 @@ class Rpc(msgspec.Struct, frozen=True, dict=True):
     @cached_property
     def takes_fields(self) -> bool:
         """Whether the request has any fields. If not, the broker ignores its body."""
-        return bool(self.request.__struct_fields__)
+        return bool(self.request_type.__struct_fields__)
 
     @cached_property
     def request_decoder(self) -> msgspec.json.Decoder[Request[Any]]:
-        return msgspec.json.Decoder(self.request)
+        return msgspec.json.Decoder(self.request_type)
 
     @cached_property
     def response_decoder(self) -> msgspec.json.Decoder[Any]:
@@ -321,5 +321,5 @@ RPCS: Final = (
 """The RPCs, in the order in which `GET /` lists them: first those of Go mqlite, the original
 implementation of this API, and then ours."""
 
-RPC_BY_REQUEST_TYPE: Final = {rpc.request: rpc for rpc in RPCS}
+RPC_BY_REQUEST_TYPE: Final = {rpc.request_type: rpc for rpc in RPCS}
 RPC_BY_PATH: Final = {rpc.path: rpc for rpc in RPCS}

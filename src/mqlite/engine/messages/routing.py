@@ -127,5 +127,5 @@ def route_if_cheap(
     budget = Budget(_CHEAP_WORK_UNITS, _CHEAP_SECONDS)
     routes = compute_routes(topic, messages, enqueued_at, visible_at, budget)
     # A filter that runs out of budget does not match, so the routes would then be incomplete.
-    budget_is_used_up = budget.work < 0
+    budget_is_used_up = budget.remaining_work < 0
     return None if budget_is_used_up else routes

@@ -121,7 +121,7 @@ def reverse(budget: Budget, value: Value) -> list[Value]:
     """The elements in reverse order."""
     if not is_array(value):
         raise _kind_error("cannot reverse {}", value)
-    budget.grow(len(value))
+    budget.charge_memory(len(value))
     return array_elements(value)[::-1]
 
 
@@ -135,10 +135,10 @@ def uniq(budget: Budget, value: Value) -> list[Value]:
     # Items without a hash key have to be compared one by one.
     seen_without_key: list[Value] = []
     for item in array_elements(value):
-        budget.visit()
+        budget.charge_work()
         key = _hash_key(item)
         if key is None:
-            budget.visit(len(seen_without_key))
+            budget.charge_work(len(seen_without_key))
             if any(equal(budget, other, item) for other in seen_without_key):
                 continue
             seen_without_key.append(item)
@@ -178,7 +178,7 @@ def concat(budget: Budget, *arrays: Value) -> list[Value]:
     for array in arrays:
         if not is_array(array):
             raise _kind_error("cannot concat {}", array)
-        budget.grow(len(array))
+        budget.charge_memory(len(array))
         joined += array_elements(array)
     # An empty result is Go's nil slice: an empty array that also equals nil.
     return joined or NIL_ARRAY
@@ -195,14 +195,14 @@ def flatten(budget: Budget, value: Value) -> list[Value]:
     pending: list[tuple[Value, int]] = [(value, 0)]
     while pending:
         item, depth = pending.pop()
-        budget.visit()
+        budget.charge_work()
         if not is_array(item):
             flat.append(item)
             continue
         if depth > _MAX_NESTING_DEPTH:
             raise EvaluationError("recursion depth exceeded")
         pending.extend((inner, depth + 1) for inner in reversed(array_elements(item)))
-    budget.grow(len(flat))
+    budget.charge_memory(len(flat))
     return flat
 
 
@@ -217,7 +217,7 @@ def sort(budget: Budget, value: Value, order: Value = "asc") -> list[Value]:
     if type(value) not in (list, tuple, range, WrappedIntRange):
         # Like Go, return an empty result instead of an error for any other type.
         return NIL_ARRAY
-    budget.grow(len(value))
+    budget.charge_memory(len(value))
     return sort_values(budget, list(value), reverse_order)
 
 
@@ -235,7 +235,7 @@ def keys(budget: Budget, value: Value) -> list[Value]:
     """The keys of a map."""
     if not is_map(value):
         raise _kind_error("cannot get keys from {}", value)
-    budget.visit(len(value))
+    budget.charge_work(len(value))
     return [key for key, _ in _map_entries(value)]
 
 
@@ -246,7 +246,7 @@ def values(budget: Budget, value: Value) -> list[Value]:
     """The values of a map."""
     if not is_map(value):
         raise _kind_error("cannot get values from {}", value)
-    budget.visit(len(value))
+    budget.charge_work(len(value))
     return [entry_value for _, entry_value in _map_entries(value)]
 
 
@@ -257,7 +257,7 @@ def to_pairs(budget: Budget, value: Value) -> Pairs:
     """A map's entries, each as an array of key and value."""
     if not is_map(value):
         raise _kind_error("cannot transform {} to pairs", value)
-    budget.visit(len(value))
+    budget.charge_work(len(value))
     return Pairs(Pair(entry) for entry in _map_entries(value))
 
 
@@ -271,7 +271,7 @@ def from_pairs(budget: Budget, value: Value) -> AnyMap:
     value_for_missing_key = None
     result = AnyMap(PAIRS_MAP.name, value_for_missing_key)
     for pair in array_elements(value):
-        budget.visit()
+        budget.charge_work()
         if not is_array(pair):
             raise EvaluationError(f"invalid pair {format_as_text(budget, pair)}")
         if len(pair) != 2:

@@ -130,7 +130,7 @@ def get(budget: Budget, base: Value, key: Value) -> Value:
 def to_integer(budget: Budget, value: Value) -> int:
     """Converts a number or a decimal string to an integer."""
     if isinstance(value, str):
-        budget.read(value)
+        budget.charge_scan(value)
     # Go defines durations, months and weekdays as integers.
     if is_int(value) or isinstance(value, INTEGER_TIME_TYPES):
         return int(value)
@@ -160,7 +160,7 @@ def to_float(budget: Budget, value: Value) -> float:
     """Converts a number or a string to a float."""
     if isinstance(value, str):
         # Parsing a float is charged like building a string, which costs more than a scan.
-        budget.build(len(value))
+        budget.charge_new_string(len(value))
     if is_number(value):
         return float(value)
     number = _parse_float(value) if isinstance(value, str) else None
@@ -207,7 +207,7 @@ builtin("toJSON", signature(ANY, returns=STRING))(to_json)
 def from_json_text(budget: Budget, text: Value) -> Value:
     """Parses a JSON text."""
     text = require_string(text)
-    budget.visit(len(text) // _JSON_CHARS_PER_WORK_UNIT)
+    budget.charge_work(len(text) // _JSON_CHARS_PER_WORK_UNIT)
     return parse_json_with_go_errors(budget, text)
 
 
@@ -215,7 +215,7 @@ def from_json_text(budget: Budget, text: Value) -> Value:
 def to_base64(budget: Budget, text: Value) -> str:
     """Encodes a string as base64."""
     data = encode_go_string(require_string(text))
-    budget.build(len(data))
+    budget.charge_new_string(len(data))
     return b64encode(data).decode()
 
 
@@ -223,7 +223,7 @@ def to_base64(budget: Budget, text: Value) -> str:
 def from_base64(budget: Budget, text: Value) -> str:
     """Decodes base64 to a string."""
     text = require_string(text)
-    budget.build(len(text))
+    budget.charge_new_string(len(text))
     data = text.replace("\r", "").replace("\n", "")
     if not _BASE64_PATTERN.fullmatch(data):
         raise EvaluationError("illegal base64 data")

@@ -84,16 +84,16 @@ def loop_items(budget: Budget, value: Value) -> Sequence[Value]:
     """Returns the elements to loop over; those of a string are its bytes. Raises EvaluationError if
     the value is not iterable."""
     if isinstance(value, bytes):
-        budget.visit(len(value))
+        budget.charge_work(len(value))
         return array_elements(value)
     if is_array(value):
         sequence: Sequence[Value] = value
         return sequence
     if isinstance(value, str):
-        budget.visit(len(value))
+        budget.charge_work(len(value))
         return array_elements(encode_go_string(value))
     if is_map(value):
-        budget.visit(len(value))
+        budget.charge_work(len(value))
         return [UNREADABLE] * len(value)
     kind = "zero" if value is None else go_kind_name(value)
     raise EvaluationError(f"reflect: call of reflect.Value.Len on {kind} Value")
@@ -182,7 +182,7 @@ def _filter(run: LoopRun) -> Loop:
     for item in run.items:
         if require_bool((yield item)):
             kept.append(require_readable(item))
-    run.budget.grow(len(kept))
+    run.budget.charge_memory(len(kept))
     return kept
 
 
@@ -193,7 +193,7 @@ def filter_map(run: LoopRun) -> Loop:
         body_result = yield item
         if body_result is not SKIP:
             kept.append(body_result)
-    run.budget.grow(len(kept))
+    run.budget.charge_memory(len(kept))
     return kept
 
 
@@ -210,7 +210,7 @@ def _map(run: LoopRun) -> Loop:
     for index, item in enumerate(run.items):
         local_variables[run.slot + INDEX_SLOT_OFFSET] = index
         mapped.append((yield item))
-    run.budget.grow(len(mapped))
+    run.budget.charge_memory(len(mapped))
     return mapped
 
 
@@ -316,7 +316,7 @@ def _sort_by(run: LoopRun) -> Loop:
     keys: list[Value] = []
     for item in run.items:
         keys.append((yield item))
-    run.budget.grow(len(keys))
+    run.budget.charge_memory(len(keys))
     return sort_by_keys(run.budget, list(map(require_readable, run.items)), keys, reverse_order)
 
 

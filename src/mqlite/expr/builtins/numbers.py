@@ -138,10 +138,10 @@ def _find_min_or_max(
     _check_depth(depth)
     best: Value = None
     for value in values:
-        budget.visit()
+        budget.charge_work()
         if is_array(value):
             for candidate in array_elements(value):
-                budget.visit()
+                budget.charge_work()
                 if not is_number(candidate):
                     # A nested array is reduced to its own best value. Anything else comes back
                     # unchanged, and is rejected below.
@@ -178,7 +178,7 @@ def _count_and_sum(
     count = 0
     total = 0.0
     for value in values:
-        budget.visit()
+        budget.charge_work()
         if is_array(value):
             nested_count, nested_total = yield _count_and_sum(
                 budget, tuple(array_elements(value)), depth + 1
@@ -208,7 +208,7 @@ def _flattened_floats(budget: Budget, values: tuple[Value, ...]) -> list[float]:
     pending: list[tuple[Value, int]] = [(value, 0) for value in reversed(values)]
     while pending:
         value, depth = pending.pop()
-        budget.visit()
+        budget.charge_work()
         if is_array(value):
             _check_depth(depth + 1)
             pending.extend((item, depth + 1) for item in reversed(array_elements(value)))

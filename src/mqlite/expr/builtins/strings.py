@@ -47,10 +47,10 @@ _IOTA_CAPITALS = {
 def trim(budget: Budget, text: Value, chars: Value = WHITE_SPACE) -> str:
     """The text without white space, or without the given characters, at its ends."""
     text, chars = require_string(text), require_string(chars)
-    budget.build(len(text))
+    budget.charge_new_string(len(text))
     if len(chars) <= _MAX_SHORT_ARGUMENT_LENGTH:
         return str(text.strip(chars))
-    budget.build(len(chars))
+    budget.charge_new_string(len(chars))
     is_unwanted = set(chars).__contains__
     rest = "".join(dropwhile(is_unwanted, text))
     return "".join(dropwhile(is_unwanted, reversed(rest)))[::-1]
@@ -60,7 +60,7 @@ def _register_affix_trim(name: str, remove: Callable[[Any, Any], str | bytes]) -
     @builtin(name, _TWO_STRINGS_SIGNATURE, _ONE_STRING_SIGNATURE)
     def apply(budget: Budget, text: Value, affix: Value = " ") -> str:
         haystack, needle = to_bytes_if_any_invalid(require_string(text), require_string(affix))
-        budget.read(haystack)
+        budget.charge_scan(haystack)
         return _as_str(remove(haystack, needle))
 
 
@@ -90,7 +90,7 @@ def _change_case(
     convert_ascii: Callable[[str], str],
     convert_char: Callable[[str], str],
 ) -> str:
-    budget.build(len(text))
+    budget.charge_new_string(len(text))
     if text.isascii():
         return convert_ascii(text)
     return "".join(map(convert_char, replace_invalid_utf8(text)))
@@ -139,11 +139,11 @@ def _split(budget: Budget, text: str, separator: str, count: int, *, keep_separa
     if count == 0:
         # Go's nil slice: an empty array that also equals nil.
         return NIL_STRINGS
-    budget.read(text)
+    budget.charge_scan(text)
     if not separator:
         return _split_into_characters(budget, text, count)
     haystack, needle = to_bytes_if_any_invalid(text, separator)
-    budget.visit(haystack.count(needle) + 1)
+    budget.charge_work(haystack.count(needle) + 1)
     pieces = haystack.split(needle, count - 1 if count > 0 else -1)
     if keep_separator:
         pieces[:-1] = [piece + needle for piece in pieces[:-1]]
@@ -151,7 +151,7 @@ def _split(budget: Budget, text: str, separator: str, count: int, *, keep_separa
 
 
 def _split_into_characters(budget: Budget, text: str, count: int) -> tuple[str, ...]:
-    budget.visit(len(text))
+    budget.charge_work(len(text))
     if count < 0 or count >= len(text):
         return tuple(text)
     return (*text[: count - 1], text[count - 1 :])
@@ -170,7 +170,7 @@ def replace(budget: Budget, text: Value, old: Value, new: Value, count: Value = 
     haystack, needle, replacement = to_bytes_if_any_invalid(text, old, new)
     occurrences = haystack.count(needle)
     replace_count = occurrences if limit < 0 else min(occurrences, limit)
-    budget.build(len(haystack) + replace_count * len(replacement))
+    budget.charge_new_string(len(haystack) + replace_count * len(replacement))
     # Invalid bytes that are now adjacent may form a valid character, so decode the result again.
     return redecode_utf8(_as_str(haystack.replace(needle, replacement, replace_count)))
 
@@ -186,7 +186,7 @@ def repeat(budget: Budget, text: Value, count: Value) -> str:
     if times > MEMORY_BUDGET:
         raise EvaluationError("memory budget exceeded")
     size_in_bytes = byte_offset(text, len(text))
-    budget.grow(size_in_bytes * times)
+    budget.charge_memory(size_in_bytes * times)
     return redecode_utf8(text * times)
 
 
@@ -203,9 +203,9 @@ def join(budget: Budget, parts: Value, separator: Value = "") -> str:
     # A plain tuple is Go's `[]string`. A subclass of tuple is another Go type, and is rejected.
     if type(parts) is not tuple and not isinstance(parts, list):
         raise EvaluationError(f"invalid argument for join (type {go_type_name(parts)})")
-    budget.visit(len(parts))
+    budget.charge_work(len(parts))
     strings = [require_string(part) for part in parts]
-    budget.build(sum(map(len, strings)) + len(separator) * len(strings))
+    budget.charge_new_string(sum(map(len, strings)) + len(separator) * len(strings))
     return redecode_utf8(separator.join(strings))
 
 
@@ -227,7 +227,7 @@ def last_index_of(budget: Budget, text: Value, substring: Value) -> int:
 
 
 def _find_byte_offset(budget: Budget, text: str, substring: str, *, from_end: bool) -> int:
-    budget.read(text)
+    budget.charge_scan(text)
     haystack, needle = to_bytes_if_any_invalid(text, substring)
     index = _find_last(haystack, needle) if from_end else haystack.find(needle)
     # A search in a `str` gives a character index, which must be converted. A search in bytes
@@ -246,7 +246,7 @@ def _register_affix_test(name: str, has_affix: Callable[[Any, Any], bool]) -> No
     @builtin(name, signature(STRING, STRING, returns=BOOL))
     def apply(budget: Budget, text: Value, affix: Value) -> bool:
         haystack, needle = to_bytes_if_any_invalid(require_string(text), require_string(affix))
-        budget.read(haystack)
+        budget.charge_scan(haystack)
         return has_affix(haystack, needle)
 
 

@@ -42,7 +42,7 @@ def now(budget: Budget) -> Time:
 def duration(budget: Budget, text: Value) -> Duration:
     """Parses a duration such as `1h30m`."""
     text = require_string(text)
-    budget.visit(len(text))
+    budget.charge_work(len(text))
     try:
         return parse_duration(text)
     except ValueError:
@@ -52,7 +52,7 @@ def duration(budget: Budget, text: Value) -> Duration:
 @builtin("timezone", signature(STRING, returns=TIME_ZONE))
 def timezone(budget: Budget, name: Value) -> TimeZone:
     """Loads a time zone by its IANA name."""
-    budget.visit(_ZONE_LOADING_COST)
+    budget.charge_work(_ZONE_LOADING_COST)
     return _require_zone(require_string(name))
 
 
@@ -93,7 +93,7 @@ def date(budget: Budget, text_or_zone: Value, *arguments: Value) -> Time:
     zone_name = options[1] if len(options) == 2 else None
     if zone_name is not None:
         zone = _require_zone(zone_name)
-    budget.visit(_DATE_PARSING_COST + len(text) + sum(map(len, options)))
+    budget.charge_work(_DATE_PARSING_COST + len(text) + sum(map(len, options)))
     layouts_to_try = DATE_LAYOUTS if layout is None else (layout,)
     for candidate in layouts_to_try:
         try:

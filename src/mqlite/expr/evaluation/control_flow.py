@@ -262,7 +262,7 @@ class LoopOver(CompoundExecutable):
             while True:
                 try:
                     local_variables[slot] = loop.send(body_result)
-                    budget.visit()
+                    budget.charge_work()
                 except StopIteration as finished:
                     return finished.value
                 except EvaluationError as error:
@@ -285,7 +285,7 @@ class LoopOver(CompoundExecutable):
         while True:
             try:
                 local_variables[self.slot] = loop.send(body_result)
-                budget.visit()
+                budget.charge_work()
             except StopIteration as finished:
                 return finished.value
             except EvaluationError as error:

@@ -69,7 +69,7 @@ def _with_string_cost(function: Callable[..., Any]) -> Callable[..., Any]:
     def apply(budget: Budget, *values: Any) -> Any:
         for value in values:
             if type(value) is str:
-                budget.visit(len(value))
+                budget.charge_work(len(value))
         return function(*values)
 
     return apply
@@ -85,7 +85,7 @@ _BINARY_OPERATORS: dict[str, Callable[..., Any]] = {
     "^": power,
     "..": int_range,
     "in": contains_value,
-    "matches": operations.matches,
+    "matches": operations.compile_and_match,
     "contains": operations.contains,
     "startsWith": operations.starts_with,
     "endsWith": operations.ends_with,
@@ -143,7 +143,7 @@ class _Lowering(nodes.Visitor[Executable]):
     def visit_literal(self, node: nodes.Literal) -> Walk[Executable]:
         return completed_walk(Constant(node.value))
 
-    def visit_folded_constant(self, node: nodes.Folded) -> Walk[Executable]:
+    def visit_folded_constant(self, node: nodes.FoldedConstant) -> Walk[Executable]:
         return completed_walk(Constant(node.value))
 
     def visit_name(self, node: nodes.Name) -> Walk[Executable]:
@@ -168,7 +168,7 @@ class _Lowering(nodes.Visitor[Executable]):
 
         return Apply(build_env, node.pos, AllVariables())
 
-    def visit_loop_variable(self, node: nodes.Pointer) -> Walk[Executable]:
+    def visit_loop_variable(self, node: nodes.LoopVariable) -> Walk[Executable]:
         """Lowers a variable of the innermost loop: `#index`, `#acc`, or the element `#`, whose name
         is empty."""
         slot = self.loop_slots[-1]
@@ -178,13 +178,13 @@ class _Lowering(nodes.Visitor[Executable]):
             raise ExprTypeError(f"unknown pointer {node.name}")
         return completed_walk(LoopElement(slot, node.pos))
 
-    def visit_stored_operand(self, stored: nodes.Remember) -> Walk[Executable]:
+    def visit_stored_operand(self, stored: nodes.StoredOperand) -> Walk[Executable]:
         slot = self._allocate_slots()
         self.stored_operand_slots[id(stored)] = slot
         operand: Executable = yield self.visit(stored.node)
         return Apply(make_local_setter(slot), stored.pos, operand)
 
-    def visit_reused_operand(self, node: nodes.Recall) -> Walk[Executable]:
+    def visit_reused_operand(self, node: nodes.ReusedOperand) -> Walk[Executable]:
         return completed_walk(LocalVariable(self.stored_operand_slots[id(node.source)]))
 
     def visit_array(self, node: nodes.Array) -> Walk[Executable]:
@@ -321,7 +321,7 @@ class _Lowering(nodes.Visitor[Executable]):
         self.loop_slots.append(slot)
         # `count` and `sum` may omit the body, which then defaults to the element itself.
         body_node = (
-            node.arguments[1] if len(node.arguments) > 1 else nodes.Pointer("", pos=node.pos)
+            node.arguments[1] if len(node.arguments) > 1 else nodes.LoopVariable("", pos=node.pos)
         )
         body: Executable = yield self.visit(body_node)
         loop_function = BUILTINS[node.name].call
@@ -338,7 +338,7 @@ class _Lowering(nodes.Visitor[Executable]):
         start_loop = _make_loop_starter(loop_function, node)
         return LoopOver(start_loop, node.pos, slot, collection, body, *extra_arguments)
 
-    def visit_loop_body(self, node: nodes.Predicate) -> Walk[Executable]:
+    def visit_loop_body(self, node: nodes.LoopBody) -> Walk[Executable]:
         return self.visit(node.body)
 
     # -- scopes ----------------------------------------------------------------------------

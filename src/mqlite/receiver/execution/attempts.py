@@ -56,7 +56,7 @@ class QueueHandler:
         handler: Handler,
         *,
         routed: bool = False,
-        around: Sequence[AroundJob] = (),
+        around_job_hooks: Sequence[AroundJob] = (),
     ) -> None:
         self.lane = lane
         """The queue's settings, and the reporter that logs its events."""
@@ -65,7 +65,7 @@ class QueueHandler:
         """Whether the handler is a coroutine function, or a router that might select one."""
         self._handler = handler
         self._router: Router | None = handler if routed else None
-        self._around_job_hooks = around
+        self._around_job_hooks = around_job_hooks
         self._prepare_call = make_call_preparer(handler, lane.settings.type, lane.settings.batch)
         self._outcome_resolver = OutcomeResolver(lane)
 

@@ -98,7 +98,7 @@ class LocalExecutor:
         self._blocked_queues: dict[_QueueAdmission, None] = {}
         """The queues whose next batch is held up only by `max_running`. The dict is an ordered set,
         so the queue that was blocked first gets the next free capacity."""
-        self._hanging: set[Batch] = set()
+        self._hung_batches: set[Batch] = set()
         """The batches that have timed out, and whose threads are still stuck in the handler."""
 
     def queue_handler_for(self, batch: Batch) -> QueueHandler:
@@ -135,7 +135,7 @@ class LocalExecutor:
         """Stops counting the batch toward the concurrency limits, and admits the next batches. The
         caller holds the lock."""
         if batch not in self._admitted_batches:  # `time_out` has already freed its capacity
-            self._hanging.discard(batch)
+            self._hung_batches.discard(batch)
             return
         self._admitted_batches.remove(batch)
         queue = self._queues[batch.lane]
@@ -225,8 +225,8 @@ class LocalExecutor:
             self.free_capacity(batch)
             if not thread_is_hung:
                 return
-            self._hanging.add(batch)
-            hung_count = len(self._hanging)
+            self._hung_batches.add(batch)
+            hung_count = len(self._hung_batches)
         queue_name = batch.lane.queue
         template = "%d of at most %d threads are busy with handlers of %r that have timed out"
         batch.lane.reporter.write_log(

@@ -311,7 +311,7 @@ class Workers:
                 # can be called directly.
                 worker if worker.args or worker.keywords else worker.func,
                 routed=worker.routed,
-                around=self.hooks.around,
+                around_job_hooks=self.hooks.around,
             )
             for worker in self.declared()
         ]

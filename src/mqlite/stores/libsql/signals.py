@@ -20,7 +20,7 @@ MAX_KEPT_SIGNALS: Final = 256
 _COUNT_DIGITS: Final = 16
 """The width of the total number, which is decimal."""
 _CHANNEL_DIGITS: Final = 8
-"""The width of a channel, which is hexadecimal and relative to the lowest, `WakeWaiters.FIRST`."""
+"""The width of a channel, which is hexadecimal and relative to the lowest, `WakeWaiters.FIRST_CHANNEL`."""
 _STORED_COUNT: Final = f"CAST(substr(value, 1, {_COUNT_DIGITS}) AS INTEGER)"
 _ADD_SIGNALS: Final = f"""
     INSERT INTO mqlite_meta (key, value) VALUES ('signals', printf('%0{_COUNT_DIGITS}d', ?1) || ?2)
@@ -41,7 +41,7 @@ def queries_to_record_signals(effects: Sequence[Effect]) -> list[Query]:
     if not channels:
         return []
     text = "".join(
-        f"{channel - WakeWaiters.FIRST:0{_CHANNEL_DIGITS}x}"
+        f"{channel - WakeWaiters.FIRST_CHANNEL:0{_CHANNEL_DIGITS}x}"
         for channel in channels[:MAX_KEPT_SIGNALS]
     )
     return [Query(_ADD_SIGNALS, (len(channels), text), returns_rows=False)]
@@ -67,5 +67,6 @@ class SignalReader:
             return None
         starts = range(0, len(text), _CHANNEL_DIGITS)
         return {
-            WakeWaiters.FIRST + int(text[start : start + _CHANNEL_DIGITS], 16) for start in starts
+            WakeWaiters.FIRST_CHANNEL + int(text[start : start + _CHANNEL_DIGITS], 16)
+            for start in starts
         }

@@ -70,7 +70,7 @@ SELECT_DUE_TIMES: Final = Query(f"SELECT {due_times.NEXT_DUE_COLUMNS}")
 
 def _is_queue_channel(channel: int) -> bool:
     """Whether the channel is a queue's id, rather than the number of a signal."""
-    return channel < WakeWaiters.FIRST
+    return channel < WakeWaiters.FIRST_CHANNEL
 
 
 class Watcher:

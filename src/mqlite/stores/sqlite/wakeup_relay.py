@@ -1,6 +1,6 @@
 """Passes the wake-ups that other processes send on to this process's waiting threads and tasks.
 
-Each waiter waits on a channel. That is either a queue's id or, from `WakeWaiters.FIRST` up, the
+Each waiter waits on a channel. That is either a queue's id or, from `WakeWaiters.FIRST_CHANNEL` up, the
 number of another event, such as the end of a job. Channels are hashed to buckets in shared memory.
 After a commit, a process signals the bucket of each channel that it has affected.
 """
@@ -43,7 +43,7 @@ class WakeupRelay:
         maintenance work has become due."""
         for channel in self._waiters.active_channels():
             if wakeups.bucket_of(channel) in signaled_buckets:
-                is_queue = channel < WakeWaiters.FIRST
+                is_queue = channel < WakeWaiters.FIRST_CHANNEL
                 # If no other process waits on this queue, our receiver will probably get the
                 # message. So let it take SQLite's write lock without first checking for messages.
                 if is_queue and self._listener.is_only_waiter(channel):
@@ -65,7 +65,7 @@ class WakeupRelay:
 
     def _wake(self, channel: int) -> None:
         self._listener.arm(channel)  # requests the channel's next wake-up
-        if channel >= WakeWaiters.FIRST:
+        if channel >= WakeWaiters.FIRST_CHANNEL:
             self._waiters.wake_channel(channel)
         else:
             # One receiver is enough, because it wakes the next if it finds more messages.

@@ -213,7 +213,7 @@ def _add_matches_to_page(
                 # If the budget is used up, end the page, so that the next page tries this message
                 # again. The chunk's first message already had a full budget, so it is skipped
                 # instead; otherwise the search would never get past it.
-                budget_is_used_up = budget.work < 0
+                budget_is_used_up = budget.remaining_work < 0
                 if budget_is_used_up and index > 0:
                     return True
             if is_match:

@@ -47,10 +47,10 @@ def common_channel(schema: str) -> str:
 def channel_for(common_channel_name: str, id_: int) -> str:
     """Returns the channel on which the waiters on an id are woken."""
     # Queues have the lowest ids, then come frequent signals, and then signals that are rarely sent.
-    is_rare_signal = id_ >= WakeWaiters.FIRST_RARE
+    is_rare_signal = id_ >= WakeWaiters.FIRST_RARE_CHANNEL
     if id_ == _FOLLOW_UP_ID or is_rare_signal:
         return common_channel_name
-    is_signal = id_ >= WakeWaiters.FIRST
+    is_signal = id_ >= WakeWaiters.FIRST_CHANNEL
     if is_signal:
         return f"{common_channel_name}_signals"
     return f"{common_channel_name}_{id_ % _QUEUE_CHANNEL_COUNT}"
