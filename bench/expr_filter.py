@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from mqlite.expr import Budget
-from mqlite.expr.message import FilterInput, compile_filter
+from mqlite.expr.message_filter import FilterInput, compile_filter
 
 FILTER = 'subject_parts[0] == "orders" && properties["tier"] == "gold"'
 

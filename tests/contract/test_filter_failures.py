@@ -26,7 +26,7 @@ from mqlite.embedded.transaction import TransactionContextManager, transaction_a
 from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.messages import routing
 from mqlite.expr import Budget
-from mqlite.expr.message import Filter
+from mqlite.expr.message_filter import Filter
 from mqlite.queue import MQ
 from mqlite.requests.sending import Send
 

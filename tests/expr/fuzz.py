@@ -20,7 +20,7 @@ from pathlib import Path
 
 from mqlite.expr import Budget, ExprError, compile
 from mqlite.expr.builtins import BUILTINS
-from mqlite.expr.message import MESSAGE_ENV, FilterInput, compile_filter
+from mqlite.expr.message_filter import MESSAGE_ENV, FilterInput, compile_filter
 
 VECTORS = Path(__file__).resolve().parents[2].parent / "shared" / "vectors" / "expr_golden.jsonl"
 

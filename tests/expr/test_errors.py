@@ -6,7 +6,7 @@ import pytest
 
 from mqlite.expr import Env, ExprError, ExprRuntimeError, ExprSyntaxError, ExprTypeError, compile
 from mqlite.expr.errors import suggest_name
-from mqlite.expr.message import MESSAGE_ENV, FilterInput, compile_filter
+from mqlite.expr.message_filter import MESSAGE_ENV, FilterInput, compile_filter
 from mqlite.expr.types import STRING
 
 

@@ -13,7 +13,7 @@ from mqlite.expr.builtins import BUILTINS
 from mqlite.expr.gotime.durations import Duration
 from mqlite.expr.gotime.time_types import Month, Time, Weekday
 from mqlite.expr.gotime.zones import UTC
-from mqlite.expr.message import MESSAGE_ENV
+from mqlite.expr.message_filter import MESSAGE_ENV
 from mqlite.expr.parser import BINARY_PRECEDENCE
 from mqlite.expr.types import ANY
 from mqlite.expr.values import (

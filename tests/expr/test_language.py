@@ -8,7 +8,7 @@ import pytest
 
 from mqlite.expr import Env, ExprRuntimeError, ExprTypeError, compile, regex
 from mqlite.expr.gotime.durations import Duration
-from mqlite.expr.message import MESSAGE_ENV, FilterInput
+from mqlite.expr.message_filter import MESSAGE_ENV, FilterInput
 from mqlite.expr.values import MAX_INT, MIN_INT, AnyMap
 
 SAMPLE = FilterInput(subject="a.b", body=b'{"a": [1, 2], "s": "h\xc3\xa9", "m": {"x": 1}}')

@@ -9,7 +9,7 @@ import pytest
 
 from mqlite.expr import Budget, ExprError, ExprRuntimeError, ExprSyntaxError, compile
 from mqlite.expr.budget import MEMORY_BUDGET, WORK_BUDGET
-from mqlite.expr.message import MAX_SOURCE_BYTES, MESSAGE_ENV, FilterInput, compile_filter
+from mqlite.expr.message_filter import MAX_SOURCE_BYTES, MESSAGE_ENV, FilterInput, compile_filter
 
 DOUBLING = "".join(f"let v{i + 1} = v{i} + v{i}; " for i in range(60))
 TREE = "".join(f"let v{i + 1} = [v{i}, v{i}]; " for i in range(60))

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from mqlite.expr import Budget, ExprRuntimeError
-from mqlite.expr.message import Filter, FilterInput, compile_filter
+from mqlite.expr.message_filter import Filter, FilterInput, compile_filter
 
 ORDER = FilterInput(
     subject="orders.eu.new",
@@ -55,7 +55,7 @@ def test_the_body_is_read_only_for_filters_that_mention_it(monkeypatch: Any) -> 
         decoded.append(text)
         return {"a": 1.0}
 
-    monkeypatch.setattr("mqlite.expr.message.parse_json", counting)
+    monkeypatch.setattr("mqlite.expr.message_filter.parse_json", counting)
     sample = FilterInput(body=b"{}")
     filters = [compile_filter("body_size == 2"), compile_filter("$env.body_json.a == nil")]
     assert all(each.matches(sample) for each in filters)

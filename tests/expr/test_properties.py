@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, example, given, settings
 from mqlite.expr import Budget, ExprError, ExprRuntimeError, ExprSyntaxError, compile
 from mqlite.expr.builtins import BUILTINS
 from mqlite.expr.errors import EvaluationError
-from mqlite.expr.message import MESSAGE_ENV, FilterInput, compile_filter
+from mqlite.expr.message_filter import MESSAGE_ENV, FilterInput, compile_filter
 from mqlite.expr.nodes import Node, are_structurally_equal, children
 from mqlite.expr.parser import parse
 from mqlite.expr.values import AnyMap, go_type_name

@@ -15,7 +15,7 @@ import pytest
 from mqlite.expr import Budget, ExprRuntimeError, compile, regex
 from mqlite.expr.builtins import BUILTINS
 from mqlite.expr.errors import OverBudget
-from mqlite.expr.message import MESSAGE_ENV, FilterInput, compile_filter
+from mqlite.expr.message_filter import MESSAGE_ENV, FilterInput, compile_filter
 
 from . import vectors
 

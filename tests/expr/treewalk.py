@@ -45,7 +45,7 @@ from mqlite.expr.nodes import (
     StoredOperand,
     Unary,
 )
-from mqlite.expr.operations import (
+from mqlite.expr.operators import (
     compile_and_match,
     contains,
     ends_with,

@@ -11,10 +11,10 @@ from typing import Any
 
 from mqlite.expr import Budget, ExprError, ExprRuntimeError, compile
 from mqlite.expr.gotime.durations import Duration
-from mqlite.expr.gotime.layout import RFC3339_NANO
+from mqlite.expr.gotime.time_formatting import RFC3339_NANO
 from mqlite.expr.gotime.time_parsing import parse_time
 from mqlite.expr.gotime.time_types import Month, Time, Weekday
-from mqlite.expr.message import MESSAGE_ENV, FilterInput, compile_filter
+from mqlite.expr.message_filter import MESSAGE_ENV, FilterInput, compile_filter
 from mqlite.expr.values import AnyMap, StringMap, is_array
 
 FOLDER = Path(__file__).resolve().parents[2].parent / "shared" / "vectors"

@@ -21,7 +21,7 @@ from mqlite.types.queues import FilterTest
 
 if TYPE_CHECKING:
     from mqlite.expr import Budget
-    from mqlite.expr.message import Filter, FilterInput
+    from mqlite.expr.message_filter import Filter, FilterInput
 
 _CACHE_SIZE: Final = 1024
 
@@ -74,7 +74,7 @@ def compile_or_placeholder(expr: str) -> Filter | InvalidFilter:
 
 @lru_cache(_CACHE_SIZE)
 def _compile_cached(expr: str) -> Filter | InvalidFilter:
-    from mqlite.expr.message import compile_filter
+    from mqlite.expr.message_filter import compile_filter
 
     try:
         return compile_filter(expr)
@@ -94,7 +94,7 @@ def build_filter_input(
     message: OutMessage | MessageData, enqueued_at: int, visible_at: int
 ) -> FilterInput:
     """Returns the input of a filter for this message. Times are epoch milliseconds."""
-    from mqlite.expr.message import FilterInput, get_filter_fields
+    from mqlite.expr.message_filter import FilterInput, get_filter_fields
 
     fields: Any = (*get_filter_fields(message), enqueued_at, visible_at)
     return FilterInput(*fields)

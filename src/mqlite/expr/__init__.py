@@ -7,7 +7,7 @@ Filters must behave exactly as in the Go implementation of expr-lang, including 
 their positions. The tests compare against its recorded results.
 
 Compilation runs through `lexer`, `parser`, `checker`, `optimiser` and `evaluation.lowering`. Only
-`message.py` knows about queues: it defines the variables that a filter can use.
+`message_filter.py` knows about queues: it defines the variables that a filter can use.
 """
 
 from .budget import WORK_BUDGET as WORK_BUDGET, Budget as Budget

@@ -14,12 +14,12 @@ from itertools import chain, repeat
 from typing import NamedTuple
 
 from mqlite.expr.gotime.durations import Duration
+from mqlite.expr.gotime.time_formatting import RFC3339_NANO, STRING_LAYOUT, format_time
 from mqlite.expr.gotime.time_types import Month, Time, Weekday
 from mqlite.expr.gotime.zones import TimeZone
 
 from .budget import Budget
 from .errors import EvaluationError
-from .gotime.layout import RFC3339_NANO, STRING_LAYOUT, format_time
 from .text import encode_go_string
 from .values import AnyMap, EnvValue, FunctionValue, Value, go_type_name, is_array, is_map, is_nil
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from functools import partial, reduce
 from typing import Any, NamedTuple
 
-from mqlite.expr import nodes, operations, regex, trampoline
+from mqlite.expr import nodes, operators, regex, trampoline
 from mqlite.expr.access import call_method, call_value, contains_value, get_member, slice_of
 from mqlite.expr.arithmetic import add, divide, int_range, modulo, multiply, negate, power, subtract
 from mqlite.expr.budget import Budget
@@ -85,10 +85,10 @@ _BINARY_OPERATORS: dict[str, Callable[..., Any]] = {
     "^": power,
     "..": int_range,
     "in": contains_value,
-    "matches": operations.compile_and_match,
-    "contains": operations.contains,
-    "startsWith": operations.starts_with,
-    "endsWith": operations.ends_with,
+    "matches": operators.compile_and_match,
+    "contains": operators.contains,
+    "startsWith": operators.starts_with,
+    "endsWith": operators.ends_with,
     "==": equal,
     **ORDERINGS,
 }
@@ -189,14 +189,14 @@ class _Lowering(nodes.Visitor[Executable]):
 
     def visit_array(self, node: nodes.Array) -> Walk[Executable]:
         items: list[Executable] = yield self.visit_all(node.items)
-        return Apply(operations.new_array, node.pos, *items)
+        return Apply(operators.new_array, node.pos, *items)
 
     def visit_map(self, node: nodes.Map) -> Walk[Executable]:
         keys_and_values: list[Executable] = []
         for entry in node.entries:
             keys_and_values.append((yield self.visit(entry.key)))
             keys_and_values.append((yield self.visit(entry.value)))
-        return Apply(operations.new_map, node.pos, *keys_and_values)
+        return Apply(operators.new_map, node.pos, *keys_and_values)
 
     # -- operators -------------------------------------------------------------------------
 
@@ -204,7 +204,7 @@ class _Lowering(nodes.Visitor[Executable]):
         operand: Executable = yield self.visit(node.operand)
         if node.op == "+":
             return operand
-        function = negate if node.op == "-" else operations.logical_not
+        function = negate if node.op == "-" else operators.logical_not
         return Apply(function, node.pos, operand)
 
     def visit_binary(self, node: nodes.Binary) -> Walk[Executable]:
@@ -222,12 +222,12 @@ class _Lowering(nodes.Visitor[Executable]):
                 return Coalesce(left, right)
             case "in" if isinstance(right, Constant) and isinstance(right.value, frozenset):
                 # The optimiser has turned a list of literals into this set.
-                return Apply(partial(operations.in_set, right.value), node.pos, left)
+                return Apply(partial(operators.in_set, right.value), node.pos, left)
             case "==":
                 return self._lower_equality(node, left, right)
             case "!=":
                 equality = self._lower_equality(node, left, right)
-                return Apply(operations.logical_not, node.pos, equality)
+                return Apply(operators.logical_not, node.pos, equality)
         return Apply(_BINARY_OPERATORS[node.op], node.pos, left, right)
 
     def _lower_equality(
@@ -246,7 +246,7 @@ class _Lowering(nodes.Visitor[Executable]):
             compiled = regex.compile(pattern)
         except regex.PatternError as problem:
             raise ExprTypeError(str(problem)) from None
-        return Apply(partial(operations.matches_compiled, compiled), pos, left)
+        return Apply(partial(operators.matches_compiled, compiled), pos, left)
 
     def visit_conditional(self, node: nodes.Conditional) -> Walk[Executable]:
         condition: Executable = yield self.visit(node.condition)

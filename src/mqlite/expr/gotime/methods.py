@@ -11,12 +11,12 @@ from dataclasses import dataclass
 from typing import Any
 
 from mqlite.expr import types
+from mqlite.expr.gotime.time_formatting import RFC3339_NANO, STRING_LAYOUT, format_time
 from mqlite.expr.text import encode_go_string
 from mqlite.expr.types import Signature, Type
 from mqlite.expr.values import MAX_INT, MIN_INT, Int64, wrap_to_int64
 
 from .durations import NS_PER_MICROSECOND, NS_PER_MILLISECOND, NS_PER_SECOND, Duration
-from .layout import RFC3339_NANO, STRING_LAYOUT, format_time
 from .time_types import (
     SECONDS_PER_DAY,
     Month,

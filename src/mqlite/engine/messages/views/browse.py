@@ -48,7 +48,7 @@ from mqlite.types.limits import MAX_RESPONSE_BYTES, ReserveMemory
 from mqlite.types.messages import MESSAGE_STATES, Hold, PeekedMessage, PeekedMessages
 
 if TYPE_CHECKING:
-    from mqlite.expr.message import Filter
+    from mqlite.expr.message_filter import Filter
 
 MAX_EXAMINED_MESSAGES: Final = 10_000
 """A search stops after about this many messages, and returns a cursor."""

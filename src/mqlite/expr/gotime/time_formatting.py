@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from .layout_tokens import ISO_OFFSET_TOKENS, OFFSET_FORMS, split_layout
-from .time_types import MONTH_NAMES, CivilDateTime, Time
+from mqlite.expr.gotime.layout_tokens import ISO_OFFSET_TOKENS, OFFSET_FORMS, split_layout
+from mqlite.expr.gotime.time_types import MONTH_NAMES, CivilDateTime, Time
 
 RFC3339_NANO = "2006-01-02T15:04:05.999999999Z07:00"
 STRING_LAYOUT = "2006-01-02 15:04:05.999999999 -0700 MST"

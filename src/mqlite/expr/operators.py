@@ -12,17 +12,11 @@ import operator
 from collections.abc import Callable, Set
 from typing import Any
 
-from . import regex
-from .budget import Budget
-from .errors import EvaluationError
-from .text import to_bytes_if_any_invalid
-from .values import (
-    Value,
-    go_type_name,
-    is_nil,
-    require_bool,
-    type_mismatch_error,
-)
+from mqlite.expr import regex
+from mqlite.expr.budget import Budget
+from mqlite.expr.errors import EvaluationError
+from mqlite.expr.text import to_bytes_if_any_invalid
+from mqlite.expr.values import Value, go_type_name, is_nil, require_bool, type_mismatch_error
 
 # The work charged for compiling a regular expression at run time.
 _COMPILE_BASE_COST = 500

@@ -11,20 +11,30 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from operator import attrgetter
 
+from mqlite.expr.arithmetic import to_int
+from mqlite.expr.budget import Budget
+from mqlite.expr.errors import EvaluationError, ExprRuntimeError, ExprSyntaxError, OverBudget
 from mqlite.expr.gotime.durations import DURATION_UNITS, Duration, parse_extended_duration
 from mqlite.expr.gotime.time_types import Time
+from mqlite.expr.jsontext import parse_json
+from mqlite.expr.lexer import is_blank
+from mqlite.expr.program import Program, compile
+from mqlite.expr.text import decode_go_string, encode_go_string
+from mqlite.expr.types import (
+    DURATION,
+    INT,
+    MAP,
+    STRING,
+    STRING_MAP,
+    STRINGS,
+    TIME,
+    Env,
+    Function,
+    Signature,
+)
+from mqlite.expr.values import StringMap, Uint8, Value, go_type_name, is_number
 from mqlite.runtime.quoting import quote
 from mqlite.runtime.text_input import to_utf8_without_bom
-
-from .arithmetic import to_int
-from .budget import Budget
-from .errors import EvaluationError, ExprRuntimeError, ExprSyntaxError, OverBudget
-from .jsontext import parse_json
-from .lexer import is_blank
-from .program import Program, compile
-from .text import decode_go_string, encode_go_string
-from .types import DURATION, INT, MAP, STRING, STRING_MAP, STRINGS, TIME, Env, Function, Signature
-from .values import StringMap, Uint8, Value, go_type_name, is_number
 
 MAX_SOURCE_BYTES = 4096
 """The maximum length of a filter."""
