@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from typing import Any
 
 import pytest
@@ -130,3 +133,16 @@ def test_text_that_python_cannot_convert_raises_an_expression_error(source: str,
 def test_a_layout_may_hold_any_byte() -> None:
     appended = compile_filter('enqueued_at.AppendFormat(b"", body_text)[0] == 255')
     assert appended.matches(FilterInput(body=b"\xff"))
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="TZ does not set the zone on Windows")
+@pytest.mark.parametrize(("month", "is_dst"), [("01", False), ("07", True)])
+def test_the_zone_of_the_host_reports_daylight_saving_time(month: str, is_dst: bool) -> None:
+    source = f"date('2030-{month}-15').Local().IsDST()"
+    code = (
+        "from mqlite.expr.message_filter import FilterInput, compile_filter\n"
+        f"print(compile_filter({source!r}).matches(FilterInput()))"
+    )
+    environment = os.environ | {"TZ": "CET-1CEST,M3.5.0,M10.5.0/3"}
+    printed = subprocess.check_output([sys.executable, "-c", code], env=environment, text=True)
+    assert printed.strip() == str(is_dst)

@@ -5,6 +5,7 @@ A zone is UTC, the host's zone, a fixed offset, or a zone from the IANA database
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from datetime import UTC as DATETIME_UTC, datetime, timedelta, tzinfo
 from functools import lru_cache
@@ -67,7 +68,9 @@ def _make_state_lookup(zone: tzinfo | None) -> Callable[[int], ZoneState]:
         moment = (_EPOCH + timedelta(seconds=clamped)).astimezone(zone)
         offset = moment.utcoffset() or timedelta()
         abbreviation = moment.tzname() or ""
-        return ZoneState(int(offset.total_seconds()), abbreviation, is_dst=bool(moment.dst()))
+        # For the host's zone, `astimezone` gives a fixed offset, whose `dst` is always None.
+        is_dst = time.localtime(clamped).tm_isdst > 0 if zone is None else bool(moment.dst())
+        return ZoneState(int(offset.total_seconds()), abbreviation, is_dst)
 
     return look_up_state
 
