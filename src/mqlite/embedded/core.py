@@ -76,8 +76,8 @@ class OpenDatabase:
         self._stop_callbacks: set[Callable[[], object]] = set()
         """One function for each `run_plan` in progress, which `close` calls to stop it."""
         if settings.is_short_lived and store.supports_visit:
-            # A short-lived process, such as a CLI command, writes only what its requests write. It
-            # runs no maintenance, and lets its leases expire instead of ending them.
+            # If the store supports it, a short-lived process such as a CLI command writes nothing
+            # beyond its own requests. It runs no maintenance, and does not end its leases on close.
             store.keeps_leases_on_close = True
             store.install_maintenance_passes(())
         else:
@@ -128,12 +128,12 @@ class OpenDatabase:
     def try_submit_send(
         self, request: Send, result_sink: ResultSink, is_only_request: bool
     ) -> bool:
-        """Starts a send of one message to a queue, without the cost of an asyncio task.
-        `result_sink` gets the outcome, as a future would.
+        """Starts a send without the cost of an asyncio task, if it is one message to a cached
+        queue. Otherwise returns False without side effects, and the caller must use `send_async`.
 
-        `is_only_request` means that the caller expects no other request in this iteration of the
-        event loop, so there is nothing to batch with. Returns False, without side effects, if the
-        request needs `send_async`.
+        `result_sink` gets the outcome, as a future would. `is_only_request` means that the caller
+        expects no other request in this iteration of the event loop, so there is nothing to batch
+        with.
         """
         store = self.store
         if (
@@ -174,7 +174,8 @@ class OpenDatabase:
             if isinstance(target, catalog.Topic)
             else None
         )
-        # Once the program is exiting, nothing would flush the buffer, so write directly then.
+        # A publish that does not wait goes to the buffer. But once the program is exiting, nothing
+        # would flush the buffer, so the messages are written directly.
         if isinstance(request, Publish) and not (request.wait or self.publish_buffer.exiting):
             return self._publish_buffered(request, target, routes)
         operation = self.send_builder.build_operation(request, request.messages, routes)

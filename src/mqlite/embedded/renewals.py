@@ -1,8 +1,9 @@
 """Keeps a worker's leases alive while another transaction holds the SQLite file's write lock.
 
-A renewal cannot be written during that time. Instead, the store records in shared memory that no
-process may expire any worker's lease for the next few seconds. A read, which needs no write lock,
-then finds out which leases the worker still holds.
+A worker must renew the leases on its messages regularly, but cannot write a renewal without that
+lock. So the store postpones expiry instead: it records in shared memory that no process may expire
+any worker's lease for the next few seconds. A read, which needs no write lock, then finds out which
+leases the worker still holds.
 """
 
 from __future__ import annotations
@@ -19,13 +20,16 @@ from mqlite.types.messages import Lease
 
 _POSTPONE_MS: Final = 3000
 _KEEP_POSTPONEMENT: Final = 0
-"""Makes `Store.postpone_expiry` only return the end of the current postponement."""
+"""A time in the past. Given this time, `Store.postpone_expiry` changes nothing, and only returns
+the end of the current postponement."""
 _LOCK_TIMEOUT_S: Final = 0.1
 _LOCK_TIMEOUT_WHILE_POSTPONED_S: Final = 0.01
 
 
 def can_postpone(store: Store, request: RenewBatch) -> bool:
-    """Whether the store can postpone expiry, and all the leases belong to a worker."""
+    """Whether expiry can be postponed for this request. The store must support it, and all leases
+    must belong to a worker, because a postponement does not protect the leases of other
+    receivers."""
     tokens = [item.lock_token for item in request.messages]
     return store.can_postpone_expiry and bool(tokens) and all(map(is_worker_token, tokens))
 

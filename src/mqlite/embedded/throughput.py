@@ -1,9 +1,15 @@
 """Estimates how many messages were enqueued, delivered, completed and failed in each minute.
 
-No single source sees every message. This process has exact event counters, but they begin when the
-database is opened, and on a database server they miss other processes. The `Traffic` that is read
-from the database covers all processes, but not every message. Each source is therefore a lower
-bound, and the estimate is the largest of them.
+The counts for one minute are called a sample. They come from three sources, none of which sees
+every message:
+
+- This process's event counters. They are exact, but begin when the database is opened, and on a
+  database server they miss other processes.
+- The rows that recent messages and jobs have left in the database.
+- The totals of job outcomes that workers report to the database, with some delay.
+
+The last two are read together, as a `Traffic` object. Each source is a lower bound, so the estimate
+is the largest of the three.
 """
 
 from __future__ import annotations
@@ -49,7 +55,8 @@ class ThroughputEstimator:
         self._counter_totals: _MetricCounts | None = None
         """The totals of this process's counters at the last sample, or None before the first."""
         self._unreported_by_workers: _MetricCounts = Counter()
-        """The events of the last sample that workers had not reported yet."""
+        """The events that the last sample counted from other sources, but that workers had not
+        reported yet."""
 
     @property
     def has_sampled(self) -> bool:
@@ -69,7 +76,7 @@ class ThroughputEstimator:
         back to the oldest traffic in the database.
         """
         is_first_call = not self.has_sampled
-        traffic_by_time = self._accept_traffic(traffic, queue_ids_by_name, now) if traffic else {}
+        traffic_by_time = self._consume_traffic(traffic, queue_ids_by_name, now) if traffic else {}
 
         # Fill in the earlier minutes, for which the database is the only source.
         counts_by_time: dict[int, _MetricCounts] = {}
@@ -80,7 +87,7 @@ class ThroughputEstimator:
 
         counter_growth = self._take_counter_growth(event_totals)
         if is_first_call and now - self._counters_started_at > 2 * SAMPLE_INTERVAL_MS:
-            counter_growth.clear()  # It spans several minutes, too long for one sample.
+            counter_growth.clear()  # The growth spans several minutes, too long for one sample.
         # The earlier minutes already show some of the events that the counters saw. Subtract those.
         for sample_time, counts in counts_by_time.items():
             if sample_time > self._counters_started_at:
@@ -90,15 +97,15 @@ class ThroughputEstimator:
         )
         return {time: _group_by_queue(counts) for time, counts in counts_by_time.items()}
 
-    def _accept_traffic(
+    def _consume_traffic(
         self, traffic: Traffic, queue_ids_by_name: Mapping[str, int], now: int
     ) -> dict[int, _TrafficCounts]:
         """Advances `traffic_position`, and returns the traffic by sample time."""
         is_first_read = self.traffic_position is None
         self.traffic_position = traffic.position
         if is_first_read and self.has_sampled:
-            # The first successful read covers a whole day. It comes too late here, because samples
-            # cannot be inserted before existing ones, so its counts are discarded.
+            # The first successful read covers the whole past day. But samples exist already, and
+            # the history cannot insert older ones before them. So discard these counts.
             return {}
         return _group_by_sample_time(
             traffic, queue_ids_by_name, now, spread_over_minutes=not self.has_sampled
@@ -125,8 +132,8 @@ class ThroughputEstimator:
     ) -> _MetricCounts:
         """Returns the largest count among the sources, for each queue and metric. Call it once for
         each sample, in order."""
-        # Workers report late, so the previous sample may already have counted some of these events
-        # from another source.
+        # Workers report late, so do not count an event twice. If the last sample counted 10
+        # completions while workers had reported only 7, then 3 of their new reports are old events.
         from_workers = traffic.from_workers - self._unreported_by_workers
         # The union of Counters keeps the maximum of each key.
         estimate = traffic.from_rows | from_workers | from_counters
@@ -135,8 +142,9 @@ class ThroughputEstimator:
         return estimate
 
     def _fill_in_deliveries(self, estimate: _MetricCounts) -> None:
-        """Only this process's counters see deliveries. For a queue for which they have seen none,
-        assumes one delivery for each completion or failure."""
+        """Guesses the number of deliveries where it is unknown, because only this process's
+        counters see deliveries. If they have seen none for a queue, this assumes one delivery for
+        each completion or failure."""
         for queue_id in {queue_id for queue_id, _ in estimate}:
             if not (self._counter_totals and self._counter_totals[queue_id, "delivered"]):
                 finished = estimate[queue_id, "completed"] + estimate[queue_id, "failed"]
@@ -146,8 +154,11 @@ class ThroughputEstimator:
 def _group_by_sample_time(
     traffic: Traffic, queue_ids_by_name: Mapping[str, int], now: int, *, spread_over_minutes: bool
 ) -> dict[int, _TrafficCounts]:
-    """With `spread_over_minutes`, a count belongs to the sample at the end of its minute. Otherwise
-    all counts belong to `now`. Samples that are too old for the history are left out."""
+    """Assigns the traffic's counts to samples, and returns them by sample time.
+
+    With `spread_over_minutes`, a count belongs to the sample at the end of its minute. Otherwise
+    all counts belong to `now`. Samples that are too old for the history are left out.
+    """
     grouped: dict[int, _TrafficCounts] = defaultdict(_TrafficCounts)
 
     def sample_for(minute_start: int) -> _TrafficCounts:

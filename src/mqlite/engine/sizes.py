@@ -60,8 +60,11 @@ def size_of(message: OutMessage | MessageData) -> int:
 
 
 def metadata_length(message: OutMessage) -> int:
-    """Returns the number of characters in a message's text fields and properties. Sends use this as
-    a cheap estimate: as JSON, these take at most six bytes per character and six per property."""
+    """Returns the number of characters in a message's text fields and properties.
+
+    Sends use this as a cheap estimate of the size. In JSON, a character takes at most six bytes,
+    and each property adds six more.
+    """
     length = len(
         message.message_id
         + message.group_id

@@ -33,8 +33,8 @@ _WORK_UNITS_PER_CLOCK_CHECK = 256
 
 
 class Budget:
-    """The remaining allowance of a series of evaluations, and the local variables of the current
-    one.
+    """Tracks how much work, time and memory the evaluations may still use. It also stores the local
+    variables of the current evaluation.
 
     The filters of one publish call share a budget. They run in sequence on one thread, and share
     its work and processor time. Each evaluation has its own memory allowance.

@@ -25,11 +25,12 @@ from .values import AnyMap, EnvValue, FunctionValue, Value, go_type_name, is_arr
 
 
 class _ContainerParts(NamedTuple):
-    """The output for an array, map or struct. The `_open_*` functions build it.
+    """The pieces of the output for an array, map or struct. The `_open_*` functions build them.
 
-    `members` yields each member with its prefix, the text before it: the opening bracket for the
-    first member and a separator for the others, followed by the key if there is one. `closing` is
-    the text after the last member.
+    `members` yields each member together with its prefix, which is the text before it. In a map,
+    the prefix includes the key. `closing` is the text after the last member.
+
+    For the array `[1 2]`, the members are `("[", 1)` and `(" ", 2)`, and `closing` is `"]"`.
     """
 
     members: Iterator[tuple[str, Value]]
@@ -137,9 +138,9 @@ def _scalar_text(value: Value) -> str:
     return str(value)
 
 
-def _digits_of(number: float) -> tuple[str, int]:
+def _digits_and_exponent(number: float) -> tuple[str, int]:
     """Returns the shortest digits that identify a finite float's magnitude, and the decimal
-    exponent of the first digit."""
+    exponent of the first digit. For example, -0.025 gives `("25", -2)`."""
     mantissa, _, exponent = f"{abs(number)!r}".partition("e")
     whole, _, fraction = mantissa.partition(".")
     digits = (whole + fraction).lstrip("0")
@@ -156,14 +157,14 @@ def _float_text(number: float) -> str:
         return "NaN"
     if number in (float("inf"), float("-inf")):
         return "+Inf" if number > 0 else "-Inf"
-    digits, exponent = _digits_of(number)
+    digits, exponent = _digits_and_exponent(number)
     sign = "-" if str(number)[0] == "-" else ""
     if -4 <= exponent <= 5:
-        return sign + _plain_digits(digits, exponent)
-    return f"{sign}{_exponent_digits(digits)}e{'-' if exponent < 0 else '+'}{abs(exponent):02d}"
+        return sign + _format_without_exponent(digits, exponent)
+    return f"{sign}{_format_mantissa(digits)}e{'-' if exponent < 0 else '+'}{abs(exponent):02d}"
 
 
-def _plain_digits(digits: str, exponent: int) -> str:
+def _format_without_exponent(digits: str, exponent: int) -> str:
     """Formats digits without an exponent. A whole number has no decimal point."""
     if exponent < 0:
         return f"0.{'0' * (-exponent - 1)}{digits}"
@@ -172,7 +173,7 @@ def _plain_digits(digits: str, exponent: int) -> str:
     return f"{whole}.{fraction}" if fraction else whole
 
 
-def _exponent_digits(digits: str) -> str:
+def _format_mantissa(digits: str) -> str:
     """Formats digits as the mantissa of exponent notation."""
     return f"{digits[0]}.{digits[1:]}" if len(digits) > 1 else digits
 
@@ -262,11 +263,11 @@ def _json_time(value: Time) -> str:
 def _json_float(number: float) -> str:
     if not math.isfinite(number):
         raise EvaluationError(f"json: unsupported value: {_float_text(number)}")
-    digits, exponent = _digits_of(number)
+    digits, exponent = _digits_and_exponent(number)
     sign = "-" if math.copysign(1.0, number) < 0 else ""
     if number == 0 or 1e-6 <= abs(number) < 1e21:
-        return sign + _plain_digits(digits, exponent)
-    return f"{sign}{_exponent_digits(digits)}e{exponent:+d}"
+        return sign + _format_without_exponent(digits, exponent)
+    return f"{sign}{_format_mantissa(digits)}e{exponent:+d}"
 
 
 def _quoted(text: str) -> str:

@@ -1,4 +1,4 @@
-"""Requests that send messages, now or later, and that cancel or advance scheduled ones.
+"""Requests that send or schedule messages, and that cancel scheduled ones or deliver them early.
 
 The functions validate their arguments and build the requests. `requests/base.py` makes them methods
 of `MQ` and `AsyncMQ`. A generator function yields each request, and is sent that request's result.

@@ -57,7 +57,7 @@ def check_estimated_size(values: Iterable[Any], get_limit: Callable[[], int]) ->
         elif isinstance(value, dict):
             pending += islice(value.values(), _SAMPLED_VALUES)
     if size <= DEFAULT_MAX_MESSAGE_BYTES:
-        return  # small enough to encode, so leave the limit to the exact check of the JSON
+        return  # Encoding this much is harmless. `check_size` applies the limit afterwards.
     limit = get_limit()
     if size > limit:
         raise MessageTooLarge(f"body is at least {size} bytes, the limit is {limit} bytes")

@@ -1,8 +1,9 @@
 """Defines `TaskContext`, through which a running task reads its job, stores progress and waits.
 
 A job that waits is parked: it gives up its worker, and later runs its task again from the top. One
-attempt can therefore consist of several runs. Steps and checkpoints are stored values that let a
-later run skip finished work.
+attempt can therefore consist of several runs. Steps and checkpoints let a later run skip finished
+work. A step is a named function call whose result is stored, and a checkpoint is a named value that
+the task can overwrite.
 
 The sync and async methods share their logic as generators that yield database requests.
 """
@@ -221,7 +222,7 @@ class TaskContext:
         """Park the job until it receives the named signal, and return the signal's value, decoded
         to `type`.
 
-        Raises TimeoutError if `timeout` expires first. The timeout is stored, so the same call also
+        Raises TimeoutError if `timeout` expires first. The expiry is stored, so the same call also
         raises in later runs of the job, even if the signal has arrived since. If the timeout made
         the job fail, `job.retry()` clears it.
 
@@ -311,8 +312,9 @@ class TaskContext:
         return self._cached_job_run.park_outcome if self._cached_job_run else None
 
     def _mark_records_that_caused(self, error: BaseException) -> None:
-        """Marks the stored timeouts, signals or failed gathers that caused the attempt's error, so
-        that a manual retry of the job or a new signal can replace them."""
+        """If a stored timeout, signal or failed gather caused the attempt's error, marks that
+        record as replaceable by a manual retry of the job or by a new signal. Otherwise every later
+        run would read the same record, and fail again."""
         if self._cached_job_run:
             self._execute(self._cached_job_run.mark_fatal_records(error))
 
@@ -333,7 +335,7 @@ class TaskContext:
         """Executes the requests of a sleep, signal wait or gather. If they park the job, the async
         steps that are in progress finish first."""
         if self.message is None:
-            # `await_signal` was called outside of a job. Starting its generator raises the error.
+            # Only `await_signal` gets here outside of a job. Its generator raises InvalidArgument.
             return self._execute(requests)
         await asyncio.sleep(0)  # let steps that were scheduled together with this wait begin
         async with self._job_run.finish_steps_before_parking():

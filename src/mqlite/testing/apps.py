@@ -88,9 +88,11 @@ def _list_workflow_jobs(mq: Embedded, job_id: str, state: JobState) -> Generator
 
 
 def _find_delayed_jobs(mq: Embedded, job_id: str) -> Generator[Job]:
-    """Yields the jobs that only time holds back, among those that this job might be waiting for.
+    """Yields the delayed jobs that this job might be waiting for. A job counts as delayed if it is
+    scheduled or limited, so that advancing the clock may let it run.
 
-    It searches the job's workflow, and the workflows of any child jobs that those jobs wait for.
+    The search covers the job's workflow. If a job there waits for child jobs, it covers their
+    workflows too.
     """
     seen_ids = set()
     pending_ids = [job_id]
@@ -259,9 +261,10 @@ class InlineConnection(AppConnection):
 
     @contextmanager
     def _raising_failures(self, runner: InlineRunner) -> Iterator[None]:
-        """With `raise_errors`, raises the failure of the attempt that runs in the block.
+        """If `raise_errors` is set, raises the failure of the attempt that runs in the block.
 
-        The attempt has been settled by then, so a test that expects the error can continue.
+        The attempt's outcome is already stored when this raises, so a test that expects the error
+        can continue.
         """
         rejected_before = runner.counts.rejected
         yield
@@ -332,7 +335,7 @@ class InlineConnection(AppConnection):
         workers.hooks = Hooks()
         workers.hooks.around = [self._record_job, *self._app._hooks.around]
         if self._raise_errors:
-            # Without queue names, `limit` only overrides the options of all queues.
+            # Set `on_error` for all queues. Given no queue names, `limit` excludes no queue.
             workers.limit(on_error=lambda error, _: self._attempt_errors.append(error))
         handlers = workers.prepare() if self._app.queues else []
         return [InlineRunner(mq, handler, AsyncEmbedded(mq.opened)) for handler in handlers]

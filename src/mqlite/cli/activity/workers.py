@@ -51,7 +51,8 @@ def _list_workers_checking_processes(mq: MQ) -> list[WorkerInfo]:
 
 
 def _may_be_running(worker: WorkerInfo) -> bool:
-    """A worker that reports a problem is listed as dead, although its process may still run."""
+    """Whether the worker's process may still exist. That includes a worker that is listed as dead
+    only because it has reported a problem."""
     return worker.state != "dead" or worker.problem not in ("", _PROCESS_ENDED)
 
 

@@ -1,7 +1,9 @@
-"""Claims, settles, cancels and redrives a subscription's deliveries, for the `/v1` API.
+"""Implements the `/v1` API's operations on the deliveries of a subscription.
 
-A delivery is the copy of a published message in the queue that backs a subscription. A claim leases
-it to a subscriber, who then refers to it by its message id and the lease's lock token.
+A delivery is the copy of a published message in the queue that backs a subscription. A subscriber
+claims a delivery, and so gets a lease: the sole right to process it for a limited time. The
+subscriber then settles it, which means that it reports the outcome, quoting the message id and the
+lease's lock token. Deliveries can also be canceled, and dead letters can be requeued (redriven).
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -84,7 +86,7 @@ def claim(
     queue_claim = receive.claim(
         queue.name, limit, lease_ms=lease_ms, reserve_memory=reserve_memory, remote=True
     )
-    # `create_steps` runs that operation within this transaction.
+    # Yielding the other operation's steps runs it within this transaction.
     return (yield from queue_claim.create_steps())
 
 
@@ -210,6 +212,7 @@ def acknowledge_batch(
     for item in items:
         try:
             if (item.message_id, item.token) not in leased_rows:
+                # The bulk completion above missed this item, so handle it individually.
                 yield from _acknowledge(queue, item.message_id, item.token)
             results.append(None)
         except (NotFound, LockLost) as error:
@@ -247,6 +250,7 @@ def fail_batch(
         yield CountMessageEvent("abandoned", queue.id, len(rows))
         for index, retry_at in zip(row_by_index, retry_times, strict=True):
             results[index] = retry_at
+    # Handle the items that `_lock_leased_rows` missed, and repeated items, individually.
     for index in unmatched_indexes:
         message_id, token, delay_ms, error_text = items[index]
         try:

@@ -86,7 +86,7 @@ def cancel_message(
         # The listing took no lock, so on PostgreSQL the delivery may have been settled since. Lock
         # it and check again.
         rows = yield Statement(LOCK_QUEUED_BY_SEQ, (delivery.seq_number, queue.id))
-        for seq, state, _token, *ref_columns in rows:
+        for seq, state, _token, *ref_columns in rows:  # at most one row
             if state in _CANCELABLE_STATES:
                 yield from cancel_unfinished_message(queue, MessageRef(*ref_columns), reason)
                 # The status is built here, because the queue may not retain a canceled delivery.

@@ -59,8 +59,9 @@ def compute_routes(
         return Routes(topic, tuple((subscription, all_indexes) for subscription in subscriptions))
     if budget is None:
         budget = build_filter_budget(messages, len(filters))
-    # Both are keyed by the subscription's index. Failures are also keyed by error text and stage.
+    # The indexes of the matching messages, by subscription index.
     matched_messages: dict[int, list[int]] = {}
+    # The number of filter errors, by subscription index, error text and stage.
     failure_counts: dict[tuple[int, str, FilterFailureStage], int] = {}
     copy_count = 0
     for message_index, message in enumerate(messages):

@@ -70,7 +70,8 @@ UPSERT_RUN: Final = Sql.write(
     """,
     stores_error_text=True,
 )
-"""Inserts a run, or updates a queued one. It returns no row if the run exists in another status."""
+"""Inserts a run, or updates a queued one, which was waiting for an earlier run to finish. It
+returns no row if the run exists in another status."""
 SELECT_ANY_UNFINISHED_RUN: Final = Sql.no_lock(f"""
     SELECT 1 FROM mqlite_runs AS r WHERE schedule_id = ? AND status = 'running' AND {_MESSAGE_IS_UNFINISHED} LIMIT 1
 """)
@@ -79,6 +80,7 @@ SELECT_RUNNING: Final = Sql.no_lock("""
      WHERE status = 'running' AND (schedule_id, scheduled_for) > (?, ?)
      ORDER BY schedule_id, scheduled_for LIMIT ?
 """)
+"""Selects a page of the running runs of all schedules, after a given schedule id and time."""
 COMPLETE_ENDED_RUNS: Final = Sql.write(f"""
     UPDATE mqlite_runs AS r
        SET status = 'completed', finished_at = coalesce(nullif({_MESSAGE_FINISHED_AT}, 0), ?)
@@ -168,6 +170,7 @@ def clean_up_history(retention_ms: int) -> TransactionPlan[None]:
     cursor: tuple[int, int] | None = (0, 0)
     while cursor is not None:
         cursor = yield complete_after(*cursor)
+    # Delete old runs in batches, until a batch is not full.
     while (yield forget(retention_ms)) >= RUNS_PER_TRANSACTION:
         pass
 
@@ -193,8 +196,8 @@ def forget(retention_ms: int, limit: int = RUNS_PER_TRANSACTION) -> OperationSte
     many."""
     now: int = yield GET_TIME
     cutoff = now - retention_ms
-    # The SQLite store first tries maintenance without the write lock. Look before deleting then, so
-    # that the lock is taken only if there is something to delete.
+    # The SQLite store first tries maintenance without the write lock. In that attempt, check for
+    # old runs first, so that the store takes the lock only if there is something to delete.
     if (yield RUNS_WITHOUT_WRITE_LOCK):
         old_rows = yield Statement(SELECT_ANY_OLD_RUN, (cutoff,))
         if not old_rows:

@@ -1,7 +1,9 @@
 """Starts the runs of cron schedules, when they are due or on request.
 
 A run is one firing of a schedule. One transaction sends its message, records it in `run_history`
-and advances the schedule, so no run is lost or repeated.
+and advances the schedule, so no run is lost or repeated. If the previous run's message is not
+finished yet, the schedule's overlap policy decides whether the new run starts, is skipped, or is
+queued. A queued run has sent nothing yet, and starts once the earlier runs have finished.
 
 A generator of type `TransactionPlan` yields operations, each of which is one transaction. The
 operations yield SQL to the store, which runs it and sends back the rows; see `engine/steps.py`.
@@ -54,11 +56,10 @@ MINUTE_MS: Final = 60_000
 MAX_ON_TIME_DELAY_MS: Final = 60_000
 """Under the misfire policy "skip", a run that is at most this late still counts as on time."""
 MAX_QUEUED_RUNS: Final = 100
-"""The most queued runs of one schedule; further runs are skipped. A queued run has sent nothing
-yet, and waits for the previous run's message to finish."""
+"""The most queued runs of one schedule; further runs are skipped."""
 _POLL_INTERVAL_MS: Final = 1000
-"""How often to check whether a queued run can start. Without polling, finishing any message would
-be slower, because it would have to check for a queued run."""
+"""How often to check whether a queued run can start. The alternative to polling is a check whenever
+a message finishes, which would slow down all messages."""
 _UNKNOWN_ZONE_RETRY_MS: Final = 3_600_000
 """The delay before retrying a schedule whose time zone this machine does not know."""
 
@@ -142,8 +143,8 @@ def run_now(ref: ScheduleRef, *, force: bool = False) -> TransactionPlan[Schedul
 
 
 def _with_message_size(run_operation: Operation[Any], schedule: Schedule) -> Operation[Any]:
-    """Gives the operation the size of its message, so that the store treats it as a send. On a full
-    disk, it then cannot use the space that is reserved for consumers."""
+    """Returns the operation with the size of its message, so that the store treats it as a send. On
+    a full disk, a send may not use the space that is reserved for consumers."""
     message_bytes = send.estimate_bytes([schedule.message])
     return msgspec.structs.replace(run_operation, estimated_bytes=message_bytes)
 
@@ -163,8 +164,8 @@ def _evaluate_topic_filters(schedule: Schedule) -> TransactionPlan[Routes | None
 
 @operation(read_only=True)
 def present() -> OperationSteps[int]:
-    """Returns the store's current time. A plan needs this operation, because it cannot yield
-    `GET_TIME`."""
+    """Returns the store's current time. A `TransactionPlan` needs this, because only operations can
+    yield `GET_TIME`."""
     now: int = yield GET_TIME
     return now
 
@@ -177,7 +178,7 @@ def next_due(blocked_row_ids: Collection[int] = ()) -> OperationSteps[tuple[Sche
     It skips the schedules in `blocked_row_ids`, whose runs need a lock that an application holds.
     """
     now: int = yield GET_TIME
-    # Read one more schedule than are blocked, so that the earliest unblocked one is among them.
+    # Blocked schedules may come first, so read enough rows to include one that is not blocked.
     rows = yield Statement(SELECT_NEXT_DUE_SCHEDULES, (len(blocked_row_ids) + 1,))
     unblocked = [(row_id, due_at) for row_id, due_at in rows if row_id not in blocked_row_ids]
     if unblocked:
@@ -187,10 +188,12 @@ def next_due(blocked_row_ids: Collection[int] = ()) -> OperationSteps[tuple[Sche
     # No regular run is due, so look for a queued run whose previous run has finished.
     queued_runs = yield Statement(SELECT_FIRST_QUEUED_PER_SCHEDULE)
     for row_id, scheduled_for in queued_runs:
-        if row_id not in blocked_row_ids and not (
-            yield from run_history.has_unfinished_run(row_id)
-        ):
+        if row_id in blocked_row_ids:
+            continue
+        must_wait = yield from run_history.has_unfinished_run(row_id)
+        if not must_wait:
             return (yield from _require_schedule_by_row_id(row_id)), scheduled_for
+    # Nothing can start now. Check again at the next regular run, and poll for the waiting runs.
     if unblocked:
         yield WorkDue(SCHEDULE_RUN_DUE, next_run_at)
     if queued_runs or blocked_row_ids:
@@ -224,8 +227,8 @@ def run(schedule_id: str, scheduled_for: int, routes: Routes | None = None) -> O
         yield from _advance_schedule(schedule, after=now)
         yield from _start_run(schedule, scheduled_for, now, routes)
     else:
-        # The run is too late. Advance only to the first time that is not too late, because that
-        # time might already be due, and must then still run.
+        # The run is too late, so skip it. A later run might also be due and still be allowed, so
+        # advance to the first allowed time instead of past `now`.
         yield from _advance_schedule(schedule, after=earliest_allowed - 1)
         yield from run_history.record_run(
             schedule, scheduled_for, now, "skipped", error="missed: it could not run in time"
@@ -342,8 +345,8 @@ def _check_overlap(schedule: Schedule, scheduled_for: int) -> OperationSteps[_He
 def _record_and_send(
     schedule: Schedule, scheduled_for: int, now: int, routes: Routes | None
 ) -> OperationSteps[ScheduleRun]:
-    """Records the run as running, and publishes, enqueues or sends its message. `create_steps` runs
-    that operation within the current transaction."""
+    """Records the run as running, and publishes, enqueues or sends its message. Yielding from
+    `create_steps` makes the send a part of the current transaction."""
     target: Queue | Topic | None = yield ResolveName(schedule.queue)
     # The id is random. A producer that could predict it could send a message with that id first,
     # and the run's message would then be dropped as a duplicate.
@@ -375,9 +378,11 @@ def maintain_runs(retention_ms: int) -> TransactionPlan[None]:
 
 @operation()
 def come_back() -> OperationSteps[None]:
-    """Brings the schedules' next run times back if the clock was set back by more than a minute.
-    Those times were computed from the later clock, and may now be too far ahead. A time that
-    already has a run is not run again."""
+    """Recomputes the schedules' next run times if the clock was set back by more than a minute.
+
+    Those times were computed before the clock changed, so they may now be too far ahead. If a
+    recomputed time already has a run, `_start_run` does not repeat that run.
+    """
     now: int = yield GET_TIME
     for (row_id,) in (yield Statement(SELECT_AHEAD_OF_CLOCK, (now + MINUTE_MS,))):
         schedule = yield from _require_schedule_by_row_id(row_id)

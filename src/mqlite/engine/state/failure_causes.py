@@ -76,6 +76,8 @@ def cause_from_row(row: Row) -> FailureCause | None:
         if not message.failure_count:
             return None
         return _cause_from_latest_failure(message, failed_at_ms=message.failed_at or 0)
+    # The latest recorded failure explains a dead letter in two cases: the message ran out of
+    # deliveries, or that failure is the rejection that dead-lettered it and has an error type.
     used_up_deliveries = message.dead_letter_reason == REASON_MAX_DELIVERIES
     dead_by_rejection = message.was_rejection and message.failed_at == message.dead_lettered_at
     if used_up_deliveries or (dead_by_rejection and message.error_type):
@@ -84,7 +86,8 @@ def cause_from_row(row: Row) -> FailureCause | None:
 
 
 def _cause_from_latest_failure(message: _CauseRow, failed_at_ms: int) -> FailureCause:
-    """The dead letter's description and reason fill in what the recorded failure lacks."""
+    """Builds the cause from the latest recorded failure. Where that lacks an error or its type, the
+    dead letter's description and reason are used instead."""
     reason = message.dead_letter_reason or ""
     error = message.error or message.dead_letter_description or ""
     return FailureCause(
@@ -99,8 +102,8 @@ def _cause_from_dead_letter_reason(message: _CauseRow) -> FailureCause:
     reason = message.dead_letter_reason
     description = message.dead_letter_description or ""
     error = f"{reason}: {description}" if description else reason
-    # `REASON_APP_REQUESTED` is only the default reason of a rejection, so for that one the
-    # description gives a better error type.
+    # `REASON_APP_REQUESTED` is the default reason of a rejection, and says nothing about the error.
+    # In that case, derive the error type from the description.
     described_type = _derive_error_type(description) if reason == REASON_APP_REQUESTED else ""
     return FailureCause(
         error_type=described_type or _derive_error_type(reason),

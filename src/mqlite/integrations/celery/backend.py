@@ -47,7 +47,8 @@ _READ_ALL_INTERVAL_S: Final = 1.0
 
 
 class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
-    """Raises ImproperlyConfigured for an invalid URL or option."""
+    """Stores Celery's task results in mqlite. The constructor raises ImproperlyConfigured for an
+    invalid URL or option."""
 
     supports_autoexpire = True
     supports_native_join = True
@@ -99,8 +100,9 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         if self._shares_broker_database:
             connection = database.app_transaction_connection()
         else:
-            # A transaction on the broker's database cannot store results. But a Django transaction
-            # may have locked the results' SQLite file. Join it, or we would wait for its lock.
+            # The results are in another database than the broker's, so a transaction on the
+            # broker's database is of no use here. But this thread's Django transaction may hold the
+            # write lock of the results' SQLite file. Use that transaction, or we would wait for it.
             connection = database.django_connection_holding_lock()
         if connection is not None:
             return call(database.outbox_or_handle(connection))
@@ -128,7 +130,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def ttl_seconds(self, setting: str = "result_expires") -> float | None:
         """Returns the Celery expiry setting with this name in seconds, or None for no expiry.
 
-        The default for any setting is `result_expires`, which Celery keeps in `self.expires`.
+        If that setting is unset, `result_expires` applies, which Celery keeps in `self.expires`.
         """
         value = None if setting == "result_expires" else self.app.conf.get(setting)
         seconds = self.expires if value is None else self.prepare_expires(value, float)
@@ -287,7 +289,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
     ) -> dict[str, Any]:
         """Waits for a change to one of the first `_MAX_POLLED_KEYS` keys, and returns the changed
         values."""
-        # Keep the poll short if the other keys must be read, or `on_interval` must be called.
+        # Keep the poll short if `get_many` must read further keys, or call `on_interval`.
         must_return_soon = len(keys) > _MAX_POLLED_KEYS or _has_callback(on_interval)
         max_wait_s = _READ_ALL_INTERVAL_S if must_return_soon else MAX_WAIT_MS / 1000
         wait_s = min(max(remaining_s, 0), max_wait_s)

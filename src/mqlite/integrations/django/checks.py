@@ -32,7 +32,8 @@ def check_settings(**_: Any) -> list[checks.CheckMessage]:
 
 
 def _ineffective_settings(backend: MqliteBackend) -> Iterator[str]:
-    setting_name, alias = f"TASKS[{backend.alias!r}]", backend.config.database
+    setting_name = f"TASKS[{backend.alias!r}]"
+    alias = backend.config.database  # a key of DATABASES
     for key in task_backends.settings[backend.alias]:
         if key not in _KEYS:
             yield f"{key!r} in {setting_name} has no effect; its keys are {', '.join(_KEYS)}"

@@ -1,9 +1,13 @@
-"""Computes how many more messages the dispatcher may receive for a queue.
+"""Computes how many more messages a worker may receive from a queue.
 
-Capacity is counted in slots. A slot holds one batch, which is the messages for one handler call. A
-`QueueLane` has the counters of one queue in one process, and its `group` has the totals of that
-process. A lane normally has one slot for each concurrent handler. If its handlers are fast, it gets
-extra slots to prefetch: to receive messages before a handler is free.
+The worker's dispatcher has a lane (`QueueLane`) for each queue in each process, which holds the
+counters for that queue. A lane's `group` holds the totals of the process.
+
+Capacity is counted in slots. A slot is room for one batch, which is the messages for one handler
+call. A lane normally has one slot for each concurrent handler. If its handlers are fast, it gets
+extra slots so that it can prefetch: receive messages before a handler is free. For example, a lane
+with 4 handlers that finished 20 calls in the last 50 ms has 20 slots, of which 16 are for
+prefetching.
 """
 
 from __future__ import annotations
@@ -21,8 +25,8 @@ MAX_UNSETTLED: Final = 2 * MAX_RECEIVE_BATCH
 """A lane stops receiving when about this many finished messages wait for their outcomes to be
 stored (settled)."""
 PREFETCH_WINDOW_MS: Final = 50
-"""A lane gets one slot for each handler call that ended within this period. It thus holds only as
-much work as its handlers are likely to finish in the next such period."""
+"""A lane that prefetches gets one slot for each handler call that ended within this period. It thus
+holds only as much work as its handlers are likely to finish in the next such period."""
 
 
 def count_idle_handlers(lane: QueueLane) -> int:
@@ -33,11 +37,12 @@ def count_idle_handlers(lane: QueueLane) -> int:
 
 
 def refresh_capacity(lane: QueueLane, clock: Clock) -> int:
-    """Returns the lane's total number of slots, and updates its `refill_threshold` to match."""
+    """Returns the lane's total number of slots, and updates its `refill_threshold` to match. The
+    lane receives only while the number of slots in use is at most that threshold."""
     capacity = lane.concurrency
     must_not_prefetch = (
-        lane.last_response_had_redelivery  # see `count_reservable_slots`
-        or lane.group.has_queue_priorities  # prefetched messages would overtake preferred ones
+        lane.last_response_had_redelivery  # a redelivered message may crash the process
+        or lane.group.has_queue_priorities  # prefetched messages would overtake preferred queues
         or lane.queue_seems_empty
     )
     if not must_not_prefetch:
@@ -51,14 +56,19 @@ def refresh_capacity(lane: QueueLane, clock: Clock) -> int:
 
 
 def count_reservable_slots(lane: QueueLane, capacity: int, idle_handlers: int) -> int:
-    """Returns how many of the lane's `capacity` slots a receive request may reserve now."""
+    """Returns how many of the lane's `capacity` slots the next receive request may reserve for the
+    messages that it asks for."""
     if lane.slots_in_use > lane.refill_threshold:
         return 0
+    # A batch that may be on its last allowed delivery must start before more messages arrive.
+    # Otherwise a newer message could crash the process, and the batch would be dead-lettered
+    # without having run.
     batch_to_start_first = lane.batch_blocking_receive
     if batch_to_start_first and batch_to_start_first.began_at is None:
         return 0
-    # A redelivered message might have crashed the process last time. If it does so again, every
-    # other unsettled message uses up a delivery too. So hold as few messages as possible then.
+    # A redelivered message might have crashed the process last time. Another crash would use up a
+    # delivery of every message whose outcome is not stored yet. So after a redelivery, hold as few
+    # messages as possible.
     max_held = lane.concurrency + (0 if lane.last_response_had_redelivery else MAX_UNSETTLED)
     usable_slots = min(capacity, max_held - lane.unsettled_count)
     free_slots = max(usable_slots - lane.slots_in_use, 0)
@@ -69,7 +79,8 @@ def count_reservable_slots(lane: QueueLane, capacity: int, idle_handlers: int) -
 def has_prefetched(lane: QueueLane) -> bool:
     """Returns whether the lane has batches that wait for a handler."""
     group = lane.group
-    # Count the batches too, because the slots that a long poll has reserved are still empty.
+    # `slots_in_use` alone cannot tell, because it includes the empty slots that a long poll has
+    # reserved. So count the actual batches too.
     has_more_batches_than_handlers = len(group.batches) > min(lane.concurrency, group.max_running)
     return has_more_batches_than_handlers and (
         lane.slots_in_use > lane.concurrency or group.slots_in_use > group.max_running
@@ -95,6 +106,7 @@ def select_prefetched(batches: Sequence[Batch]) -> list[Batch]:
 
 
 def partial_batch_deadline(lane: QueueLane) -> int:
-    """Returns when the lane's batch that waits for more messages must start, even if not full."""
+    """Returns the time at which the lane's incomplete batch must start without waiting for more
+    messages, or `NEVER` if there is no such batch."""
     batch = lane.partial_batch
     return batch.claimed_at + lane.settings.batch_wait_ms if batch else NEVER

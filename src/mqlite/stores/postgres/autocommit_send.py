@@ -1,7 +1,8 @@
 """Builds the statement that inserts a message, its payload and its job in one round trip.
 
-The statement runs outside a transaction, and relies on the cached settings of the queue. So it
-checks the catalog version itself: a counter that every change of a queue or topic increments.
+The statement runs outside a transaction. Its values come from this process's cached settings of the
+queue, which may be out of date. So the statement writes only if the catalog version is still the
+one that was cached. That version is a counter that every change of a queue or topic increments.
 """
 
 from __future__ import annotations
@@ -37,8 +38,8 @@ _TEXT_PARAMETERS: Final = {
     *MESSAGE_TEXT_FIELDS,
 }
 _SET_SHORT_LOCK_TIMEOUT: Final = "set_config('lock_timeout', '50', true) = '50ms'"
-"""An always true condition that sets the lock timeout. It limits the wait for another open
-transaction that has inserted a job with the same id."""
+"""An always true condition whose side effect is to set the lock timeout to 50 ms. That limits the
+wait if another open transaction has inserted a job with the same id."""
 
 
 def build_parameters(

@@ -21,6 +21,7 @@ from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 _LAST_OLD_MIGRATION: Final = 12
 """The last migration of version 0.2.0."""
 _SELECT_APPLIED: Final = "SELECT version, applied_at FROM public.mqlite_ledger"
+"""Selects the applied migrations. `mqlite_ledger` has one row for each."""
 _SELECT_MESSAGE: Final = "SELECT 1 FROM public.mqlite_messages LIMIT 1"
 
 _log: Final = logging.getLogger("mqlite")
@@ -29,16 +30,16 @@ _log: Final = logging.getLogger("mqlite")
 def with_schema(url: str, schema: str) -> str:
     """Returns the URL with the `schema` parameter added.
 
-    If that schema has no tables, but an earlier version created them in `public`, the URL is
-    returned unchanged. Raises InvalidArgument, Unavailable.
+    There is one exception. If an old version created its tables in `public`, and the requested
+    schema has no tables, the URL is returned unchanged. Raises InvalidArgument, Unavailable.
     """
     check_schema_name(schema)
     public_location = parse_location(url)
     url_with_schema = f"{url}{'&' if _has_query(url) else '?'}schema={schema}"
     try:
         with connect(public_location, DEFAULT_LOCK_TIMEOUT_S) as connection:
-            public_has_queue = "mqlite_ledger" in list_tables(connection, public_location)
-            if not (public_has_queue and _created_by_old_version(connection)):
+            public_has_ledger = "mqlite_ledger" in list_tables(connection, public_location)
+            if not (public_has_ledger and _created_by_old_version(connection)):
                 return url_with_schema
             if not list_tables(connection, replace(public_location, schema=schema)):
                 _log.warning(
@@ -49,6 +50,7 @@ def with_schema(url: str, schema: str) -> str:
                     schema,
                 )
                 return url
+            # Both schemas have tables. The requested one is used.
             if connection.execute(_SELECT_MESSAGE).fetchall():
                 _log.warning(
                     "using schema %s, but schema public also holds messages, which this app does not"
@@ -75,5 +77,6 @@ def _created_by_old_version(connection: Connection) -> bool:
     All migrations that run when a schema is created get one timestamp. So if an old version created
     it, the first migration after 0.2.0 is missing, or has a later timestamp than migration 1.
     """
+    # The time of each migration, by its number.
     applied_at = {row[0]: row[1] for row in connection.execute(_SELECT_APPLIED)}
     return bool(applied_at.get(_LAST_OLD_MIGRATION + 1) != applied_at.get(1))

@@ -36,8 +36,9 @@ DEFERRED_BEGIN_ADVICE: Final = {
     "nothing else emit BEGIN",
     "Django": "call `mqlite.configure(connection)` in a receiver of `connection_created`",
 }
-"""Advice for an error message, by library: how to avoid a deferred BEGIN, after which a transaction
-that has read may be unable to write."""
+"""Advice for an error message, by library: how to avoid a deferred BEGIN. That is SQLite's default
+BEGIN, which takes no write lock. If such a transaction reads first, it may be unable to write
+later."""
 _SUPPORTED_CONNECTIONS_ADVICE: Final = (
     "use a connection of the standard library's sqlite3 or of aiosqlite, a sync or "
     "async SQLAlchemy Connection or Session over these, or Django's. Another SQLite "
@@ -86,6 +87,7 @@ def adapt_connection(connection: Any) -> CallerConnection:
     unwrapped = unwrap_connection(connection)
     is_sqlalchemy = unwrapped.orm_name == "SQLAlchemy"
     if is_sqlalchemy and "aiosqlite" in class_packages_of(unwrapped.driver_connection):
+        # An async SQLAlchemy connection wraps aiosqlite's, which has the `sqlite3` one in `_conn`.
         unwrapped = unwrapped._replace(
             driver_connection=strip_tracing_proxies(unwrapped.driver_connection._conn)
         )
@@ -94,6 +96,7 @@ def adapt_connection(connection: Any) -> CallerConnection:
             unwrapped.driver_connection, _SUPPORTED_CONNECTIONS_ADVICE
         )
     # If `isolation_level` is set, `sqlite3` sends BEGIN before a write, but not before SAVEPOINT.
+    # So SQLAlchemy may create a savepoint while SQLite has no transaction open.
     if is_sqlalchemy and unwrapped.driver_connection.isolation_level is not None:
         _prevent_commit_on_savepoint_release(unwrapped.orm_connection)
     return CallerConnection(unwrapped)

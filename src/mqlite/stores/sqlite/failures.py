@@ -53,7 +53,7 @@ class FileLost(sqlite3.OperationalError):
 def _result_code(error: sqlite3.Error) -> int:
     """Returns the extended result code if `_REASONS` lists it, otherwise the primary code."""
     code: int = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
-    return code if code in _REASONS else code & 0xFF
+    return code if code in _REASONS else code & 0xFF  # the low byte is the primary code
 
 
 def is_busy(error: sqlite3.Error) -> bool:

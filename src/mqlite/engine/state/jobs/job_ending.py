@@ -1,8 +1,9 @@
-"""Records that jobs have completed, failed or were canceled, and notifies those who wait for that.
+"""Records that jobs have completed, failed or were canceled, and notifies whoever waits for them.
 
-A job is a row next to its message, and has the same sequence number (`seq`). When the job ends, its
-row gets the outcome and `forget_at`, the time at which it may be deleted; until then `forget_at` is
-0. Callers go through `job_propagation`, which also updates the jobs that run after the ended ones.
+A job's row in `mqlite_jobs` has the same sequence number (`seq`) as the job's message. When the job
+ends, its row gets the outcome and `forget_at`, the time at which the row may be deleted. So
+`forget_at = 0` means that a job is unfinished. Callers go through `job_propagation`, which also
+updates the jobs that depend on the ended ones.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
@@ -67,12 +68,14 @@ def end_job_set_clause(
     - `canceled`: 1 if the job is canceled. If it was running, `lease_until` then records when its
       lease ends, so that its worker can be notified until that time.
     - `not_completed`: 1 if it failed or is canceled. Its unique key is then saved for a retry.
-    - `keep_flag`: the result of `keep_arguments_match_value`.
+    - `keep_flag`: the job's arguments are kept only if its `keep_arguments` column equals this
+      value, which comes from `keep_arguments_match_value`.
     - `timing`: the last attempt's report as JSON; see `failure_history.attempt_summary_values`.
     """
-    # `awaited` is above 0 if a parent job has paused until this job ends. A PostgreSQL trigger then
-    # arranges for the parent to be resumed after the commit, unless the update has incremented
-    # `awaited`. The increment thus says that this transaction resumes the parent itself.
+    # `awaited` is above 0 if a parent job has paused until this job ends. On PostgreSQL, a trigger
+    # notices the end of such a job, and arranges for the parent to be resumed after the commit.
+    # Here that is not needed, because this transaction resumes the parent itself. Incrementing
+    # `awaited` tells the trigger to do nothing. A value of 0 stays 0.
     increment_if_awaited = "awaited = awaited + min(awaited, 1)"
     return f"""phase = {phase}, error = {error}, finished_at = {now}, forget_at = {now} + retain_ms,
            unique_key = '', {increment_if_awaited}, waiting_for = 0,
@@ -144,8 +147,11 @@ def running_job_canceled_signal(queue_name: str) -> WakeWaiters:
 
 
 def keep_arguments_match_value(job_count: int) -> OperationSteps[int]:
-    """Returns the value to compare the `keep_arguments` column with when this many jobs end: 1
-    normally, or -1, which matches no job, if disk space is low."""
+    """Decides whether there is enough disk space to keep the arguments of this many ending jobs.
+
+    Returns the value that SQL compares with the `keep_arguments` column. The value 1 matches the
+    jobs that want their arguments kept. If space is low, the value is -1, which matches no job.
+    """
     return 1 if (yield HasDiskSpace(_LOW_SPACE_BYTES + job_count * MAX_ARGUMENT_BYTES)) else -1
 
 
@@ -156,9 +162,11 @@ def mark_ended(
     report_by_seq: Mapping[int, AttemptReport] | None = None,
     result_by_seq: Mapping[int, str] | None = None,
 ) -> OperationSteps[list[EndedJob]]:
-    """Writes the end of these jobs, and returns the jobs that were still unfinished. It notifies
-    the applications and parent jobs that wait for them, and the workers that are running canceled
-    ones."""
+    """Ends these jobs, and returns those that were unfinished until now.
+
+    It notifies the applications and parent jobs that wait for them. If a running job is canceled,
+    it also notifies the workers.
+    """
     if not seqs:
         return []
     now: int = yield GET_TIME
@@ -190,8 +198,8 @@ def mark_ended(
         yield job_ended_signal(job.job_id)
         if job.lease_until:
             yield running_job_canceled_signal(job.queue_name)
-            # Keep the canceled job until the workers' long polls have ended, so that its id is not
-            # reused. Until then, they would mistake a new job with that id for the canceled one.
+            # Workers learn of canceled jobs by id, through long polls. Keep this job until those
+            # polls have ended. Otherwise a new job could reuse the id, and be taken for canceled.
             yield ExecuteMany(EXTEND_RETENTION, [(job.lease_until + MAX_WAIT_MS, job.seq)])
     if awaited_ids := [job.job_id for job in ended if job.is_awaited]:
         parent_ids = yield from waits.select_parent_ids(awaited_ids)

@@ -1,8 +1,9 @@
 """Decides what the writer does when the disk is full: which space to free, and whether to retry.
 
-Space can come from the write-ahead log (WAL), which is reusable after a checkpoint, and from the
-disk reserve, a placeholder file. Sends never get the reserve. It is kept for other operations, so
-that consumers can still drain the queues.
+There are two sources of space. The write-ahead log (WAL) can be reused or truncated once a
+checkpoint has copied its commits to the database file. The disk reserve is a file that only
+occupies space, so that mqlite can release that space when the disk fills up. Sends never get the
+reserve. It is kept for other operations, so that consumers can still drain the queues.
 """
 
 from __future__ import annotations
@@ -50,16 +51,21 @@ class DiskFullRecovery:
         is_first_failure = failed_attempts == 1
         has_attempts_left = failed_attempts < _MAX_ATTEMPTS
         if is_first_failure:
-            # The WAL may hold commits from before this process opened the database.
+            # Treat the WAL as needing a checkpoint, because it may hold commits from before this
+            # process opened the database.
             self._wal.assume_uncopied_commits()
         if isinstance(error, GrowthRefused):
-            # mqlite itself refused the commit, before SQLite ran out of space.
+            # mqlite itself refused the commit, to protect the space that must stay free. Retry once
+            # after a checkpoint, and after that only if truncating the WAL frees space.
             self.checkpoint()
             return is_first_failure or (
                 has_attempts_left and self.reclaimer.truncate_wal_to_free_space()
             )
+        # SQLite ran out of space.
         if has_attempts_left and self.reclaimer.free_disk_space(for_send=is_send):
             return True
+        # Give up. If space is too low to restore the reserve, first take back the space by which
+        # the failed attempt has grown the WAL.
         if not is_send and self._reserve.is_depleted:
-            self.reclaimer.truncate_wal_to_free_space()  # the failed attempt has grown the WAL
+            self.reclaimer.truncate_wal_to_free_space()
         return False
