@@ -29,7 +29,8 @@ from mqlite.stores.waiters import TaskWaiter, ThreadWaiter
 from mqlite.types.limits import MAX_WAIT_MS
 
 _NO_QUEUE: Final = 0
-"""An id that no queue has."""
+"""An id that no queue has. The waiters here use it as their `queue_id`, because they receive from
+no queue."""
 
 
 class _Condition:
@@ -53,8 +54,11 @@ class _Condition:
 
 
 class _QueueCondition(_Condition):
-    """Waits until a queue has a claimable message, or is missing, and the client does not know that
-    yet. The channels are the queues' ids, which only the query reveals."""
+    """Waits for news about some queues: a message is ready to be received, or a queue is missing.
+
+    Each queue's channel is its id. The request has only the names, so the channels are unknown
+    until the query has run once.
+    """
 
     def __init__(self, request: WaitForMessages) -> None:
         query = readiness.queue_states(request.queues)
@@ -62,13 +66,13 @@ class _QueueCondition(_Condition):
         self._request = request
 
     def _update_channels_and_check(self, states: list[readiness.QueueState]) -> bool:
-        """Returns whether the queues differ from the client's previous response, which the request
-        repeats in `known` and `missing`."""
+        """Returns whether there is news for the client. The request's fields `known` and `missing`
+        say what the client already knows from its previous response."""
         # The list must not stay empty if no queue exists, because empty means "not known".
         self.channels = [state.id for state in states] or [_NO_QUEUE]
         current = self.to_response(states)
         # A new message can wake this poll without changing which message is next in its queue. So
-        # after a wait, report any claimable message, even one that the client knows.
+        # after a wait, report any ready message, even one that the client knows.
         known_next_messages = {} if self.has_waited else self._request.known
         has_new_message = any(
             known_next_messages.get(queue) != next_message
@@ -89,7 +93,7 @@ class _QueueCondition(_Condition):
 def _condition_of(request: WatchRequest[Any]) -> _Condition:
     if isinstance(request, GetJob):
         return _Condition(
-            # `is_outermost` means that the query is not part of another operation.
+            # The query is not part of another operation, so the store may save a round trip.
             query=job_tracking.get_job(request.id, is_outermost=True),
             wake_on=[job_ending.job_ended_signal(request.id)],
             check_result=lambda job: job.finished,

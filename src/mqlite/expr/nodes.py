@@ -57,8 +57,8 @@ class LoopVariable(Node):
     """A variable of a loop such as `filter`."""
 
     name: str
-    """"" for the current element `#`, "index" for `#index`, and "acc" for `#acc`, the accumulator
-    of `reduce`."""
+    """Empty for the current element `#`, "index" for `#index`, and "acc" for `#acc`, the
+    accumulator of `reduce`."""
 
 
 @dataclass(slots=True, eq=False)
@@ -159,8 +159,10 @@ class Builtin(Node):
 
 @dataclass(slots=True, eq=False)
 class LoopBody(Node):
-    """The argument that a loop builtin evaluates for each element: the `# > 1` of `filter(xs, # >
-    1)`."""
+    """The argument that a loop builtin evaluates for each element.
+
+    In `filter(xs, # > 1)` it is `# > 1`.
+    """
 
     body: Node
 

@@ -73,8 +73,8 @@ class FailureLog:
         self._now = now
         self._lock = new_lock()
         self._last_logged: OrderedDict[tuple[str, str], tuple[float, int]] = OrderedDict()
-        """For each event and fingerprint: when it was last logged, and how often it was suppressed
-        since."""
+        """For each kind of failure: when it was last logged, and how often it was suppressed since.
+        A kind is an event with the `fingerprint` that similar errors share."""
 
     def log_failure(
         self, event: str, failure: ErrorDetail, error: BaseException, **subject: str
@@ -118,8 +118,8 @@ class FailureLog:
         return fields | {"omitted": suppressed_count} if suppressed_count else fields
 
     def _apply_rate_limit(self, event: str, fingerprint: str) -> int | None:
-        """Applies the rate limit. Returns how many records of this kind were suppressed since the
-        last one, or None to suppress this one too."""
+        """Returns how many records of this kind were suppressed since the last one that was logged,
+        or None to suppress this one too."""
         kind = event, fingerprint
         now = self._now()
         with self._lock:

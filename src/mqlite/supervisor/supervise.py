@@ -50,9 +50,11 @@ def start_child(options: ChildOptions, relay: LogRelay, *, worker_is_running: bo
     """Starts a child and waits until it is ready. Retries while the database is locked. Raises
     StartFailed.
 
-    `relay` holds the supervisor's log records until a child can write them. `worker_is_running` is
-    true if the worker only restarts to read new credentials. The child then does not write the
-    application's schedules to the database, because a newer release may have updated them.
+    `relay` holds the supervisor's log records until a child can write them.
+
+    `worker_is_running` is false at the first start, and true when a running worker restarts to read
+    new credentials. After such a restart, the child does not write the application's schedules to
+    the database, because a newer release may have updated them.
     """
     while True:
         try:
@@ -96,7 +98,7 @@ def _wait_until_ready(child: ChildHandle, relay: LogRelay) -> None:
                     if frame.unavailable == "database_locked":
                         raise Unavailable(frame.reason, reason=frame.unavailable)
                     raise StartFailed(frame.reason)
-                if isinstance(frame, protocol.Hello):
+                if isinstance(frame, protocol.Hello):  # the child is ready, and reports its queues
                     child.hello = frame
                     child.mark_ready(SystemClock().elapsed())
                     return
@@ -151,6 +153,8 @@ class Supervisor:
         assert first_child.hello is not None
         _collect_garbage_less_often()
         shared = self._create_shared_objects(first_child, adopt_connection_settings)
+        # There is one pool for each of `--processes`. A pool passes messages to its children, and
+        # its monitor starts and replaces them.
         pools = [ChildPool(mq, first_child.hello, shared) for _ in range(self._process_count or 1)]
         dispatcher = Dispatcher(
             mq,
@@ -168,6 +172,7 @@ class Supervisor:
             pool.monitor = monitor
             monitors.append(monitor)
         if show_status is not None:
+            # Each time the timer fires, it shows the status and schedules itself again.
             status_timer: Timer = dispatcher.watchdog.add(
                 lambda now: status_timer.schedule_within_seconds(show_status())
             )
@@ -212,7 +217,7 @@ class Supervisor:
         totals: dict[str, Counter[str]] = {}
         lane_groups = [group for dispatcher in self._dispatchers for group in dispatcher.groups]
         for group in lane_groups:
-            for queue, lane in group.lanes.items():
+            for queue, lane in group.lanes.items():  # a lane is one pool's state for one queue
                 counts = msgspec.structs.asdict(lane.reporter.counts)
                 totals.setdefault(queue, Counter()).update(counts)
         return {queue: Counts(**total) for queue, total in totals.items()}

@@ -1,12 +1,14 @@
 """Restores the jobs that a failure canceled, when the failed job is retried.
 
-A dependent is a job that runs after other jobs, its predecessors. When a predecessor fails, the
-dependent is canceled and gives up its unique key, but its message is kept in `mqlite_finished`.
-This module moves that message back and returns the key. A job and its message share one sequence
-number, `seq`.
+A dependent is a job that runs after other jobs, its predecessors. Suppose that B runs after A:
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
+1. A fails, so B is canceled. B's message is kept in `mqlite_finished`. B gives up its unique key,
+   the key that stops duplicates of B from being enqueued.
+2. A is retried. This module moves B's message back to its queue, gives B its key back, and makes B
+   wait for A again.
+
+A job and its message share one sequence number, `seq`. The generators here yield SQL to the store,
+which runs it and sends back the rows; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -55,7 +57,8 @@ RESTORE_MESSAGES: Final = Sql.write(f"""
       FROM mqlite_finished AS f WHERE {_SEQ_IN_LIST}
     RETURNING state, visible_at
 """)
-"""Copies kept messages back into their queue.
+"""Copies kept messages back into their queue. One that is not scheduled for later becomes
+'deferred', which hides it from receivers while its job waits for predecessors.
 
 `line` is the message's FIFO group; in a `strict_fifo` queue, all messages form the group ''. `head`
 is 1 if no earlier message of the group is in the way. A grouped message is inserted with 0, and
@@ -75,8 +78,11 @@ RESTORE_JOBS: Final = Sql.write(f"""
 
 
 def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[RestoreOutcome]:
-    """Restores the canceled dependents among and after the retried jobs, if they can still run.
-    The retried and restored jobs get their unique keys back, unless other jobs have taken them."""
+    """Restores the canceled dependents of the retried jobs, if they can still run. A retried job
+    that is itself a canceled dependent is restored too.
+
+    The retried and restored jobs get their unique keys back, unless other jobs have taken them.
+    """
     canceled = yield from dependents.find_canceled_dependents(retried_seq_by_id)
     retried_seqs = {*retried_seq_by_id.values()}
     # Lock unique keys and FIFO groups first. We might have to wait for them, and must not hold a
@@ -91,13 +97,15 @@ def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[Rest
         # Read the dependents again, because they may have changed before they were locked.
         canceled = yield from dependents.find_canceled_dependents(retried_seq_by_id)
 
-    # Each free key goes to one job. The failed jobs that are being retried come first.
+    # Several jobs may have held the same key in turn, but only one can get it back. The failed jobs
+    # that are being retried come before the dependents.
     owner_seq_by_key: dict[UniqueKey, int] = {}
     for seq in sorted(retried_seqs - {dependent.seq for dependent in canceled}):
         if key := free_key_by_seq.get(seq):
             owner_seq_by_key.setdefault(key, seq)
 
-    # `canceled` lists each dependent after its predecessors, so their fate is known by its turn.
+    # `canceled` lists each dependent after its predecessors, so `_can_run` sees in `phase_by_id`
+    # which of those predecessors this loop has decided to restore.
     restorable = []
     for dependent in canceled:
         if not _can_run(dependent, queues.get(dependent.queue_id), phase_by_id):
@@ -106,7 +114,8 @@ def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[Rest
         if key is not None:
             owner_seq_by_key.setdefault(key, dependent.seq)
         gets_key_back = key is not None and owner_seq_by_key[key] == dependent.seq
-        if gets_key_back or not _key_identifies_its_work(dependent):
+        is_duplicate = not gets_key_back and _key_identifies_its_work(dependent)
+        if not is_duplicate:
             phase_by_id[dependent.id] = "blocked"
             restorable.append(dependent)
 
@@ -169,7 +178,8 @@ def _lock_with_predecessors(
 def _can_run(
     dependent: CanceledDependent, queue: Queue | None, phase_by_id: Mapping[str, str]
 ) -> bool:
-    """Whether the dependent could run if it were restored. `phase_by_id` has the locked jobs."""
+    """Whether the dependent could run if it were restored. `phase_by_id` has the phase of each job
+    that `_lock_with_predecessors` found and locked."""
     if queue is None or not dependent.message_is_kept or dependent.id not in phase_by_id:
         return False
     if dependent.is_replaced:  # the application has enqueued the same work again
@@ -187,9 +197,11 @@ def _can_run(
 
 
 def _key_identifies_its_work(dependent: CanceledDependent) -> bool:
-    """Whether another job with the dependent's former key would do the same work, and so replace
-    it. That is so if the key includes a digest of the predecessors. Version 0.2 stored keys without
-    one, which an unrelated job may hold."""
+    """Whether any other job with the dependent's former key must be a duplicate of the dependent.
+
+    That is so if the key includes a digest of the predecessors. mqlite 0.2 stored keys without a
+    digest, and an unrelated job may hold such a key.
+    """
     return DIGEST_SEPARATOR in dependent.former_key
 
 
@@ -222,8 +234,11 @@ def _restore_messages_and_jobs(
 
 
 def _update_blocked_jobs(restored: Sequence[CanceledDependent]) -> OperationSteps[None]:
-    """Recomputes how many predecessors the restored jobs wait for, and then does the same for the
-    blocked failure handlers after them. Either update cancels a job that it finds cannot run."""
+    """Recounts the predecessors that each restored job waits for.
+
+    It then recounts for the blocked jobs that run after the restored ones. Those are failure
+    handlers, which run only if a predecessor fails. Either recount cancels a job that cannot run.
+    """
     canceled_messages, _ = yield from job_propagation.recount_predecessors(
         [job.seq for job in restored]
     )

@@ -1,12 +1,15 @@
 """Lists and searches jobs, newest first.
 
 The filters by workflow, state and queue each have an index, but no index combines them. So a search
-reads a window from each usable index: the sequence numbers (`seq`) of its next few jobs. It keeps
-the window that reaches furthest back, because that index skips the most jobs, and checks those jobs
-against the whole filter. The cost therefore depends on the most selective filter.
+repeats these steps until its page is full:
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
+1. From each usable index, read a window: the sequence numbers (`seq`) of its next few jobs.
+2. Keep the window that reaches furthest back. Of [99, 98, 97] and [90, 50, 10] that is the second,
+   whose index skips more jobs that cannot match.
+3. Check the jobs of that window against the whole filter, and continue below its last number.
+
+The cost therefore depends on the most selective filter. The generators here yield SQL to the store,
+which runs it and sends back the rows; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -47,8 +50,9 @@ SELECT_NEWEST_JOBS_BY_INDEX: Final = {
         f"SELECT seq FROM mqlite_jobs WHERE {condition} AND seq < ? ORDER BY seq DESC LIMIT ?"
     )
     for index_name, condition in {
-        # A workflow is a set of jobs connected by dependencies. Its partial index covers only jobs
-        # that run before (`followed`) or after (`step`) another, so the query must say so too.
+        # A workflow is a set of jobs connected by dependencies. Its index is partial: it covers
+        # only jobs that have a successor (`followed` is 1) or a predecessor (`step` is above 0).
+        # The query must repeat that condition, or the planner cannot use the index.
         "workflow": "followed + step > 0"
         " AND workflow = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)",
         "id": "job_id = ?",
@@ -130,7 +134,7 @@ def _search(
     limit = min(limit, MAX_JOBS_PER_PAGE) if limit > 0 else DEFAULT_JOBS_PER_PAGE
     page = JobPage(next_before_seq=before_seq or MAX_INT64)
     loader = _ArgumentLoader()
-    window_size = limit + 1
+    window_size = limit + 1  # the extra job shows whether there is another page
     while (
         page.next_before_seq != _NO_NEXT_PAGE
         and len(page.jobs) < limit
@@ -171,7 +175,8 @@ def _extend_page(
     page: JobPage, job_filter: JobFilter, window_size: int, loader: _ArgumentLoader
 ) -> OperationSteps[None]:
     """Examines the next window, adds its matches to the page, and advances the page's cursor."""
-    # The message indexes cost statements for every queue, so the first window does without them.
+    # The indexes of `mqlite_messages` can find jobs by state, but need statements for each queue.
+    # So use them only if the first window has not filled the page.
     window = yield from _read_best_window(
         job_filter, page.next_before_seq, window_size, use_message_indexes=page.examined > 0
     )
@@ -188,6 +193,7 @@ def _extend_page(
             if job_arguments.arguments_contain(job, job_filter.arguments)
         ]
     page.jobs += matches
+    # Count only the part of the window that the cursor has passed.
     page.examined += sum(seq >= page.next_before_seq for seq in window)
 
 
@@ -212,8 +218,8 @@ def _read_jobs_matching_columns(
 def _read_best_window(
     job_filter: JobFilter, before_seq: int, size: int, *, use_message_indexes: bool
 ) -> OperationSteps[list[int]]:
-    """Returns the sequence numbers of the next `size` candidate jobs in descending order, or fewer
-    at the end."""
+    """Returns the window that reaches furthest back: the sequence numbers of the next `size`
+    candidate jobs, in descending order. It is shorter if no more candidates remain."""
     queries = _job_index_queries(job_filter, before_seq, size)
     if job_filter.state == "running":
         queries.insert(0, (Statement(SELECT_LOCKED, (before_seq, size)),))

@@ -1,8 +1,11 @@
-"""Lists the maintenance passes, the periodic sweeps that a store runs in the background.
+"""Lists the maintenance passes: a store's background work, such as expiring leases, activating
+scheduled messages and deleting old rows.
 
 A pass is a generator of operations, each of which is one transaction. Each operation handles a
-bounded chunk of rows, so that a backlog never blocks other writers for long. A pass with a
-`due_kind` runs as soon as work of that kind is due, and its interval is only a fallback.
+bounded chunk of rows, so that a backlog never blocks other writers for long.
+
+Every pass has an interval. A pass with a `due_kind` also runs as soon as work of that kind is due,
+for example at the moment when a lease expires. Its interval is then only a fallback.
 """
 
 from __future__ import annotations
@@ -42,7 +45,8 @@ def build_passes(
 ) -> Sequence[MaintenancePass]:
     """Returns all passes, in the order in which they run. `retain_runs_ms` is how long the finished
     runs of cron schedules are kept."""
-    # The lambdas also keep lazily imported modules from loading before their pass first runs.
+    # Some of these modules are imported lazily. A lambda such as `lambda: module.function()` delays
+    # the import until the pass first runs.
     return (
         MaintenancePass(
             "locks",
@@ -91,8 +95,8 @@ def reclaim_leases(holder: str = "") -> TransactionPlan[None]:
 
 
 def _run_follow_ups_and_free_slots() -> TransactionPlan[None]:
-    """Runs the work that transactions left for after their commit, and then frees the expired slots
-    of concurrency and rate limits."""
+    """Runs follow-ups: work that transactions left for after their commit. Then frees expired
+    slots, the places that jobs occupy under concurrency and rate limits."""
     yield from _run_until_done(
         follow_up_runner.run_due, follow_up_runner.MAX_FOLLOW_UPS_PER_TRANSACTION
     )
@@ -105,7 +109,8 @@ def _delete_dedup_and_lock_rows() -> TransactionPlan[None]:
 
 
 def _delete_receipts_and_receive_attempts() -> TransactionPlan[None]:
-    """Deletes the expired records by which retried settlements and receives are recognized."""
+    """Deletes expired records of requests that received or settled (completed, abandoned, ...)
+    messages. The engine keeps those records to recognize a retry of the same request."""
     yield from janitor.delete_expired_receipts()
     yield from _run_until_done(janitor.forget_attempts, janitor.CHUNK_ROWS)
 
@@ -121,7 +126,8 @@ def _delete_expired_history_and_values() -> TransactionPlan[None]:
 
 
 def _clear_deleted_queues() -> TransactionPlan[None]:
-    """Runs until a chunk deletes nothing, because a short chunk does not mean the end here."""
+    """Deletes the rows that deleted queues have left behind. Unlike `_run_until_done`, it stops
+    only when a chunk deletes nothing, because more rows can remain after a partial chunk."""
     chunk_rows = janitor.CHUNK_ROWS
     while True:
         deleted_count, chunk_rows = yield from chunks.run_chunk_shrinking_on_full_disk(

@@ -1,7 +1,8 @@
-"""SQL conditions for reading a queue's messages by state.
+"""SQL conditions for reading a queue's messages by state, without scanning or sorting.
 
-Each condition matches one range of an index, whose entries are in order of sequence number. Active
-messages need two ranges, and every other state needs one.
+Each condition selects one range of an index, in which messages are in order of sequence number.
+Most states have one range. Active messages, which are waiting to be received, are split between two
+indexes, so a query for them must read two ranges.
 """
 
 from __future__ import annotations
@@ -12,10 +13,11 @@ from typing import Final
 from mqlite.types.messages import MESSAGE_STATES
 
 _OTHER_ACTIVE: Final = "aside"
+"""The name of the second range of active messages. Every other range is named after its state."""
 
 INDEX_RANGE_CONDITIONS: Final[dict[str, str]] = {
-    # The index for claims holds these in sequence order: the active messages that are not blocked
-    # by their FIFO group (`head = 1`), and have no priority or sort time.
+    # Ordinary active messages, in the index that receives use. No earlier message of their FIFO
+    # group blocks them (`head = 1`), and neither `priority` nor `sort_at` changes their order.
     "active": "state = 'active' AND head = 1 AND priority = 0 AND sort_at = 0",
     # A second, small index holds all other active messages.
     _OTHER_ACTIVE: "state = 'active' AND (head = 0 OR priority <> 0 OR sort_at <> 0)",

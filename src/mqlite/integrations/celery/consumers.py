@@ -1,9 +1,11 @@
-"""The consuming side of a kombu channel.
+"""The consuming side of a channel of kombu, Celery's messaging library.
 
 A `Fetcher` thread receives messages from the database into a buffer, and wakes Celery's thread.
-That thread calls `deliver_next` to pass each message to its consumer's callback. mqlite renews a
-message's lease until the channel settles the message: acknowledges it, rejects it, or returns it to
-its queue. To release a message is to return it without counting a delivery.
+That thread calls `deliver_next` to pass each message to its consumer's callback.
+
+mqlite renews a message's lease until the channel settles the message: acknowledges it, rejects it,
+or returns it to its queue. The settlement "release" returns a message without raising its delivery
+count.
 """
 
 from __future__ import annotations
@@ -151,7 +153,7 @@ class ChannelConsumers:
         # Before delivering tasks, let earlier commands such as a revoke take effect. That costs a
         # read, so a busy worker skips it.
         is_task = messages[0].subject != ""  # only a task has a subject: its name
-        is_busy = self._window.claim_ahead_count > 0
+        is_busy = self._window.claim_ahead_count > 0  # only a busy channel fetches extra messages
         if is_task and not is_busy:
             self._commands.wait_for_commands()
         if messages[0].queue in self._by_queue:
@@ -184,12 +186,12 @@ class ChannelConsumers:
             self._leases.settle_soon("release", [message])
             return self.deliver_next()
         window.unsettled[delivery_tag] = message
-        has_small_limit = 0 < window.limit <= MAX_RECEIVE_BATCH
+        has_small_prefetch_limit = 0 < window.limit <= MAX_RECEIVE_BATCH
         if consumer.no_ack:
             self.settle("complete", [delivery_tag], synchronously=False)
-        elif not has_small_limit:
-            # Under a large limit or none, the fetcher pauses when the buffer is full. This delivery
-            # has made room in the buffer.
+        elif not has_small_prefetch_limit:
+            # Under a small limit, the fetcher waits for settlements, and `settle` wakes it.
+            # Otherwise it may be waiting for room in the buffer, which this delivery has made.
             window.wake_fetcher_if_needed()
         consumer.callback(envelope.to_kombu(message, self._channel, delivery_tag))
         if message.queue == self._command_queue:

@@ -44,6 +44,7 @@ class DatabaseAddress:
 
     @property
     def schema(self) -> str:
+        """The PostgreSQL schema that the URL's query names, or else "public"."""
         query = self.location.partition("?")[2] if self.kind == "postgresql" else ""
         return parse_qs(query).get("schema", ["public"])[-1]
 

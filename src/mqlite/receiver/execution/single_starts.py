@@ -1,8 +1,10 @@
-"""Makes the claim of a job durable before the job starts, if it must never start twice.
+"""Keeps a database crash from starting a job twice, for jobs that must start at most once.
 
-A claim is the write that leases a message to a worker. On PostgreSQL it is committed without
-waiting for the disk, so a server crash can undo it and the job is delivered again. A durable
-renewal flushes the claim too, and fails if the claim has already been undone.
+A claim is the write that leases a message to a worker. PostgreSQL commits it without waiting for
+the disk, so a server crash can undo the claim, and the job is then delivered again.
+
+So before such a job starts, the worker renews the lease with a commit that does wait for the disk.
+That puts the earlier claim on disk too. If the claim was already undone, the renewal fails.
 """
 
 from __future__ import annotations
@@ -16,10 +18,10 @@ from mqlite.requests.settling import Renew
 
 
 def make_claim_durable(message: Any) -> RequestGenerator[Release | None]:
-    """Renews the lease durably. Returns None if the job may start, and a `Release` if it must
-    not."""
+    """Renews the lease, and waits for the disk. Returns None if the job may start. Otherwise
+    returns a `Release`, the outcome that puts the message back in its queue."""
     mq = message.mq
-    # Only PostgreSQL needs this, but a broker's database is unknown here.
+    # Only PostgreSQL needs the renewal. Through a broker, always renew: its database is unknown.
     if not mq.remote and mq.opened.location.backend != "postgresql":
         return None
     seq_number, lock_token = message.lease

@@ -72,6 +72,10 @@ class LibsqlRunner(Driver):
 
         The catalog cache holds queues and topics. With `use_catalog_cache=False` the runner reads
         them from the database instead.
+
+        The store sets `row_limit` after a response was too large; 0 means no limit. Queries then
+        fetch their rows in pages. A claim, the statement that takes messages for a receiver, takes
+        fewer messages instead.
         """
         self.row_limiter = RowLimiter(row_limit)
         self._read_only = operation is not None and operation.read_only
@@ -113,8 +117,9 @@ class LibsqlRunner(Driver):
     def _verify_catalog_cache(self) -> None:
         """Asks the server to confirm the cache's version, if no request has done so yet.
 
-        This is skipped once a writing operation has sent a request. That request might have
-        committed, and OutdatedCatalogCache would make the store run the operation a second time.
+        An outdated cache raises OutdatedCatalogCache, and the store then runs the operation again.
+        So a writing operation skips the check once it has sent a request, which might have
+        committed.
         """
         if self.catalog_cache.needs_version_check and (
             self._read_only or not self._has_sent_request
@@ -143,12 +148,13 @@ class LibsqlRunner(Driver):
             self._flush([], commit=True)
         self._verify_catalog_cache()
         effects_after_commit = self.effects[self._effect_count_at_commit :]
-        late_signals = signals.queries_to_record_signals(effects_after_commit)
-        if late_signals:
-            # The commit could not store these wake-ups for other processes. A failure to store them
-            # now is ignored, because their waiters then only sleep until their timeout.
+        late_wakeup_queries = signals.queries_to_record_signals(effects_after_commit)
+        if late_wakeup_queries:
+            # Other processes learn of wake-ups through the database. These were yielded too late
+            # for the commit, so store them now. If that fails, waiters merely sleep until their
+            # timeout.
             with suppress(sqlite3.Error, *TRANSACTION_LOST_ERRORS):
-                self._stream.execute(late_signals, self._deadline, close_stream=True)
+                self._stream.execute(late_wakeup_queries, self._deadline, close_stream=True)
         self.catalog_cache.on_commit()
 
     def abort(self) -> None:
@@ -297,9 +303,9 @@ class LibsqlRunner(Driver):
         ]
 
     def _delete_with_receipts(self, step: DeleteWithReceipts) -> int:
-        """Deletes settled messages, and writes a receipt for each, so that a retried request is
-        recognized. If this request begins the transaction, it also commits, to save a round
-        trip."""
+        """Deletes messages that a receiver has finished with. It writes a receipt for each, so that
+        a retried request is recognized. If this request begins the transaction, it also commits, to
+        save a round trip."""
         queries = [
             Query(sql.text, step.params, returns_rows=False) for sql in (step.receipt_sql, step.sql)
         ]

@@ -1,7 +1,11 @@
 """The store on a PostgreSQL database, which any number of processes share.
 
-It runs each of the engine's operations on a pooled connection, restarts or retries it after a
-conflict, and commits it. It then publishes the operation's effects, such as wake-ups for receivers.
+The engine describes each request as an operation: a generator that yields SQL. The store runs the
+operation on a pooled connection, runs it again after a conflict, and commits it. It then publishes
+the operation's effects, such as wake-ups for receivers.
+
+The store learns what other processes have done from notifications, and from a poller that queries
+the database regularly.
 """
 
 from __future__ import annotations
@@ -61,8 +65,8 @@ _SETTLEMENT_CONNECTIONS: Final = 2
 """Extra connections for completing or otherwise settling messages, so that finished work does not
 wait behind sends."""
 _FIRST_LOCK_WAIT_S: Final = 0.05
-"""The lock timeout of an operation's first try. The thread pool then runs it again with a long
-timeout, but lets only half of the connections wait that long."""
+"""The lock timeout of an operation's first try. If it expires, the thread pool runs the operation
+again with a long timeout. Only half of the connections may wait that long at one time."""
 _FAIL_FAST_LOCK_WAIT_S: Final = 0.25
 """The lock timeout of an operation that gives up if it is blocked. It is long enough for one of
 mqlite's own transactions to end."""
@@ -71,9 +75,13 @@ _SHORT_POOL_WAIT_S: Final = 1
 REPLAN_S: Final = 1.0
 """A connection discards its query plans after this much time in operations."""
 _MAX_CATALOG_CONFLICTS: Final = 2
-"""How often a change of queues or topics may lose to a concurrent one before it blocks them."""
+"""How often an operation that changes the catalog (the queues and topics) may be restarted by
+concurrent changes. After that, it blocks other changes while it runs."""
 _EXPECT_FOLLOW_UPS_S: Final = 10.0
+"""How long receives look for follow-ups; see `_expect_follow_ups`."""
 _INTERRUPTED_SEND_WAIT_S: Final = 1.0
+"""How long closing waits for a send that a signal handler may have interrupted."""
+# The shortest intervals of maintenance passes; see `_create_maintenance`.
 _MIN_POLLED_PASS_INTERVAL_MS: Final = 300_000
 _MIN_OTHER_PASS_INTERVAL_MS: Final = 60_000
 
@@ -110,7 +118,8 @@ class PostgresStore(RemoteStore):
         self._settlement_connections = ConnectionPool(self._connect, _SETTLEMENT_CONNECTIONS)
         self._runners: dict[Connection, PostgresRunner] = {}
         self._scan_floors = ScanFloorsByQueue()
-        """The index positions at which claims start, to skip the entries of finished messages."""
+        """For each queue, the index position at which a receive starts its scan. This skips the
+        dead index entries of finished messages."""
         self._inline_run_lock = new_lock()
         """Held while an operation runs inline: on the calling thread instead of in the thread pool.
         Only one operation at a time does so."""
@@ -169,8 +178,8 @@ class PostgresStore(RemoteStore):
         pool.run(work, _SHORT_POOL_WAIT_S)
 
     def start(self, *, prefer_for_maintenance: bool = False) -> None:
-        # A claim does not check that its cached queue is current. So a process that receives needs
-        # the poll, which drops the cache when another process has changed a queue.
+        # A receive does not check that its cached queue is current. It relies on the poller, which
+        # clears the cache when another process has changed a queue. So keep the poller running.
         self._wakeups.polls_without_waiters = True
         super().start()
 
@@ -188,14 +197,16 @@ class PostgresStore(RemoteStore):
         is_interruptible = (
             threading.current_thread() is threading.main_thread() or forks.is_gevent_patched()
         )
-        # Only a send both adds data and can do without a transaction.
+        # Recognize a send: no other operation both adds data and can do without a transaction.
         is_send = operation.try_without_write_lock and operation.estimated_bytes
-        # An interrupted send leaves nothing to undo. Any other operation needs the thread pool if a
-        # signal handler or gevent could interrupt it, or if it can be merged into a batch there.
+        # A send is safe to run inline, because an interrupted one leaves nothing to undo. Any other
+        # operation needs the thread pool if a signal handler or gevent could interrupt it here, or
+        # if the pool can merge it with similar operations (`merge_spec`).
         may_run_inline = is_send or not (is_interruptible or operation.merge_spec)
         if may_run_inline and not self._thread_pool.is_busy:
-            # This is `acquire(False)`. After a direct call, a signal handler could raise before the
-            # result is stored, and leak the lock. Python runs no handler while it unpacks a `map`.
+            # This means `acquired = lock.acquire(blocking=False)`. Written that way, a signal
+            # handler could raise between the call and the assignment, and leak the lock. Python
+            # runs no handler while it unpacks a `map`.
             (acquired,) = map(self._inline_run_lock.acquire, (False,))
             if acquired:
                 self._is_inline_run_interruptible = is_interruptible
@@ -244,8 +255,9 @@ class PostgresStore(RemoteStore):
         """Runs and commits the operation on this connection. If the runner finds that it should
         have begun differently, for example with more locks, the operation starts again."""
         runner = self.runner_for(connection)
-        # The server keeps a plan for a nearly empty table until the next ANALYZE, however much the
-        # table grows. We count busy time, so the slower the plans are, the sooner they go.
+        # A query plan that was made for a nearly empty table gets slow as the table grows, but the
+        # server keeps it until the next ANALYZE. So discard the plans regularly. The interval
+        # counts only time spent in operations, so slow plans are discarded sooner.
         if runner.busy_s_since_plan_reset >= REPLAN_S:
             runner.busy_s_since_plan_reset = 0
             connection.execute("DISCARD PLANS", prepare=False)
@@ -351,8 +363,12 @@ class PostgresStore(RemoteStore):
         )
 
     def _expect_follow_ups(self) -> None:
-        """Called when the application's transaction has left work for after its commit. We do not
-        see that commit, so for a while each claim first runs any such work that is committed."""
+        """Called when the application's transaction has stored follow-ups: work to do after its
+        commit.
+
+        The store cannot see when the application commits. So for a while, each receive first runs
+        any follow-ups that have been committed.
+        """
         self._expects_follow_ups_until = monotonic() + _EXPECT_FOLLOW_UPS_S
 
     def _create_maintenance(self, passes: Sequence[MaintenancePass]) -> Maintenance:
@@ -422,8 +438,9 @@ class PostgresStore(RemoteStore):
 
     def _drain(self, timeout: float) -> None:
         self._thread_pool.close_and_wait(timeout)
-        # Also wait for an operation that is running inline, by acquiring its lock. A signal handler
-        # might be closing the store in the middle of that operation, which then cannot finish.
+        # Also wait for an operation that is running inline, by acquiring its lock. If a signal
+        # handler interrupted that operation to close the store, the operation cannot finish. So
+        # wait only briefly where that is possible.
         if self._is_inline_run_interruptible:
             timeout = min(timeout, _INTERRUPTED_SEND_WAIT_S)
         if try_acquire(self._inline_run_lock, timeout):

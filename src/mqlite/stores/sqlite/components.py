@@ -38,10 +38,15 @@ from mqlite.stores.sqlite.write.writer import Writer
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S, Store
 
 _ALL_LEASE_HOLDERS: Final = ""
+"""Passed instead of one process's id, to end the leases of all processes."""
 
 
 class SqliteComponents:
-    """The parts of one open store. Other processes may have to wait until `finish_opening`."""
+    """The parts of one open store.
+
+    Call `finish_opening` after creating it. Until then, other processes that open the database may
+    have to wait.
+    """
 
     connection: sqlite3.Connection
     """The only connection that runs writing operations."""
@@ -123,14 +128,15 @@ class SqliteComponents:
     def finish_opening(self) -> None:
         """Cleans up after earlier processes, and then lets other processes open the database."""
         access = self._coordinator.access
-        if access is None:
+        if access is None:  # a database in memory
             return
         if access.is_only_process:
             # Every lease on a message belongs to a process that has ended.
             deadline = monotonic() + DEFAULT_LOCK_TIMEOUT_S
             self.process_watcher.end_leases_of(_ALL_LEASE_HOLDERS, deadline)
             self.process_watcher.poll()
-        if self.reserve.had_leftover_file:  # it was deleted, to make room for the opening
+        # Opening deleted any reserve file of an earlier process, to free its disk space.
+        if self.reserve.had_leftover_file:
             self.reserve.restore()
         access.registry.admit_others()
 
@@ -151,6 +157,7 @@ class SqliteComponents:
         )
         connections.disable_busy_handler(self.connection)  # the committer does its own waiting
 
+        # This process can lose SQLite's own file locks by accident, so take them a second time.
         shm_lock = None if path is None else duplicate_sqlite_locks(path, cleanup)
         inode_lock = None if access is None else access.inode_lock
         self.file_monitor = FilePresenceMonitor(path, inode_lock, shm_lock)
@@ -167,6 +174,8 @@ class SqliteComponents:
             clock=self._store.clock,
             due_times=self._store.due_times,
         )
+        # Leases on messages must not expire while workers cannot renew them, for example because
+        # the machine was asleep. The coordinator knows for how long expiry is postponed.
         self.committer.runner.get_expiry_postponed_until = (
             self._coordinator.expiry_postponement.get_end
         )

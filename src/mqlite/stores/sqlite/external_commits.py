@@ -1,8 +1,12 @@
 """Detects the commits of other connections, and collects the notifications that they have stored.
 
 A send inside the application's own transaction cannot notify anyone, because the application
-commits later. It stores its effects (wake-ups and events) in the table `mqlite_effects` instead. A
-process that has the database open detects the commit, and then publishes those effects.
+commits later. The send stores its effects (wake-ups and events) in the table `mqlite_effects`
+instead. A process that has the database open detects the commit, and then publishes those effects.
+
+This module also warns of the WAL-reset bug. Some SQLite versions can lose pages if two connections
+both write and run checkpoints. An application's connection is safe if it delegates checkpoints: it
+runs none, and leaves them to mqlite.
 """
 
 from __future__ import annotations
@@ -21,8 +25,8 @@ from mqlite.stores.sqlite.connection_state import has_configured_connection
 from mqlite.stores.sqlite.name_cache import SELECT_VERSION, SqliteNameCache
 
 DELEGATES_CHECKPOINTS_PREFIX: Final = "prepared "
-"""Starts a row of effects if the connection that wrote it leaves checkpoints to mqlite, as it does
-after `mqlite.configure`."""
+"""A row of effects starts with this text if the connection that wrote it delegates checkpoints, as
+it does after `mqlite.configure`."""
 MAX_EFFECT_ROWS: Final = 1000
 """The most rows of effects that one operation collects."""
 
@@ -51,8 +55,8 @@ class ExternalCommitWatcher:
         """`detection_count` when the store last discarded its cached due times of maintenance work.
         If the two differ, a commit may have made those times stale."""
         self.has_wal_reset_risk = False
-        """Whether a connection that runs its own checkpoints may have committed, although this
-        SQLite version can then lose pages (the WAL-reset bug)."""
+        """Whether SQLite has the WAL-reset bug, and a connection that runs its own checkpoints may
+        have committed."""
         self._execute = connection.cursor().execute
         self._name_cache = name_cache
         self._logger = logger
@@ -73,8 +77,8 @@ class ExternalCommitWatcher:
         cache = self._name_cache
         if data_version == self._data_version and not cache.needs_verification:
             return True
-        # The version of the queues and topics is stored in the database, with a copy in shared
-        # memory. Read the copy first, so that a change between the two reads is not missed.
+        # A change of queues or topics updates a version in the database, and a marker in shared
+        # memory. Read the marker first, so that a change between the two reads is not missed.
         cache.record_shared_version()
         [(catalog_version,)] = self._execute(SELECT_VERSION).fetchall()
         cache_is_current = cache.adopt_version(catalog_version)
@@ -105,7 +109,7 @@ class ExternalCommitWatcher:
                     self._warn_once_of_wal_reset_bug()
             elif is_application_commit and not self._knows_delegating_connection():
                 # Without stored effects, we cannot tell which connection committed. So warn only
-                # if no connection is known to leave checkpoints to mqlite.
+                # if we know of no connection that delegates checkpoints.
                 self._warn_once_of_wal_reset_bug()
             for row_id, text in rows:
                 yield from self._decode_or_log(row_id, text.removeprefix(_PREFIX_BYTES))

@@ -1,7 +1,8 @@
-"""Holds POSIX locks in a helper process, on systems without open file description locks.
+"""Holds file locks in a helper process, so that the application cannot drop them by accident.
 
-A process loses its POSIX locks on a file when it closes any descriptor of that file. The helper's
-locks last until `release` is called or this process dies.
+A process loses its POSIX locks on a file when it closes any descriptor of that file, for example
+after copying the database. Open file description locks do not have this flaw, but some systems lack
+them. There a helper process holds the locks, until `release` is called or this process dies.
 """
 
 from __future__ import annotations
@@ -15,6 +16,9 @@ from typing import Final
 
 from mqlite.runtime import forks
 
+# The helper's arguments are pairs of a path and a byte offset. It locks those bytes, writes "!" to
+# report success, and exits when its standard input delivers a byte or is closed.
+#
 # The helper forks so that it is not a child of the application, which may wait for all its
 # children. It ignores the signals that a service manager sends to every process, because the
 # application still needs the locks while it shuts down.
@@ -58,7 +62,7 @@ class LockKeeper:
         assert helper.stdin is not None and helper.stdout is not None
         self._input, self._output = helper.stdin, helper.stdout
         _running_keepers.add(self)
-        helper.wait()
+        helper.wait()  # the first process exits as soon as it has forked
         if not self._output.read(1):
             self._close_pipes()
             raise OSError("the helper process could not lock the database")
@@ -67,9 +71,9 @@ class LockKeeper:
         """Stops the helper, and waits until its locks are released."""
         if self in _running_keepers:
             with suppress(OSError):
-                # closing is not enough: a forked child may hold the pipe open
+                # Closing the pipe would not stop the helper if a forked child still has it open.
                 self._input.write(b"!")
-                self._output.read(1)
+                self._output.read(1)  # returns when the helper has exited
             self._close_pipes()
 
     def _close_pipes(self) -> None:

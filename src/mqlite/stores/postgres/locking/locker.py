@@ -1,8 +1,14 @@
 """Takes a transaction's locks, and sets its lock timeout, so that deadlocks are rare and short.
 
 Before some statements, the transaction must lock a key: a text that names something which may have
-no row to lock, such as a FIFO group. If waiting for such a lock could deadlock, the operation
-restarts instead. If waiting for a row could deadlock, the wait gets a short timeout.
+no row to lock, such as a FIFO group. Locking a key can take a lock on a row of `mqlite_locks`, and
+an exclusive advisory lock, called an engine lock (see `key_locks.py`).
+
+There are two rules against deadlocks:
+
+1. A transaction that holds an engine lock never waits for another key. If that key is taken, the
+   operation restarts, and locks all its keys at the beginning, in a fixed order.
+2. A statement whose wait for a row could be a deadlock gets a short timeout.
 """
 
 from __future__ import annotations
@@ -59,10 +65,10 @@ class TransactionLocker:
         """Prepares for the transaction of `operation`, or for an application's transaction if that
         is None. `timeout_ms` is the lock timeout with which the transaction begins."""
         self._in_app_transaction = operation is None
-        self._is_single_write = operation is not None and not operation.read_only
-        """Whether the transaction consists of one operation, which writes."""
+        self._is_writing_operation = operation is not None and not operation.read_only
+        """False for a read-only operation, and for an application's transaction."""
         self._fails_fast = operation is not None and operation.fail_fast_if_locked
-        """Whether a lock timeout is reported as Unavailable, so that the store does not retry."""
+        """Whether the operation raises Unavailable after a lock timeout, without a retry."""
         self._initial_timeout_ms = timeout_ms
         self._current_timeout_ms = timeout_ms
         self._held = initial_locks
@@ -82,10 +88,10 @@ class TransactionLocker:
         missing = needed.minus(self._held)
         if missing == NO_LOCKS:
             return
-        # A transaction that holds the engine's exclusive advisory locks must not wait for a key.
+        # Waiting while we hold an engine lock could deadlock: the key's holder may need that lock.
         may_wait = not self._held.engine_lock_keys
         if may_wait:
-            self._set_timeout(self._initial_timeout_ms)
+            self._set_timeout(self._initial_timeout_ms)  # undo any short timeout
             self._take(missing)
         elif not self._try_take_without_waiting(missing):
             raise RestartWithLocks(self._held.plus(missing))
@@ -100,7 +106,7 @@ class TransactionLocker:
         jobs table, whose rows are locked in no fixed order. The timeout is then short.
         """
         is_first_use_of_jobs = (
-            uses_jobs_table and self._is_single_write and not self._may_hold_job_rows
+            uses_jobs_table and self._is_writing_operation and not self._may_hold_job_rows
         )
         if is_first_use_of_jobs:
             self._may_hold_job_rows = True
@@ -110,12 +116,15 @@ class TransactionLocker:
         if is_first_use_of_jobs:
             self._current_timeout_ms = timeout_ms
             self._execute(_SET_TIMEOUT_AND_PLANNER, (str(timeout_ms),))
-        self._set_timeout(timeout_ms)
+        self._set_timeout(timeout_ms)  # does nothing if the branch above has set it
 
     @property
     def gives_up_after_timeout(self) -> bool:
-        """Whether a statement's lock timeout is final. If the operation may hold rows of jobs, the
-        cause might be a deadlock, so even an operation that fails fast is retried."""
+        """Whether the operation fails after a statement's lock timeout, instead of being retried.
+
+        An operation that may hold rows of jobs is always retried, because its timeout might come
+        from a deadlock.
+        """
         return self._fails_fast and not self._may_hold_job_rows
 
     def _set_timeout(self, timeout_ms: int) -> None:
@@ -137,7 +146,7 @@ class TransactionLocker:
             refusals = self._execute(TRY_ENGINE_LOCKS, ([*wanted.engine_lock_keys],))
             return not refusals
         previous_timeout_ms = self._current_timeout_ms
-        # Rows are locked by an INSERT, which has no NOWAIT option.
+        # Rows are locked by an INSERT, which has no NOWAIT option. So use the shortest timeout.
         self._set_timeout(timeout_ms=1)
         try:
             self._execute(*wanted.build_statement())

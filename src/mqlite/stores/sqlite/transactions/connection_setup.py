@@ -1,8 +1,9 @@
 """Implements `mqlite.configure`, which lets an application's connections share a file with mqlite.
 
-A transaction that has read cannot write once another connection has committed. But a transaction
-that takes the write lock at its start blocks all writers, even while it only reads. So a configured
-connection begins its transaction at the first write, and takes the lock then.
+In SQLite, a transaction that has read cannot write once another connection has committed. Taking
+the write lock at the start avoids that, but blocks all writers while the transaction only reads. So
+a configured connection begins its transaction at the first write, and takes the lock then. It also
+leaves checkpoints of the write-ahead log (WAL) to mqlite.
 """
 
 from __future__ import annotations
@@ -47,8 +48,11 @@ def configure(connection: Any) -> None:
 def configure_app_locking(
     django_connection: Any, lock_mode: AtomicLock, alias_context: AliasContext
 ) -> None:
-    """Configures a connection on behalf of mqlite's Django app. If the project has called
-    `configure` on the connection, the mode of that call takes precedence over `lock_mode`."""
+    """Configures a connection on behalf of mqlite's Django app.
+
+    `lock_mode` says when an atomic block takes the write lock. If the project has called
+    `configure` on the connection, the mode stays "first_write" instead.
+    """
     _configure_underlying_connection(django_connection)
     django_setup.install_lock_wrapper(django_connection, lock_mode, alias_context)
 
@@ -58,7 +62,6 @@ def _configure_underlying_connection(connection: Any) -> None:
 
 
 def _configure_sqlite3_connection(connection: Any) -> None:
-    """Configures a `sqlite3` connection."""
     get_connection_state(connection).is_configured = True
     _begin_transactions_at_first_write(connection)
     cursor = sqlite3.Cursor(connection)
@@ -68,8 +71,8 @@ def _configure_sqlite3_connection(connection: Any) -> None:
         if cursor.execute("PRAGMA auto_vacuum").fetchall() != [(_AUTO_VACUUM_INCREMENTAL,)]:
             cursor.execute("PRAGMA auto_vacuum = INCREMENTAL")
         cursor.execute("PRAGMA journal_mode = WAL")
-    # Leave checkpoints of the write-ahead log (WAL) to mqlite. Some SQLite versions can lose pages
-    # if two connections write and checkpoint.
+    # Leave checkpoints to mqlite. Some SQLite versions can lose pages if two connections write and
+    # checkpoint.
     cursor.execute("PRAGMA wal_autocheckpoint = 0")
     with suppress(InvalidArgument):  # a database in memory has no path
         wal_limit.watch_wal_size(main_database_path(connection))
@@ -116,7 +119,8 @@ def _configure_on_checkout(connection: Any) -> None:
             )
         else:
             _configure_sqlite3_connection(adapt_connection(raw_connection).connection)
-    except BaseException:  # such as a canceled task; the caller cannot return it to the pool
+    except BaseException:  # including the cancellation of a task
+        # The caller never gets the connection, so return it to the pool here.
         connection.close()
         raise
     connection.info["mqlite"] = "prepared"

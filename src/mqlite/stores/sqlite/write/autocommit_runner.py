@@ -28,8 +28,8 @@ _QUEUE_LOOKUPS: Final = frozenset(
         catalog.SELECT_SUBSCRIPTIONS_OF,
     )
 )
-"""The only reads that a send may do here. Other data could change between its read and its write,
-but its INSERT verifies that queues and topics have not."""
+"""The only reads that a send may do here. Without a transaction, data can change between a read and
+the send's INSERT. The INSERT detects such a change only for queues and topics."""
 
 
 class NeedsWriteLock(Exception):
@@ -43,11 +43,12 @@ class StaleCatalogCache(Exception):
 class AutocommitRunner(SqliteRunner):
     """Runs an operation that only reads, or a send that writes with a single statement.
 
-    That statement commits by itself, so a send must yield its wake-ups and other notifications
-    (`effects`) before it. A KeyboardInterrupt right after the commit then loses none of them.
+    That statement commits by itself. So a send must yield its wake-ups and other notifications
+    (`effects`) first, or a KeyboardInterrupt right after the commit could lose them.
 
-    The statement writes nothing unless `name_cache`, the cache of queues and topics, still has the
-    database's `catalog_version`. Otherwise the runner raises `StaleCatalogCache`.
+    A send relies on `name_cache`, the cache of queues and topics. Its statement compares the
+    cache's `catalog_version` with the database's. If they differ, the statement writes nothing, and
+    the runner raises `StaleCatalogCache`.
     """
 
     def __init__(
@@ -62,14 +63,16 @@ class AutocommitRunner(SqliteRunner):
         self.is_outside_transaction = True
         self.is_send = False
         """Whether the current operation is a send. The `Committer` sets it before each run."""
-        # While this hook is set, the base class calls `_announce_write` before every write.
+        # Refuse all other writes. While this hook is set, the base class calls `_announce_write`
+        # before each of them.
         self.before_write = _raise_needs_lock
         self._handlers[InsertSingleMessage] = self._insert_single_message
         self._sqlite_name_cache = name_cache
         self._has_trigger = False
 
     def _announce_write(self) -> NoReturn:
-        """Refuses the write. Unlike the base class, it leaves `before_write` set."""
+        """Refuses the write. The base class would clear `before_write`, but here it must stay set
+        for later operations."""
         raise NeedsWriteLock
 
     def _execute_statement(self, step: Statement) -> list[Row]:

@@ -1,12 +1,14 @@
-"""Waits for SQLite's write lock without starving.
+"""Waits for SQLite's write lock, so that every process gets its turn.
 
-SQLite has no queue for this lock, and its busy handler backs off so far that a waiter starves next
-to a busy writer. So mqlite's writers poll. One that has waited long requests priority in memory
-that the processes share, and the others hold back. The request expires unless it is renewed, so a
-suspended process delays no one.
+SQLite has no queue for this lock. Its busy handler sleeps so long between attempts that a waiter
+can starve next to a busy writer. So mqlite's writers poll for the lock themselves.
 
-Quick polls catch the gaps between another program's transactions. One long transaction has no gaps,
-so a writer that sees no commits polls slowly.
+A writer that has waited long requests priority, in memory that the processes share. Other mqlite
+writers then hold back. The request expires unless it is renewed, so a suspended process delays no
+one.
+
+Other programs do not hold back, but quick polls catch the gaps between their transactions. One long
+transaction has no gaps, so a writer that sees no commits polls slowly.
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ _BACKOFF_DIVISOR: Final = 4
 _MAX_QUICK_PAUSE_S: Final = 0.004
 _REQUEST_PRIORITY_AFTER_MS: Final = 150
 _PRIORITY_DURATION_MS: Final = 3
+"""How long a request for priority lasts. A writer that polls slowly adds its pause to this."""
 _SLOW_PAUSE_MS: Final = 10
 """The pause between slow polls."""
 _INITIAL_QUICK_POLLING_S: Final = 2.0
@@ -52,7 +55,7 @@ class LockWait:
         """The last value read of `PRAGMA data_version`, which changes with others' commits."""
 
     def resume_quick_polling(self) -> None:
-        """Polls quickly again. Call it if the lock has had a new holder since the last wait."""
+        """Polls quickly again. Call this if the lock changed hands since the last wait."""
         self._poll_quickly_until = time.monotonic() + _INITIAL_QUICK_POLLING_S
         self._data_version = None
 
@@ -98,7 +101,11 @@ class LockWait:
         self._shared_state.numbers[WRITER_PRIORITY_UNTIL] = now_ms + duration_ms
 
     def _expects_gaps(self) -> bool:
-        """Whether to poll quickly: the wait has just begun, or a commit was seen recently."""
+        """Whether the lock is likely to be free for brief moments, so that quick polls pay off.
+
+        That is assumed early in a wait, and for a while after another connection has committed.
+        This method also looks for such commits.
+        """
         now = time.monotonic()
         if self._data_version is not None and now < self._poll_quickly_until:
             return True
