@@ -31,9 +31,9 @@ from mqlite.wire.lease_deadlines import ResponseTiming
 T = TypeVar("T")
 
 MAX_CONNECT_ATTEMPTS: Final = 3
-"""The most attempts of a call that has not reached the broker at all."""
+"""The maximum number of attempts while none of them has reached the broker."""
 MAX_ATTEMPTS_AFTER_LOSS: Final = 10
-"""The most attempts of a call, counted from the first one whose response was lost."""
+"""The maximum number of attempts once a response was lost, counted from that attempt."""
 FIRST_PAUSE_S: Final = 0.1
 """The seconds before the first retry. The pause doubles with each failure, up to
 `LONGEST_PAUSE_S`."""
@@ -108,6 +108,7 @@ def plan_attempts(
             if dropped_field := _drop_rejected_field(call, outcome):
                 unknown_fields.add(dropped_field)
                 continue
+            # Some errors, such as a gateway's, are retried as if no response had arrived.
             equivalent_loss = _treat_error_as_lost(call, outcome, lost_response)
             if equivalent_loss is None:
                 return _result_or_raise(call, outcome, sent_at_ms, lost_response)
@@ -115,7 +116,8 @@ def plan_attempts(
 
         if isinstance(outcome, ResponseNotReceived):
             if lost_response is None:
-                # So far the client only tried to connect. Retries have separate limits.
+                # The first lost response: switch from the limits for connecting to those for
+                # retrying.
                 give_up_at_ms = clock.elapsed() + timeouts.retry_ms
                 failure_count = 0
             lost_response = outcome
@@ -232,7 +234,8 @@ def client_closed_error() -> Closed:
 
 
 class AbortedByClose(Closed):
-    """Closing the client aborted a long poll or renewal, which the broker may already have run."""
+    """Closing the client aborted a long poll or a lease renewal, which the broker may already have
+    run."""
 
 
 def was_call_aborted(error: BaseException) -> bool:
@@ -242,8 +245,8 @@ def was_call_aborted(error: BaseException) -> bool:
 
 
 def build_undo_attempt(undo_call: ClientCall[None]) -> Attempt:
-    """Returns a single attempt to undo a receive. Its timeout is short, because the interrupted
-    caller is waiting for it."""
+    """Returns the attempt that undoes an aborted receive, whose messages the caller will never see.
+    It is not retried and has a short timeout, because the interrupted caller waits for it."""
     return Attempt(
         undo_call.rpc.path,
         undo_call.encode_request(waited_ms=0),

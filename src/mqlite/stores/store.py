@@ -138,8 +138,8 @@ class Store(ABC):
 
     @property
     def can_postpone_expiry(self) -> bool:
-        """Whether one long transaction can block all lease renewals on this backend. If so,
-        `postpone_expiry` is needed to keep those leases from expiring meanwhile."""
+        """Whether this backend implements `postpone_expiry`. A backend needs that if one long
+        transaction can block all lease renewals, because the leases would expire meanwhile."""
         return False
 
     def postpone_expiry(self, until: int) -> int:
@@ -179,11 +179,11 @@ class Store(ABC):
     def submit(
         self, operation: Operation[Any], waiter: ResultSink, *, is_only_request: bool = False
     ) -> None:
-        """Like `run_async`, without a task: `waiter` gets the outcome on the running event loop.
+        """Like `run_async`, but needs no task: the store passes the result or error to `waiter`, on
+        the running event loop. LockContended is passed as a result, not as an error.
 
-        LockContended is delivered as a result, not as an exception. `is_only_request` means that
-        the caller expects no other request in this iteration of the loop, so that there is nothing
-        to batch with. The store can then deliver the outcome before this method returns.
+        Set `is_only_request` if no other request is expected in this iteration of the loop. There
+        is then nothing to batch with, so the store may call `waiter` before this method returns.
         """
 
     async def run_small_read_async(self, operation: Operation[T]) -> T:
@@ -193,8 +193,8 @@ class Store(ABC):
 
     @abstractmethod
     def submit_cleanup(self, operation: Operation[Any]) -> None:
-        """Runs an operation that cleans up after earlier work, for example by undoing a claim, and
-        discards its result. This works while the store is closing, but does nothing once it is
+        """Runs an operation that cleans up after earlier work, for example by undoing a receive,
+        and discards its result. This works while the store is closing, but does nothing once it is
         closed."""
 
     @abstractmethod
@@ -213,7 +213,7 @@ class Store(ABC):
     @abstractmethod
     def install_maintenance_passes(self, passes: Sequence[MaintenancePass]) -> None:
         """Installs the engine's maintenance passes; called once. Unless a clock was injected, the
-        passes then run in the background. A backend may wait for `start` to begin that."""
+        passes run in the background, either from now on or once `start` is called."""
 
     def _create_maintenance(self, passes: Sequence[MaintenancePass]) -> Maintenance:
         """Creates the scheduler for these passes. A subclass may add passes or change their

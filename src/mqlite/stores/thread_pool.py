@@ -1,9 +1,14 @@
 """The thread pool that runs database operations on a PostgreSQL or libSQL server.
 
-A caller enqueues a ticket, which is its operation and a future for the result. A pool thread takes
-a batch of waiting tickets and runs them in one transaction. Concurrent operations of one kind are
-merged into such a batch, so that they share round trips and a commit; any other operation is a
-batch by itself.
+Concurrent operations of one kind are merged, so that they share round trips and a commit:
+
+1. A caller enqueues a *ticket*: its operation, and a future for the result.
+2. The ticket waits in a FIFO queue, called a *lane*. Operations that can be merged with each other
+   have the same merge key, and each merge key has its own lane.
+3. A pool thread takes a batch of tickets from one lane, and runs it as one transaction. In the
+   lanes without a merge key, a batch is a single ticket.
+4. If a merged batch fails, and just one of its tickets may be to blame, they all run again singly.
+5. If a single ticket is blocked by a database lock, it runs again in a lane that waits for locks.
 
 The pool never runs an operation on a caller's thread, where an exception from a signal handler
 could damage the work of other callers.
@@ -54,7 +59,7 @@ class _Lane:
         waits_for_locks: bool = False,
     ) -> None:
         self.priority = priority
-        self.free_batch_slots = max_batches
+        self.startable_batch_count = max_batches
         """How many more of the lane's batches can start now."""
         self.merge_key = merge_key
         """The `MergeSpec.key` that the operations share, or None if they are not merged."""
@@ -69,7 +74,7 @@ class _Lane:
 
 
 class _Priority:
-    """The lanes and running batches of one of the pool's two priorities."""
+    """The lanes and running batches of one priority level. The pool has two: high and normal."""
 
     def __init__(self, max_threads: int, max_lock_waits: int) -> None:
         self.unmerged_lane = _Lane(self, max_threads)
@@ -84,8 +89,9 @@ class _Priority:
 class OperationPool:
     """Runs the operations of tickets on up to `max_connections` threads.
 
-    Settlements, the operations that end a message's delivery, have priority, so that finished work
-    does not wait behind sends. They start first, and get `extra_settlement_threads` more threads.
+    A *settlement* is an operation that ends a message's delivery, for example by completing it.
+    Settlements have high priority, so that finished work does not wait behind sends. They start
+    first, and get `extra_settlement_threads` more threads.
 
     `get_batch_wait_s` returns how long a small batch should wait for more operations.
     """
@@ -133,9 +139,9 @@ class OperationPool:
             self._append(ticket, self._lane_of(ticket))
 
     def enqueue_ignoring_limits(self, ticket: Ticket) -> None:
-        """Queues a ticket that completes earlier work, for example by undoing a claim. The ticket
-        is accepted even if the pool is full or closing. Raises Closed once the pool is closed and
-        has no work left."""
+        """Queues a ticket that cleans up after earlier work, for example by undoing a receive. The
+        ticket is accepted even if the pool is full or closing. Raises Closed once the pool is
+        closed and has no work left."""
         with self._lock:
             if self._closed and not self.is_busy:
                 raise Closed
@@ -179,6 +185,7 @@ class OperationPool:
                 self._wakeup.put(None)
 
     def _lane_of(self, ticket: Ticket) -> _Lane:
+        """Returns the lane for a new ticket, and creates the lane of its merge key if needed."""
         priority = self._high_priority if ticket.may_use_reserve else self._normal_priority
         merge_spec = ticket.operation.merge_spec if ticket.operation else None
         if merge_spec is None:
@@ -208,7 +215,7 @@ class OperationPool:
 
     def _mark_ready(self, lane: _Lane) -> None:
         """Marks the lane as ready if it can start a batch, and wakes an idle thread."""
-        if lane.free_batch_slots and not lane.is_ready:
+        if lane.startable_batch_count and not lane.is_ready:
             lane.priority.ready_lanes.append(lane)
             if self._idle_thread_count:
                 self._wakeup.put(None)
@@ -253,7 +260,7 @@ class OperationPool:
                 lane.is_ready = False
                 batch = self._fill_batch(lane, [])
                 if batch:
-                    lane.free_batch_slots -= 1
+                    lane.startable_batch_count -= 1
                     priority.running_batch_count += 1
                     if lane.waiting:
                         self._mark_ready(lane)
@@ -271,7 +278,7 @@ class OperationPool:
                 ticket.started = False
                 self._append(ticket, retry_lane)
             lane.priority.running_batch_count -= 1
-            lane.free_batch_slots += 1
+            lane.startable_batch_count += 1
             if lane.waiting:
                 self._mark_ready(lane)
             else:
@@ -280,8 +287,9 @@ class OperationPool:
                 self._wake_if_drained()
 
     def _discard_lane_if_unused(self, lane: _Lane) -> None:
-        """Forgets the lane of a merge key once it has no batch running. The lane must be empty."""
-        if lane.merge_key is not None and lane.free_batch_slots == _BATCHES_IN_FLIGHT:
+        """Forgets the lane of a merge key if none of its batches is running. Call this only for a
+        lane without waiting tickets."""
+        if lane.merge_key is not None and lane.startable_batch_count == _BATCHES_IN_FLIGHT:
             self._merge_lanes.pop(lane.merge_key, None)
 
     def _wait_for_more_tickets(self, lane: _Lane, batch: list[Ticket]) -> None:

@@ -66,9 +66,11 @@ class RetryPolicy:
         self._max_delay_ms = max_backoff_ms or max(DEFAULT_MAX_BACKOFF_MS, self._first_delay_ms)
 
     def reject_if_no_attempts_left(self, message: BaseMessage) -> None:
-        """Raises Reject if the job has no attempt left. Such a job is still delivered if the lease
-        of its last attempt expired, because no worker was there to reject it, or if `retries` has
-        been lowered since."""
+        """Raises Reject if the job has no attempt left.
+
+        Such a job can be delivered for two reasons. Either the worker of its last attempt was lost
+        before it could reject the job, or `retries` has been lowered since that attempt.
+        """
         if attempt_number_of(message) > self.max_attempts_with_crashes:
             raise Reject(
                 "MaxDeliveryCountExceeded",

@@ -1,8 +1,9 @@
 """Runs a queue's handler on the test's own thread, without a worker.
 
-Each call receives one batch, which is the messages for one handler call: usually just one. It runs
-the handler, and then settles each message, which stores its outcome as a worker would. A `Claim` is
-one received message with its lease.
+`InlineRunner` does a worker's job, one batch at a time. A batch is the messages for one handler
+call, usually just one. The runner receives the batch and calls the handler. Then it *settles* each
+message: it stores the outcome, such as completed or rejected. A `Claim` is one received message
+with its lease.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ class InlineRunner:
     def __init__(
         self, mq: MQ, queue_handler: QueueHandler, async_mq: AsyncMQ | None = None
     ) -> None:
+        # The handler's `lane` holds the settings and state of its queue.
         self.queue = queue_handler.lane.queue
         self._mq = mq
         self._handler = queue_handler
@@ -77,7 +79,7 @@ class InlineRunner:
 
     def _receive_batch(self) -> Batch | None:
         """Returns the next batch, or None if no message is due."""
-        lane = self._handler.lane  # the queue's settings and state
+        lane = self._handler.lane
         batch_size = min(lane.settings.batch or 1, MAX_RECEIVE_BATCH)
         messages = self._mq.receive(self.queue, max_messages=batch_size)
         claims = self._handler.make_claims(messages, self._mq, self._async_mq)
@@ -90,15 +92,16 @@ class InlineRunner:
                 batch, claim.message, ended_at=_UNTIMED, error_details=claim.exception_details
             )
             self._settle(claim, outcome, report)
-        # Every result is an exception object, because `Outcome` subclasses `Exception`. Raise only
-        # those that would stop a worker, such as SystemExit.
+        # A result is an `Outcome` or an error, and both are normally instances of `Exception`.
+        # Anything else, such as SystemExit, would stop a worker, so raise it.
         for result in results:
             if not isinstance(result, Exception):
                 raise result
 
     def _settle(self, claim: Claim, outcome: Outcome, report: AttemptReport) -> None:
+        """Sends the message's reply, if it has one, and stores its outcome."""
         send_replies(self._mq, [claim])
-        if claim.settled:  # before the handler returned
+        if claim.settled:  # it was already settled while the handler ran
             self._report_settled(claim, claim.outcome, is_dead_letter=claim.is_dead_lettered)
             return
         try:

@@ -62,7 +62,7 @@ def console_response(path: str, scope: Scope) -> HttpResponse | None:
     # Only browsers are redirected; programs get the JSON description of the broker. Java's HTTP
     # clients also accept text/html by default, so a browser is recognized by accepting XHTML.
     if path == "/" and b"application/xhtml+xml" in (get_header(scope, b"accept") or b""):
-        return HttpResponse(302, b"", None, _REDIRECT_HEADERS)
+        return HttpResponse(302, b"", content_type=None, headers=_REDIRECT_HEADERS)
     return responses_by_path().get(path)
 
 
@@ -93,7 +93,7 @@ def responses_by_path() -> dict[str, HttpResponse]:
     page = page.replace(b"<!-- modules -->", modules.encode())
     page = page.replace(b'"static/', f'"{version}/'.encode())
     return {
-        CONSOLE_PATH: HttpResponse(301, b"", None, _REDIRECT_HEADERS),
+        CONSOLE_PATH: HttpResponse(301, b"", content_type=None, headers=_REDIRECT_HEADERS),
         f"{CONSOLE_PATH}/": HttpResponse(200, page, _content_type("index.html"), _PAGE_HEADERS),
         **{
             f"{CONSOLE_PATH}/{version}/{name}": HttpResponse(

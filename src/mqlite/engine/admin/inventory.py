@@ -35,9 +35,8 @@ _OLDEST_ACTIVE_COLUMNS: Final = ", ".join(
     for index_range, sql in queue_stats.SELECT_OLDEST_CANDIDATES.items()
     if index_range != "locked"
 )
-"""One subquery for each index that holds active messages. Each gives the enqueue time of a message
-that may be the oldest in the queue `q`. The statements are reused with `q.id` as their
-parameter."""
+"""SQL columns that each give the enqueue time of one candidate for the oldest active message of the
+queue `q`. They are the statements of `queue_stats` as subqueries, with `q.id` in place of `?`."""
 SELECT_QUEUE_COUNTS_PAGE: Final = Sql.no_lock(f"""
     SELECT q.id, q.name, q.kind, q.deleted_at, q.paused,
            (SELECT count(*) FROM mqlite_messages
@@ -47,6 +46,8 @@ SELECT_QUEUE_COUNTS_PAGE: Final = Sql.no_lock(f"""
            {_OLDEST_ACTIVE_COLUMNS}
       FROM mqlite_queues AS q WHERE q.id > ? ORDER BY q.id LIMIT ?
 """)
+"""Selects the next queues after a given id, with their counts of all but the locked messages.
+`_counts_from_row` names the columns."""
 SELECT_TOPICS: Final = Sql.no_lock("""
     SELECT s.queue_id, t.name, t.paused
       FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
@@ -105,7 +106,7 @@ def count_messages() -> OperationSteps[Inventory]:
     overdue_ms_by_pass = {}
     for pass_name, sql in SELECT_NEXT_DUE_BY_PASS.items():
         rows = yield Statement(sql)
-        due_at = rows[0][0] if rows else now
+        due_at = rows[0][0] if rows else now  # without a row, the pass has no work
         overdue_ms_by_pass[pass_name] = max(now - due_at, 0)
     return Inventory(now, queues, overdue_ms_by_pass)
 

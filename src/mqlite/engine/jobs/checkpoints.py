@@ -1,7 +1,8 @@
 """Saves the progress of a running job, so that a later run of the job can resume from there.
 
-Progress is stored as named checkpoints of several kinds, which are rows of `mqlite_checkpoints`.
-Only the worker that holds the lease on the job's message may save one.
+Progress is stored as named checkpoints, which are rows of `mqlite_checkpoints`. Only the worker
+that holds the lease (the time-limited lock) on the job's message may save one. A checkpoint is
+marked `fatal` if it made the attempt fail, so that a retry can reset it.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -42,11 +43,12 @@ _SAVED_STATE_BY_KIND: Final = {
 _SELECT_LEASED_TEMPLATE: Final = (
     f"SELECT job_id, expires_at, {{}} FROM mqlite_messages WHERE {settle.HOLDS_LIVE_LEASE}"
 )
-"""Selects a message's job id and expiry time, if the worker still holds its lease. The third column
-exists only for the side effect that `CHECK_LEASED` puts there; elsewhere it is a dummy."""
+"""Selects a message's job id and expiry time, if the worker still holds its lease. The value of the
+third column is never used. It is 0, except where `CHECK_LEASED` needs a place to call a
+function."""
 LOCK_LEASED: Final = Sql.for_key_share(_SELECT_LEASED_TEMPLATE.format("0"))
-"""Checks the lease. Its row lock allows renewals, but stops the message from being claimed again
-before the commit."""
+"""Checks the lease and locks the message's row. Until the commit, the lease can still be renewed,
+but no other worker can receive the message."""
 CHECK_LEASED: Final = Sql.no_lock(
     _SELECT_LEASED_TEMPLATE.format("0"),
     postgres=_SELECT_LEASED_TEMPLATE.format(
@@ -77,9 +79,14 @@ SAVE_IF_LEASED: Final = Sql.write(
         f"{_ROW_IF_LEASED} AND set_config('lock_timeout', '50', true) = '50ms' FOR KEY SHARE SKIP LOCKED"
     ),
 )
-"""Checks the lease and saves the checkpoint in one round trip. It saves nothing if the message has
-a time to live or no job, or if another transaction has locked it. On PostgreSQL it waits at most
-50 ms for an open transaction of an earlier attempt."""
+"""Checks the lease and saves the checkpoint in one round trip.
+
+It handles only the usual case. It saves nothing if the message has a time to live, has no job, or
+is locked by another transaction.
+
+On PostgreSQL, an earlier attempt of the job may still have a transaction open that blocks the
+insert. The `set_config` call limits the wait for that transaction to 50 ms.
+"""
 
 
 def not_a_job_error(seq: int) -> InvalidArgument:
@@ -90,9 +97,8 @@ def not_a_job_error(seq: int) -> InvalidArgument:
 def save(
     queue_name: str, seq: int, token: str, kind: str, name: str, value: bytes | None, fatal: bool
 ) -> OperationSteps[bool]:
-    """Saves a checkpoint for the job of the message `seq`, which is leased with `token`, and clears
-    the job's time to live. `fatal` marks a checkpoint that made the attempt fail, so that a retry
-    can reset it.
+    """Saves a checkpoint for the job of the message `seq`, which is leased with `token`. Also
+    clears the job's time to live.
 
     Returns False if the checkpoint is a step that was already stored. Raises InvalidArgument,
     NotFound, LockLost.
@@ -128,8 +134,9 @@ def save(
     saved_rows = yield Statement(SAVE, (*checkpoint_params, job_id))
     if expires_at:
         if in_app_transaction:
-            # Clearing the time to live locks the message, so do that after the commit.
-            yield from follow_ups.record(kind="waits", names=[job_id])
+            # Clearing the time to live would lock the message, so leave a note (a follow-up) to do
+            # that after the commit.
+            yield from follow_ups.record(follow_ups.CHECK_WAITS, names=[job_id])
         else:
             yield ExecuteMany(waits.CLEAR_TTL, [(json.dumps([seq]),)])
     return bool(saved_rows)

@@ -1,8 +1,14 @@
-"""Finds the stored jobs that hold the unique keys of a batch of new jobs.
+"""Finds the stored jobs that have the same unique keys as a batch of new jobs.
 
-A job holds its key until it ends. A new job with the same key is usually a duplicate of that
-holder, which is then called its original. `unique_jobs` uses this to filter out duplicates, and
-`unique_keys` explains the suffixes that a stored key can have.
+A job *holds* its key until it ends. A new job with the same key is usually a duplicate, and the
+holder is then its *original*. `unique_jobs` filters out the duplicates. A *debounced* duplicate is
+not just dropped: it postpones its original, provided that the original has not started.
+
+A key is stored alone or with suffixes (see `unique_keys`):
+
+- key + job id, if another job already held the key but was not this job's original;
+- key + digest, if the job has *predecessors*, which are jobs that it runs after. The digest is a
+  hash of their ids.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -42,11 +48,16 @@ _SELECT_HOLDERS_IN_RANGE: Final = """
      WHERE queue_id = ?1 AND unique_key >= ?2 AND unique_key < ?3 AND unique_key <> ''
 """
 """Selects the fields of `KeyHolder` for each job of the queue `?1` whose stored key is at least
-`?2` and less than `?3`. The subquery looks for a later debounced job `n` with the same key."""
+`?2` and less than `?3`.
+
+The last column is `is_ready_and_current`: the job waits for no predecessor, and no later debounced
+job `n` with the same key has taken its place.
+"""
 SELECT_HOLDERS: Final = Sql.no_lock(_SELECT_HOLDERS_IN_RANGE)
 SELECT_READY_DEPENDENT: Final = Sql.no_lock(
     f"{_SELECT_HOLDERS_IN_RANGE} AND waiting_for = 0 LIMIT 1"
 )
+"""Selects one job in the same kind of range that no longer waits for its predecessors."""
 SELECT_LAST_DEBOUNCED: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_jobs WHERE queue_id = ?1 AND debounce_key = ?2 AND debounce_key <> ''
      ORDER BY seq DESC LIMIT 1
@@ -66,14 +77,16 @@ class KeyHolderLookup:
         self.taken_keys: set[UniqueKey] = set()
         """The keys that a stored job holds exactly, with no further suffix."""
         self.payload_id_by_unstarted_seq: dict[int, int | None] = {}
-        """The holders that a debounced duplicate can still change; their messages are locked. A
-        payload is the separate row that holds a large body."""
+        """Has an entry for each holder that has not started, so that a debounced duplicate can
+        still change it. The holder's message is locked. The value is the id of the separate row
+        that stores a large body, or None."""
         self._queues = queues
         self._now = now
         self._holders: dict[UniqueKey, list[KeyHolder]] = {}
         self._ready_dependents: dict[UniqueKey, KeyHolder] = {}
-        """The fallback for a key without holders: a job that has this key with a digest of its
-        predecessors, and no longer waits for them."""
+        """For a key that has no holder: a job that is stored as key + digest, and whose
+        predecessors no longer block it. That job counts as the original of a new job without
+        predecessors."""
 
     def key_of(self, job: OutJob, predecessor_ids: Sequence[str]) -> UniqueKey:
         """Returns the job's queue id and key text."""
@@ -90,11 +103,11 @@ class KeyHolderLookup:
         return max(self._holders.get(key, ()), default=None) or self._ready_dependents.get(key)
 
     def _holder_to_postpone(self, job: OutJob, key: UniqueKey) -> KeyHolder | None:
-        """Returns the newest holder of a debounced job's key, unless that holder has reached its
-        maximum wait.
+        """Returns the newest holder of a debounced job's key. Returns None if there is none, or if
+        it has already been postponed for the longest time allowed (`max_debounce_ms`).
 
         Such an overdue holder must not even be locked. Overlapping transactions could keep it
-        locked forever, and no worker could claim it.
+        locked forever, and no worker could receive it.
         """
         holder = max(self._holders.get(key, ()), default=None)
         if holder and debounce_delay_ms(job, waited_ms=self._now - holder.enqueued_at):
@@ -104,10 +117,12 @@ class KeyHolderLookup:
     def load(self, jobs: Sequence[OutJob]) -> OperationSteps[None]:
         """Reads the holders of the jobs' keys.
 
-        A job's key depends on the ids of its predecessors, and a predecessor that is a duplicate is
-        replaced by its original. So this works in rounds, each of which looks up the jobs whose
-        predecessors are all known to be stored. A job with a new predecessor is never looked up,
-        because no stored job can have that predecessor.
+        This takes several rounds, because a job's key depends on the ids of its predecessors.
+        Suppose that the batch has the jobs A and B, and B runs after A. The first round looks up A.
+
+        - If A duplicates a stored job, that job becomes B's predecessor, and the second round looks
+          up B.
+        - If A is new, no stored job can run after it. So B is new too, and is never looked up.
         """
         pending = [job for job in jobs if job.unique]
         batch_ids = {job.id for job in jobs}
@@ -149,6 +164,7 @@ class KeyHolderLookup:
             self.payload_id_by_unstarted_seq |= dict(unstarted_rows)
 
     def _read_holders(self, keys: Sequence[UniqueKey]) -> OperationSteps[None]:
+        """Fills `_holders`, `taken_keys` and `_ready_dependents` for these keys."""
         distinct_keys = [*dict.fromkeys(keys)]
         if not distinct_keys:
             return
@@ -163,8 +179,9 @@ class KeyHolderLookup:
             holders = [KeyHolder(*row) for row in rows]
             if any(holder.unique_key == key_text for holder in holders):
                 self.taken_keys.add(key)
-            # A job without predecessors does not duplicate one that still waits for predecessors.
-            # Such a holder can appear here because version 0.2 stored no digests.
+            # A key without a digest belongs to a new job without predecessors. Such a job does not
+            # duplicate a holder that was replaced, or one that still waits for predecessors. (A
+            # waiting holder can be in this range because version 0.2 stored no digests.)
             if DIGEST_SEPARATOR not in key_text:
                 holders = [holder for holder in holders if holder.is_ready_and_current]
                 if not holders:
@@ -187,10 +204,10 @@ class KeyHolderLookup:
                 self._ready_dependents[key] = KeyHolder(*rows[0])
 
     def find_supersedable_ids(self, keys: Sequence[UniqueKey]) -> OperationSteps[set[str]]:
-        """Returns the ids of the stored jobs whose place new debounced jobs with these keys take.
+        """Returns the ids of the stored jobs that new debounced jobs with these keys will replace.
 
-        These are the keys' holders, and the latest debounced job with each key. That job may have
-        given up its key when it failed, and have been made to run again since.
+        These are the keys' holders, and also the latest debounced job with each key. The latest job
+        is not always a holder: a job gives up its key when it fails, but can be retried later.
         """
         if not keys:
             return set()

@@ -1,10 +1,12 @@
 """Deletes expired bookkeeping rows, the rows of deleted queues, and orphaned rows.
 
-Each operation is one transaction, and deletes only a small chunk of rows, so that other writers
-never wait long. `sweeps` runs them periodically.
+The module `sweeps` runs these functions periodically. All are generators (see `engine/steps.py`),
+of two kinds:
 
-The operations yield SQL to the store, which runs it and sends back the rows; see `engine/steps.py`.
-A `TransactionPlan` yields whole operations instead.
+- An `@operation` is one transaction. It yields SQL to the store, and is sent back the rows. It
+  deletes only a small chunk of rows, so that other writers never wait long.
+- A `TransactionPlan` covers many chunks. It yields an operation for each, and is sent back that
+  operation's result.
 """
 
 from __future__ import annotations
@@ -142,8 +144,9 @@ SELECT_DELETED_QUEUE: Final = Sql.no_lock("""
 _NOT_LOCKED_CONDITIONS: Final = [
     condition for state, condition in INDEX_RANGE_CONDITIONS.items() if state != "locked"
 ]
-"""The SQL conditions that together cover the messages of a deleted queue, each through one index.
-Such a queue has no locked messages, because deleting it ended their leases."""
+"""SQL conditions on a message's state, each of which matches one index. Together they cover every
+state except "locked". A deleted queue has no locked messages, because deleting it ended their
+leases."""
 SELECT_QUEUE_MESSAGES: Final = Sql.no_lock(
     " UNION ALL ".join(
         f"""SELECT * FROM (SELECT {MESSAGE_REF_COLUMNS} FROM mqlite_messages
@@ -221,13 +224,13 @@ SELECT_LAST_ID_IN_CHUNK: Final = {
 
 
 def delete_orphans() -> TransactionPlan[None]:
-    """Deletes the rows whose message, job or schedule no longer exists, and the expired receipts
-    that the shorter, more frequent scan did not reach."""
+    """Deletes the rows whose message, job or schedule no longer exists. Also scans all receipts, to
+    delete the expired ones that the usual, partial scan has missed."""
     for table in _IS_ORPHAN_SQL_BY_TABLE:
         after_id = 0
         while after_id := (yield drop_orphans_of(table, after_id)):
             pass
-    # Delete the messages that were kept for canceled jobs which no longer exist.
+    # A canceled job's message may have been kept. Delete those whose job no longer exists.
     while (yield canceled_dependents.drop_orphaned_steps()):
         pass
     yield from delete_expired_receipts(full_scan=True)
@@ -240,8 +243,8 @@ def drop_orphans_of(table: str, after_id: int, limit: int = CHUNK_ROWS) -> Opera
     [(last_id,)] = yield Statement(SELECT_LAST_ID_IN_CHUNK[table], (after_id, limit))
     if last_id is None:
         return 0
-    # The SQLite store first tries maintenance without the write lock. Look before deleting then, so
-    # that the lock is taken only if there is an orphan.
+    # The SQLite store first tries to run maintenance without the write lock. In that case, check
+    # for an orphan first, because even a DELETE that finds nothing would need the lock.
     if (yield RUNS_WITHOUT_WRITE_LOCK):
         orphan_rows = yield Statement(SELECT_ANY_ORPHAN[table], (after_id, last_id))
         if not orphan_rows:

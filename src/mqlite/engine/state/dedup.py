@@ -59,7 +59,7 @@ class DedupResult(msgspec.Struct):
     conflicts: set[int] = set()
     """The messages whose key was already used with another body."""
     key_and_digest_by_index: dict[int, tuple[str, bytes]] = {}
-    """Has an entry for the first message with each key that is not a conflict."""
+    """The key and body digest of the first message with each key. Conflicts are left out."""
 
 
 def find_duplicates(
@@ -79,7 +79,7 @@ def find_duplicates(
     stored = yield from _load_stored_keys(queue, keys, long_ids, since=now - window_ms)
 
     result = DedupResult()
-    first_index_by_key: dict[str, int] = {}
+    first_index_by_key: dict[str, int] = {}  # a conflict does not count as the first
     for index, (key, digest) in keys_and_digests.items():
         if key in first_index_by_key:
             # An earlier message of this call has the same key.
@@ -107,7 +107,8 @@ def find_duplicates(
 
 
 def _key_and_body_digest(message: OutMessage) -> tuple[str, bytes]:
-    """`index_key_of` returns the id itself, or a digest of it if it is too long to index."""
+    """Returns the message's deduplication key, and the digest of its body. The key is the message
+    id, or a digest of an id that is too long to index. Without an id, it is the body's digest."""
     digest = hashlib.sha256(message.body)
     return index_key_of(message.message_id) or digest.hexdigest(), digest.digest()
 

@@ -8,8 +8,8 @@ from mqlite.engine.steps import HasDiskSpace, OperationSteps
 from mqlite.types.limits import MAX_ERROR_BYTES
 
 MAX_BYTES_ON_FULL_DISK: Final = 256
-"""The text that may be stored with a message's outcome even on a full disk. It is about the size of
-a message's row."""
+"""How much text may be stored with a message's outcome even on a full disk. This is about the size
+of a message's row."""
 _TRUNCATION_MARK: Final = "…[truncated]"
 
 

@@ -1,5 +1,8 @@
 """Dead-letters or discards the messages whose time to live has ended, as their queue specifies.
 
+There is one exception: if a message carries a job that is running, the job is normally allowed to
+finish its current attempt first.
+
 The generators here yield SQL for the store to run; see `engine/steps.py`. `seq` is a message's
 sequence number.
 """
@@ -32,8 +35,8 @@ SELECT_EXPIRED_ACTIVE: Final = Sql.skip_locked(
     """,
     lock_fifo_groups=True,
 )
-"""Locks one queue's expired active messages. It also locks their FIFO groups, in which another
-message is about to become the first."""
+"""Locks one queue's expired active messages. It also locks their FIFO groups, because removing a
+message makes another one the first of its group."""
 SELECT_EXPIRED: Final = Sql.skip_locked(
     f"""
     SELECT queue_id, {MESSAGE_REF_COLUMNS} FROM mqlite_messages
@@ -42,7 +45,7 @@ SELECT_EXPIRED: Final = Sql.skip_locked(
     """,
     lock_fifo_groups=True,
 )
-"""The same for all queues, and for every state except dead letters."""
+"""Like `SELECT_EXPIRED_ACTIVE`, but for all queues, and for every state except dead letters."""
 POSTPONE_IF_RUNNING: Final = Sql.write("""
     UPDATE mqlite_messages SET expires_at = ?
      WHERE seq IN (SELECT value FROM json_each(?)) AND state = 'locked'
@@ -67,13 +70,16 @@ def expire_active(queue: Queue, now: int) -> OperationSteps[None]:
 
 @operation()
 def expire(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
-    """Expires up to `limit` messages, and returns how many it examined. Like the Go implementation
-    of mqlite, it also expires leased messages."""
+    """Expires up to `limit` messages of any queue, even those that a consumer has leased, as the Go
+    implementation of mqlite does.
+
+    Returns how many it examined. A result of `limit` tells the caller to run it again.
+    """
     now: int = yield GET_TIME
     rows = yield Statement(SELECT_EXPIRED, (now, limit))
     expired = [(queue_id, MessageRef(*ref_columns)) for queue_id, *ref_columns in rows]
-    count = yield from chunks.count_fitting_in_chunk([ref.seq for _, ref in expired])
-    chunk = expired[:count]
+    fitting_count = yield from chunks.count_fitting_in_chunk([ref.seq for _, ref in expired])
+    chunk = expired[:fitting_count]
     postponed_seqs = yield from _postpone_running_jobs([ref for _, ref in chunk], now)
     refs_by_queue: dict[int, list[MessageRef]] = defaultdict(list)
     for queue_id, ref in chunk:
@@ -85,8 +91,8 @@ def expire(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
             yield from removal.purge_messages_of_deleted_queue(refs)
         else:
             yield from _dead_letter_or_discard(queue, refs)
-    if count < len(expired):
-        # The rows were too large for one transaction. Reporting `limit` makes the caller run again.
+    if fitting_count < len(expired):
+        # The messages were too large to handle in one transaction, so some are left.
         return limit
     if len(expired) < limit:
         # No more have expired, so set the maintenance timer for the next expiry.

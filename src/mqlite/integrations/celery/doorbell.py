@@ -31,6 +31,7 @@ class Doorbell:
         self._rung.clear()
 
     def wait(self, timeout: float | None) -> None:
+        """Blocks until the doorbell has been rung, or for `timeout` seconds."""
         self._rung.wait(timeout)
 
     def wakeup_socket(self) -> socket.socket:

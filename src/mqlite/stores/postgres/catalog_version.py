@@ -1,8 +1,9 @@
 """The SQL that reads, checks and increments the catalog version.
 
-The version is a counter in the table `mqlite_catalogue`, which every change to a queue or topic
-increments. A process compares it with the version of its cached queues and topics. Every
-transaction reads it in the same round trip as its BEGIN, so that text is built here too.
+The version is a counter in the table `mqlite_catalogue`. Every change to a queue or topic
+increments it, so a process can tell whether its cached queues and topics are still current. Every
+transaction reads the version in the same round trip as its BEGIN, so this module also builds the
+SQL that begins a transaction.
 """
 
 from __future__ import annotations
@@ -25,8 +26,8 @@ CHECK_VERSION: Final = (
 """A subquery for a write that runs outside a transaction. It takes the shared lock that keeps
 queues from being deleted, and returns a row if the version is `$1`.
 
-Above READ COMMITTED it never returns a row, because the version that it reads there would be from
-before its wait for the lock.
+At an isolation level stricter than READ COMMITTED, it never returns a row. There it would read the
+version from a snapshot that was taken before it got the lock, and that may be outdated.
 """
 INCREMENT_VERSION: Final = "UPDATE mqlite_catalogue SET version = version + 1 RETURNING version"
 
@@ -39,8 +40,14 @@ def build_begin_sql(
     exclude_other_writers: bool,
     block_catalog_changes: bool,
 ) -> str:
-    """Returns statements that begin a transaction and lock the catalog table. The last one selects
-    the version. A `lock_timeout_ms` of 0 leaves the session's timeout in place."""
+    """Returns the statements that begin a transaction. The last one selects the version.
+
+    - `exclude_other_writers` locks the catalog table exclusively. Otherwise a writer takes a shared
+      lock on it, and a `read_only` transaction takes neither lock.
+    - `block_catalog_changes` also locks the version's row, so that no other transaction can change
+      a queue or topic until this one ends.
+    - A `lock_timeout_ms` of 0 leaves the session's timeout in place.
+    """
     commands = ["BEGIN ISOLATION LEVEL READ COMMITTED"]
     if exclude_other_writers:
         exclusive_timeout_ms = min(lock_timeout_ms, catalog_lock.EXCLUSIVE_WAIT_MS)

@@ -32,8 +32,9 @@ _TYPE_RULES: Final = (
     (r"\)\s*STRICT(, WITHOUT ROWID)?;", ");"),
 )
 # An index entry holds at most 2,700 bytes, and two indexed columns can be longer. So `message_id`
-# is indexed by a prefix, and `line`, the message's FIFO group, by its hash. The last rule uses two
-# hashes with different seeds, so that two groups practically never collide.
+# is indexed by a prefix, and `line`, the message's FIFO group, by its hash. The index on
+# `(queue_id, line)` gets two hashes with different seeds, so that two groups practically never
+# collide.
 _INDEX_RULES: Final = (
     (r"\(message_id, queue_id\)", "(left(message_id, 100), queue_id)"),
     (r"\(queue_id, line, seq\)", "(queue_id, hashtextextended(line, 0), seq)"),
@@ -59,8 +60,9 @@ def translate_schema(script: str) -> str:
 
 # Statements: differences in syntax.
 
-# A SQL_ASCII database counts bytes, so `substr(column, 1, length)` may cut a character in two. If
-# the text was cut there, this rule removes a trailing multibyte character.
+# A SQL_ASCII database counts bytes, so `substr(column, 1, length)` may cut a character in two.
+# So if such a database has shortened the text, this rule also removes the last character, unless
+# that is ASCII.
 _SUBSTR_RULE: Final = (
     r"\bsubstr\((\w+\.(?:error|subject|dead_letter_description)), 1, (\d+)\)",
     r"""CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(\1) > \2
@@ -69,7 +71,7 @@ _SUBSTR_RULE: Final = (
 _JSON_OBJECT_RULES: Final = (
     # Reads a message's value from a JSON object whose keys are sequence numbers.
     (r"json_extract\(\?, '\$\.\"' \|\| seq \|\| '\"'\)", "((SELECT ?::text::jsonb) ->> seq::text)"),
-    # Converts such a value to bytes.
+    # Converts that value to bytes. The pattern matches the output of the previous rule.
     (r"\bCAST\((\(\(SELECT .*? seq::text\)) AS BLOB\)", r"convert_to(\1, 'UTF8')"),
 )
 # `column IN (SELECT value FROM json_each(?))` becomes `column = ANY (ARRAY(...))`.

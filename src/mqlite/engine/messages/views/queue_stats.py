@@ -1,4 +1,5 @@
-"""Counts a queue's messages by state and finds the age of its oldest, and counts the queues.
+"""Reads one queue's statistics: its message counts by state, and the age of its oldest message.
+Also counts the queues and subscriptions.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -45,9 +46,12 @@ SELECT_OLDEST_CANDIDATES: Final = {
 }
 """Each statement selects the enqueue time of one candidate for the oldest active or locked message.
 
-These messages are spread over several index ranges. Usually the oldest is the first of its range,
-by sequence number. But a job's age restarts when it is unblocked, so the first can be a young job.
-The statement "next job" therefore adds the message that would be claimed next, if that is a job.
+No single index covers all of these messages. So there is one candidate for each index range that
+holds some: the range's first message by sequence number.
+
+The first message is not always the oldest, because a job's age restarts when the job is unblocked.
+So "next job" adds one more candidate: the message that would be delivered next, if it is a job.
+(`head = 1` means that the message is not blocked by its FIFO group.)
 """
 
 COUNT_QUEUES: Final = Sql.no_lock(

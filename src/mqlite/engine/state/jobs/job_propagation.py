@@ -3,11 +3,14 @@
 A *dependent* runs after other jobs, its *predecessors*. It is unblocked when they have all
 completed, and canceled if one fails or is canceled. A *failure handler* is the opposite kind of
 dependent: once its predecessors have ended, it runs if one failed, and is canceled otherwise. A
-canceled job has dependents of its own, so the functions here call each other recursively.
+canceled job can have dependents of its own, so the functions here call each other recursively.
+
+A job may also end inside an application's own transaction (`IN_APP_TRANSACTION`). That transaction
+can stay open for long, so it must not lock other jobs. It therefore calls `follow_ups.record`,
+which stores a note to update those jobs after the commit.
 
 The generators yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the sequence
-number of its message. `follow_ups.record` leaves work until after the commit. The application's own
-transaction does that, because it can stay open for long and so must not lock other jobs.
+number of its message.
 """
 
 from __future__ import annotations
@@ -32,7 +35,8 @@ from mqlite.types.activity import AttemptReport
 from mqlite.types.jobs import HANDLER_NOT_NEEDED_ERROR
 
 _MAX_DEPTH: Final = 16
-"""How many levels of dependents or child jobs a cancellation handles one by one."""
+"""How many levels of dependents or child jobs a cancellation handles one by one. Deeper dependents
+are then canceled all at once, and deeper child jobs after the commit."""
 
 CanceledMessagesByQueue = dict[int, list[MessageRef]]
 """The messages of the jobs that were canceled as a consequence, by queue id. Each public function
@@ -47,9 +51,11 @@ def end_jobs_and_update_dependents(
     result_by_seq: Mapping[int, str] | None = None,
     depth: int = 0,
 ) -> OperationSteps[CanceledMessagesByQueue]:
-    """Ends the jobs that are still unfinished, unblocks or cancels their dependents, and frees
-    their slots in concurrency and rate limits. `depth` counts the recursive calls through
-    `cancel_children`."""
+    """Ends those of the jobs that are still unfinished, and unblocks or cancels their dependents.
+
+    It also frees the jobs' *slots*: their places in a concurrency or rate limit, which is named by
+    the job's `limit_key`. `depth` counts the recursive calls through `cancel_children`.
+    """
     ended = yield from job_ending.mark_ended(seqs, ending, error, report_by_seq, result_by_seq)
     predecessor_ids = [job.job_id for job in ended if job.has_dependents]
     canceled: CanceledMessagesByQueue = {}
@@ -61,13 +67,15 @@ def end_jobs_and_update_dependents(
         canceled = yield from _cancel_dependents(
             {job_id: _dependent_error(ending, job_id) for job_id in predecessor_ids}
         )
+    # Only a job that has paused to wait for something can have child jobs.
     if ending == "canceled" and (parent_ids := [job.job_id for job in ended if job.has_paused]):
         _merge_into(canceled, (yield from cancel_children(parent_ids, depth)))
-    # Freeing a slot locks its limit key until the commit, which holds up all other jobs with that
-    # key. So the slots are freed last. An enqueue also locks limit keys last.
+    # Free the slots last, as that locks their limits until the commit, and so holds up all other
+    # jobs under those limits. Enqueuing a job also locks limits last.
     limit_key_by_seq = {job.seq: job.limit_key for job in ended}
     if any(job.lease_until for job in ended):
-        # A job that was canceled while running keeps its slot until its worker has stopped it.
+        # `lease_until` is set for a job that was canceled while running. Such a job keeps its slot
+        # until its worker has stopped it.
         limit_key_by_seq = yield from job_limits.hold_running_and_return_rest(limit_key_by_seq)
     yield from job_limits.vacate_slots(limit_key_by_seq)
     return canceled
@@ -113,31 +121,35 @@ def recount_predecessors(
     rows = (yield Statement(job_dependents.SELECT_WAITING, (json.dumps(seqs),))) if seqs else []
     if not (waiting_seqs := [seq for (seq,) in rows]):
         return {}, set()
-    messages = yield from job_dependents.lock_messages(waiting_seqs)
-    rows = yield Statement(job_dependents.SELECT_PREDECESSOR_STATES, (json.dumps([*messages]),))
-    errors_to_cancel_with: dict[int, str] = {}
+    locked_messages = yield from job_dependents.lock_messages(waiting_seqs)
+    state_rows = yield Statement(
+        job_dependents.SELECT_PREDECESSOR_STATES, (json.dumps([*locked_messages]),)
+    )
+    cancel_error_by_seq: dict[int, str] = {}
     newly_ended_counts: dict[int, int] = {}
-    for seq, newly_ended_count, unsuccessful_predecessor in rows:
-        if unsuccessful_predecessor:
+    for seq, newly_ended_count, unsuccessful_predecessor in state_rows:
+        if unsuccessful_predecessor:  # "failed <job id>" or "canceled <job id>"
             ending, predecessor_id = unsuccessful_predecessor.split(" ", 1)
-            errors_to_cancel_with[seq] = _dependent_error(ending, predecessor_id)
+            cancel_error_by_seq[seq] = _dependent_error(ending, predecessor_id)
         elif newly_ended_count:
             newly_ended_counts[seq] = newly_ended_count
     recounted_rows = yield from job_dependents.subtract_from_waiting_for(newly_ended_counts)
 
+    # Cancel the jobs that have an unsuccessful predecessor, and then their own dependents.
     error_by_predecessor_id: dict[str, str] = {}
-    if errors_to_cancel_with:
-        error_by_predecessor_id = yield from _cancel_one_level(errors_to_cancel_with)
+    if cancel_error_by_seq:
+        error_by_predecessor_id = yield from _cancel_one_level(cancel_error_by_seq)
     canceled: CanceledMessagesByQueue = defaultdict(list)
-    for seq in errors_to_cancel_with:
-        queue_id, ref = messages[seq]
+    for seq in cancel_error_by_seq:
+        queue_id, ref = locked_messages[seq]
         canceled[queue_id].append(ref)
     if (yield IN_APP_TRANSACTION):
         yield from follow_ups.record(follow_ups.UPDATE_DEPENDENTS, error_by_predecessor_id.keys())
     else:
         _merge_into(canceled, (yield from _cancel_dependents(error_by_predecessor_id)))
     _merge_into(canceled, (yield from _activate_if_unblocked(recounted_rows)))
-    return canceled, {*waiting_seqs} - messages.keys()
+    skipped_seqs = {*waiting_seqs} - locked_messages.keys()
+    return canceled, skipped_seqs
 
 
 def cancel_unneeded_failure_handlers(
@@ -170,7 +182,7 @@ def _cancel_dependents(
     with the given errors. Failure handlers are unblocked instead."""
     canceled: CanceledMessagesByQueue = defaultdict(list)
     ended_ids = [*error_by_predecessor_id]
-    depth = 0
+    levels_canceled = 0
     # Each round cancels one level of dependents, which become the predecessors of the next round.
     while True:
         dependents = yield from job_dependents.lock_dependents(
@@ -184,8 +196,8 @@ def _cancel_dependents(
             error_by_seq[dependent.ref.seq] = error_by_predecessor_id[dependent.predecessor_ids[0]]
         error_by_predecessor_id = yield from _cancel_one_level(error_by_seq)
         ended_ids += error_by_predecessor_id.keys()
-        depth += 1
-        if error_by_predecessor_id and depth == _MAX_DEPTH:
+        levels_canceled += 1
+        if error_by_predecessor_id and levels_canceled == _MAX_DEPTH:
             # The chain is long, so it is cheaper to cancel all remaining levels in the next round.
             error_by_predecessor_id = yield from job_dependents.extend_to_all_dependents(
                 error_by_predecessor_id
@@ -203,8 +215,8 @@ def _cancel_one_level(error_by_seq: Mapping[int, str]) -> OperationSteps[dict[st
 def _unblock_dependents(
     ended_ids: Sequence[str], kinds: IfFailedRange
 ) -> OperationSteps[CanceledMessagesByQueue]:
-    """Counts these jobs as ended for their dependents, and activates those that waited only for
-    them."""
+    """Subtracts these ended jobs from the count of predecessors that each dependent waits for, and
+    activates the dependents whose count reaches 0. `kinds` selects the dependents to update."""
     dependents = yield from job_dependents.lock_dependents(ended_ids, kinds)
     recounted_rows = yield from job_dependents.subtract_from_waiting_for(
         {dependent.ref.seq: len(dependent.predecessor_ids) for dependent in dependents}

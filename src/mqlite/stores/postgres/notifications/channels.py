@@ -1,9 +1,11 @@
-"""The format of notifications, and the NOTIFY channels on which they are sent.
+"""Defines the PostgreSQL notifications with which one process wakes the waiters in others.
 
-A waiting thread or task waits on an id: that of a queue, or that of a signal such as the end of a
-job. A notification's payload is a comma-separated list of wake-up codes. The code "7" wakes one
-receiver of queue 7, and "-7" wakes all waiters on the id 7. Ids are spread over many channels, so
-that a process receives only the notifications that it may wait for.
+A thread or task waits on an id. That is either a queue's id, or a number that stands for a
+*signal*: some other event, such as the end of a job. A notification's payload is a comma-separated
+list of wake-up codes. The code "7" wakes one receiver of queue 7, and "-7" wakes all waiters on the
+id 7.
+
+The ids are spread over many NOTIFY channels, so that a process can listen to only those it needs.
 """
 
 from __future__ import annotations
@@ -20,7 +22,8 @@ _FOLLOW_UP_ID: Final = 0  # no queue has this id
 FOLLOW_UP_WAKE_CODE: Final = str(_FOLLOW_UP_ID)
 """Announces a follow-up: work that an application's transaction has left for after its commit."""
 FOLLOW_UP_DUE: Final = LIMIT_SLOT_DUE
-"""The kind of timed work under which follow-ups are scheduled. They share it with job limits."""
+"""The `WorkDue.kind` that marks follow-ups. The maintenance that runs them also handles the
+concurrency and rate limits of jobs, so the two share one kind."""
 
 NOTIFY_ENABLED_CONDITION: Final = "current_setting('mqlite.notify', true) IS DISTINCT FROM 'off'"
 """SQL: whether notifications are enabled. An application turns them off for two-phase commit, since
@@ -30,7 +33,8 @@ NOTIFY: Final = f"SELECT pg_notify(key, value) FROM json_each_text($1::text::jso
 
 _QUEUE_CHANNEL_COUNT: Final = 256
 _MAX_CODES_PER_NOTIFICATION: Final = 500
-"""A payload holds 8,000 bytes. Further codes are dropped, and the next poll wakes their waiters."""
+"""A payload holds only 8,000 bytes, so codes beyond this number are dropped. The next poll wakes
+their waiters instead."""
 
 
 def has_follow_ups(effects: Sequence[Effect]) -> bool:

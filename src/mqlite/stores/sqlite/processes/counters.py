@@ -1,9 +1,11 @@
-"""Metrics counters that cover all processes that use one database file.
+"""Shares metrics counters between all processes that use one database file.
 
-Each process has a number, its *slot*, and counts in a memory-mapped file of that slot. The file
-outlives the process. It is an array of fixed-size records: one for each queue, and one for each
-kind of storage operation. To report metrics, a process reads the other slots' files, and adds their
-increases to its own in-memory metrics (`StoreMeters`).
+Each process has a number, its *slot*, and keeps its counts in a memory-mapped file for that slot.
+The file outlives the process. It is an array of fixed-size records: one for each queue, and one for
+each kind of storage operation.
+
+Before a process reports metrics, it *merges* the other slots' files: it adds their increases to its
+own in-memory metrics, the `meters`.
 """
 
 from __future__ import annotations
@@ -56,7 +58,7 @@ class SharedCounters:
         """This process's slot, or -1 while it has none."""
         self._records_by_key: dict[int, memoryview] = {}
         self._mapped_integers: memoryview = memoryview(b"").cast("q")
-        """This process's mapped slot file."""
+        """This process's mapped slot file, as 64-bit integers (the format "q")."""
         self._next_free_record = 1
         self._last_merged: dict[tuple[int, int], array[int]] = {}
         """The values at the last merge, by the file's inode and the record's position."""
@@ -71,7 +73,8 @@ class SharedCounters:
                 record_count = file.size // _RECORD_BYTES
                 if record_count > 1:
                     self._map(file, record_count)
-            keys = self._mapped_integers[_RECORD_INTEGERS::_RECORD_INTEGERS]  # from record 1 on
+            # Take the first integer, the key, of each record from record 1 on.
+            keys = self._mapped_integers[_RECORD_INTEGERS::_RECORD_INTEGERS]
             self._records_by_key = {
                 key: self._record_at(position) for position, key in enumerate(keys, start=1) if key
             }
@@ -105,7 +108,8 @@ class SharedCounters:
                     record = self._next_record()
                 except (OSError, ValueError):
                     record = None
-                # `detach` takes no lock, so a concurrent `close` can leave the record empty.
+                # The record can also have length 0: `detach` takes no lock, so another thread may
+                # just have replaced the mapping with an empty one.
                 if not record:
                     record = memoryview(bytearray(_RECORD_BYTES)).cast("q")
                 self._records_by_key.pop(record[_KEY_INDEX], None)  # if the record is being reused

@@ -1,8 +1,10 @@
 """Hooks mqlite into a Django connection to SQLite, and reports on that connection's write lock.
 
-The main hook is a `WriteLockWrapper`, which decides when a transaction takes SQLite's write lock.
-Django's cursors and SQL compiler are patched to support it. `mqlite.configure` and mqlite's Django
-app both install these hooks.
+The main hook is a `WriteLockWrapper`. It sees every statement, and its mode decides when a
+transaction takes SQLite's write lock. Django's cursors and SQL compiler are patched to support it.
+
+An *alias* is an entry in Django's `DATABASES` setting. Several aliases can refer to one file, and
+then compete for its write lock.
 """
 
 from __future__ import annotations
@@ -25,8 +27,9 @@ def install_lock_wrapper(
 ) -> None:
     """Installs the hooks, or updates their settings.
 
-    mqlite's Django app passes `alias_context`, and `mqlite.configure` does not. A mode from
-    `configure` is the project's explicit choice, so the app's mode does not replace it.
+    Both `mqlite.configure` and mqlite's Django app call this, and only the app passes
+    `alias_context`. A mode from `configure` is the project's explicit choice, so a later call from
+    the app does not replace it.
     """
     mode_is_explicit = alias_context is None
     wrapper = find_lock_wrapper(django_connection)

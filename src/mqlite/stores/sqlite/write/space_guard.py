@@ -1,7 +1,9 @@
 """Refuses commits that would leave a nearly full disk with no space even for deletions.
 
-A commit only appends to the write-ahead log; the database file grows at the next checkpoint. If the
-file cannot grow by that much, the log is never reused, and soon not even a deletion can be written.
+A commit only appends to the write-ahead log. The database file grows later, when a checkpoint
+copies the log into it. If the disk has no room for that growth, the checkpoint fails and the log
+can never be reused. Soon not even a deletion can be written. So the growth is checked before the
+commit.
 """
 
 from __future__ import annotations
@@ -28,9 +30,10 @@ class _PageCounts(NamedTuple):
 
 
 class SpaceGuard:
-    """Measures the writer's transactions while the disk is nearly full.
+    """Checks how much each transaction grows the database, while the disk is nearly full.
 
-    The limits come from `reserve`, which sets disk space aside so that consumers can still write.
+    The limits come from `reserve`. It manages a file that sets disk space aside, so that consumers
+    can still write when the rest of the disk is full.
     """
 
     def __init__(self, connection: sqlite3.Connection, reserve: DiskReserve) -> None:
@@ -57,8 +60,8 @@ class SpaceGuard:
         return self._reserve.would_keep_half_of_reserve(growth_bytes)
 
     def check_growth_before_commit(self) -> None:
-        """Raises GrowthRefused if the transaction needs too much space. Otherwise has the reserve
-        hold the space by which the file will grow at the next checkpoint."""
+        """Raises GrowthRefused if the transaction needs too much space. Otherwise reserves the
+        space by which the database file will grow at the next checkpoint."""
         before = self._pages_before
         if before is None:
             return
@@ -71,7 +74,7 @@ class SpaceGuard:
             growth_bytes, deleting=is_deletion
         ):
             raise GrowthRefused(_REFUSAL_MESSAGE)
-        self._reserve.measure_disk(growth_bytes)
+        self._reserve.measure_disk(pending_growth_bytes=growth_bytes)
         self._reserve.reserve_pending_growth()
 
     def _count_pages(self) -> _PageCounts:
