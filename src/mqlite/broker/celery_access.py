@@ -3,8 +3,9 @@
 Workers have the permission `manage`, and may write all of it. A producer, which submits tasks, has
 the permission `send`, and may write only what it needs for that. `listen` allows no such writes.
 
-In this module, a key is the name of a stored value, not an access key. Celery's data is recognized
-by its key or queue name alone, so that it is protected even before it exists.
+The data is in mqlite's key-value store, and in the queues for workers' remote-control commands. A
+"key" here is a key of that store, not an access key. Celery's data is recognized by its key or
+queue name alone, so that it is protected even before it exists.
 """
 
 from __future__ import annotations
@@ -66,8 +67,8 @@ _DECODERS: Final[dict[tuple[str, str], Callable[[bytes], Any]]] = {
 
 
 def check_write_permission(request: Request[Any], permissions: GrantedPermissions) -> None:
-    """Raises PermissionDenied if the client may not make this write. Checks that depend on the
-    stored value are in `set_for_producer`."""
+    """Raises PermissionDenied if the client may not make this write. This looks only at the
+    request; `set_for_producer` has the checks that depend on the value that is already stored."""
     if "manage" in permissions:
         return
     match request:
@@ -189,7 +190,8 @@ async def set_for_producer(core: OpenDatabase, request: SetValue) -> int:
         elif _ROUTING_DATA_KEY.fullmatch(key):  # The in-use marker of a temporary queue.
             _check_in_use_marker(request)
             if stored.expires_at_ms > core.clock.now() + request.ttl_ms:
-                # Skip the write: an earlier expiry could delete a queue that is still in use.
+                # The write would make the marker expire earlier, and a queue that is still in use
+                # could then be deleted. So skip it.
                 return stored.version
         else:
             _check_may_replace(key, stored.data)

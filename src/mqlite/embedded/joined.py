@@ -117,9 +117,10 @@ def outbox_creating_tables(
 ) -> Outbox | AsyncOutbox:
     """Like `outbox`, for the SQLite file `database`, which may not have mqlite's tables yet.
 
-    If the application's transaction has not begun, `create_tables` is called, which opens the file
-    on another connection. During the transaction, that connection could block on the application's
-    write lock. So missing tables are then created inside the application's transaction.
+    - If the application's transaction has not begun, this calls `create_tables`, which opens the
+      file on a second connection.
+    - If the transaction has begun, a second connection could block on its write lock. So the
+      missing tables are created inside the transaction instead.
     """
     from mqlite.stores.sqlite.transactions import first_use
 

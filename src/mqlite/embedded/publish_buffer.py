@@ -1,7 +1,8 @@
 """The buffer behind `publish(wait=False)`.
 
 It accepts messages in memory, so that the call returns before they are stored. A background thread
-writes them in batches, with one transaction for each batch.
+writes them in batches, with one transaction for each batch. A batch is a list of entries, and each
+entry has the messages of one or more *requests* (calls of `publish`) to one topic.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ publisher alive even if the program drops the handle."""
 
 
 class BufferLimits(NamedTuple):
-    """The capacity of the buffer. An empty buffer accepts one request that exceeds it."""
+    """The capacity of the buffer. While the buffer is empty, it accepts a request of any size."""
 
     max_messages: int = 100_000
     max_bytes: int = 256 * 1024 * 1024
@@ -88,8 +89,11 @@ class BufferEntry(msgspec.Struct, eq=False):
 
 
 def _combine_key(entry: BufferEntry) -> tuple[str, int | None]:
-    """Entries with equal keys can be written by one publish. That applies to entries for the same
-    topic, unless they have routes, which are valid only for their own entry's messages."""
+    """Returns a key that is equal for entries that one publish operation can write together.
+
+    Such entries have the same topic. Entries with different `routes` stay apart, because routes are
+    valid only for the messages that they were computed for.
+    """
     return entry.topic.uuid, (None if entry.routes is None else id(entry.routes))
 
 
@@ -255,7 +259,7 @@ class BackgroundPublisher:
                     batch.append(entry)
                     message_count += len(entry.messages)
             self._write(batch)
-            if entry is not None:  # Otherwise filling the batch has reached the final None.
+            if entry is not None:  # None, the signal to stop, may have ended the batch.
                 if self.pending_messages < _MAX_BATCH_MESSAGES and not self._closing:
                     time.sleep(_BATCH_PAUSE_S)
                 entry = self._entries.get()
@@ -275,7 +279,7 @@ class BackgroundPublisher:
 
     def _write_with_retries(self, batch: Sequence[BufferEntry]) -> Exception | None:
         """Writes a batch, and retries transient errors until `_give_up_at`. Returns the error if it
-        is permanent."""
+        is permanent, and None after either success or giving up."""
         retry_delay = _FIRST_RETRY_DELAY_S
         outcome_unknown = False
         message_count = sum(len(each.messages) for each in batch)

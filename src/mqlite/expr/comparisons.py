@@ -191,7 +191,10 @@ ordered."""
 
 def is_descending_order(order: Value, error_template: str) -> bool:
     """Returns whether a sort order is "desc". Raises EvaluationError unless it is "asc" or "desc".
-    `error_template` is the error message for any other string, and may contain `{}` for that string."""
+
+    `error_template` is the error message for any other string, and may contain `{}` for that
+    string.
+    """
     if type(order) is not str:
         raise EvaluationError(
             f"interface conversion: interface {{}} is {go_type_name(order)}, not string"

@@ -68,8 +68,8 @@ class _DictAccess(Enum):
 
 
 def python_function_of(wrapper: Any) -> Any:
-    """Returns the Python function that runs when the wrapper is called: the wrapper itself, or its
-    bound `__call__`. None if that is not written in Python."""
+    """Returns the Python function that runs when the wrapper is called: the wrapper itself, or the
+    `__call__` method of a callable object. Returns None if the code is not written in Python."""
     if type(wrapper) is FunctionType:
         return wrapper
     call = type(wrapper).__call__

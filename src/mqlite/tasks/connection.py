@@ -1,8 +1,10 @@
 """Holds an `App`'s handles to its database or broker, and makes the app's requests through them.
 
 A handle is the object that `mqlite.open` or `mqlite.connect` returns. The app opens one sync handle
-at first use, and derives its async handles from that one. A request can also run in a `transaction`
-of the user's own: the database connection or ORM session that the user passed as `on=`.
+at first use, and derives its async handles from that one.
+
+A request can also run in the user's own transaction. The parameter `transaction` is then what the
+user passed as `on=`, such as a database connection or an ORM session.
 """
 
 from __future__ import annotations
@@ -78,7 +80,8 @@ class AppConnection:
         return self.factory.address_and_token()
 
     def for_database(self, database: str) -> AppConnection:
-        """Returns a connection to another database, with the same schema and result limit."""
+        """Returns an `AppConnection` for another database, with the same schema and result
+        limit."""
         return AppConnection(lambda: self.factory.open_other_database(database))
 
     def max_result_bytes(self) -> int:
@@ -140,7 +143,7 @@ class AppConnection:
             self._async_handles_by_loop.pop(loop, None)
 
     def close(self) -> None:
-        """Closes the handles that this connection opened. The next use opens them again."""
+        """Closes the handles that this object opened. The next use opens them again."""
         self._async_handles_by_loop.clear()
         if self._mq is not None and self._mq is not self.factory.user_handle:
             mq, self._mq = self._mq, None
@@ -217,7 +220,8 @@ class AppConnection:
         )
         if is_unopened_sqlite_file:
             # Opening the file creates mqlite's tables, which could wait for a lock that the user's
-            # transaction holds. So the file is opened only if that transaction has not begun.
+            # transaction holds. So this outbox opens the file only if that transaction has not
+            # begun. Otherwise it creates the tables inside the transaction.
             from mqlite.embedded.joined import outbox_creating_tables
 
             return outbox_creating_tables(
@@ -226,7 +230,7 @@ class AppConnection:
                 create_tables=lambda: self.mq,
                 max_message_bytes=max_message_bytes_from_env(),
             )
-        if join := getattr(self.mq, "join", None):
+        if join := getattr(self.mq, "join", None):  # a handle on a database
             return join(transaction)
         # A broker's client cannot join a transaction. An outbox writes to mqlite's tables directly,
         # through the user's connection.

@@ -80,9 +80,9 @@ def open_app(
             # Close the file when the block ends, so that the next test can use it.
             stack.callback(test_mq.opened.close_until_next_use)
         # Raise the handle's limit on result sizes to the app's, and restore it when the block ends.
-        sender = test_mq.core.send_builder
-        stack.callback(setattr, sender, "max_result_bytes", sender.max_result_bytes)
-        sender.max_result_bytes = max(sender.max_result_bytes, app._connection.max_result_bytes())
+        builder = test_mq.core.send_builder
+        stack.callback(setattr, builder, "max_result_bytes", builder.max_result_bytes)
+        builder.max_result_bytes = max(builder.max_result_bytes, app._connection.max_result_bytes())
         if empty:
             apps.clear_app_queues(app, test_mq)
         stack.enter_context(

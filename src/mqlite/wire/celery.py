@@ -1,5 +1,8 @@
-"""The names and formats in which Celery's data is stored. The integration writes them, and a broker
-reads them to decide which permission a write needs."""
+"""The names and formats under which mqlite's Celery integration stores its data.
+
+The broker needs them too, to decide which permission a write needs. "kombu" is the messaging
+library that Celery uses.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +13,8 @@ import msgspec
 
 ROUTES_KEY: Final = "kombu/routing"
 QUEUE_IN_USE_KEY_PREFIX: Final = "kombu/in-use/"
-"""This prefix plus the digest of a temporary queue's name is the key of a stored value that marks
-the queue as in use."""
+"""Begins the key of a stored value that marks a temporary queue as in use. The rest of the key is a
+digest of the queue's name."""
 HASHED_RESULT_KEY_PREFIX: Final = "celery-"
 """A result backend key that is too long or not printable is replaced by this prefix plus its
 digest."""
@@ -36,7 +39,7 @@ class ExchangeBinding(NamedTuple):
 def _words_match(pattern: Sequence[str], words: Sequence[str]) -> bool:
     """Matches a routing key against an AMQP topic pattern, in which `*` stands for one word and `#`
     for any number of words."""
-    # The possible numbers of words that the pattern's parts so far can have matched.
+    # How many words the pattern has matched so far. After a `#`, there are several possibilities.
     consumed = {0}
     for part in pattern:
         if part == "#":

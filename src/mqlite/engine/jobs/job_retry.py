@@ -1,8 +1,9 @@
-"""Retries a failed job.
+"""Retries a failed job, and undoes the consequences of its failure.
 
-A retry first redrives the job: it makes the job's dead letter an active message again. It then
-undoes the consequences of the failure. It restores the job's dependents (the jobs that were to run
-after it, and were canceled), and restarts a wait that made the job fail.
+1. It *redrives* the job: the job's dead letter becomes an active message again.
+2. It restores the job's *dependents*: the jobs that were to run after it, and were canceled.
+3. The job may have failed while waiting, because no signal came in time or a child failed. That
+   *wait* is reset, or the job would fail again immediately.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -46,9 +47,12 @@ def retry_job(job_id: str) -> TransactionPlan[Job]:
 
 @operation(try_without_write_lock=True)
 def settle_follow_ups() -> OperationSteps[None]:
-    """Runs the work that earlier transactions left for after their commit, or waits for the process
-    that is running it. This must precede a retry, because that work can cancel or link the
-    dependents that the retry has to restore."""
+    """Runs the *follow-ups*: work that earlier transactions left for after their commit. If another
+    process is running them, waits for that process.
+
+    This must precede a retry, because a follow-up can cancel a dependent or link it to the job. The
+    retry has to restore that dependent too.
+    """
     yield from follow_up_runner.run_due(wait_for_lock=True).create_steps()
 
 
@@ -66,7 +70,7 @@ def _retry_job(job_id: str) -> OperationSteps[Job]:
         raise _cannot_retry_error((yield from _read_job(job_id)))
     outcome = yield from restore_dependents_and_waits({job_id: seq})
     job = yield from _read_job(job_id)
-    if job.state == "canceled":
+    if job.state == "canceled":  # it was not a dependent that could be restored
         raise _cannot_retry_error(job)
     job.restored = [id_ for id_ in outcome.restored if id_ != job_id][:MAX_JOBS_PER_PAGE]
     job.still_canceled = outcome.still_canceled[:MAX_JOBS_PER_PAGE]
@@ -122,8 +126,8 @@ def restore_dependents_and_waits(seq_by_job_id: dict[str, int]) -> OperationStep
 def _redrive_children(
     children_by_queue_id: dict[int, dict[str, int]],
 ) -> OperationSteps[dict[str, int]]:
-    """Redrives the children that still have a dead letter, and returns their sequence numbers by
-    job id."""
+    """Redrives the child jobs that still have a dead letter, and returns their sequence numbers by
+    job id. The argument has such a dict for each queue."""
     redriven: dict[str, int] = {}
     for queue_id, seq_by_child_id in sorted(children_by_queue_id.items()):
         queue: Queue | None = yield GetQueueById(queue_id)

@@ -1,11 +1,14 @@
 """Parks a running job: ends its lease, and makes it wait without occupying a worker.
 
-A job waits for a time, a signal or its child jobs. The wait is stored as a row of
-`mqlite_checkpoints`, of the kind "sleep", "wait" or "gather" respectively, and `state/jobs/waits.py`
-ends it. A job and its message share one sequence number, `seq`.
+The wait is stored as a row of `mqlite_checkpoints`, and `state/jobs/waits.py` ends it. Its kind
+says what the job waits for:
+
+- "sleep": a time.
+- "wait": a signal, which the application sends to the job by name.
+- "gather": the end of its child jobs.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
+`engine/steps.py`. A job and its message share one sequence number, `seq`.
 """
 
 from __future__ import annotations
@@ -116,15 +119,16 @@ def _park(
     children: Sequence[OutJob] = (),
     max_bytes: int = 0,
 ) -> OperationSteps[None]:
-    """Stores the wait unless it exists, and parks the job. If there is nothing left to wait for,
-    it requeues the job instead."""
+    """Stores the wait, unless an earlier run did, and parks the job. If `kind` is "" or the wait is
+    already over, the job goes back into its queue instead."""
     has_wait = kind != ""
     if has_wait:
         check_name(name)
     yield MARK_SAFE_TO_RETRY
     queue = yield from settle.resolve_settlement_queue(queue_name, seq, token)
     now: int = yield GET_TIME
-    # The last statement below stores this digest as a receipt, by which a retry is recognized.
+    # This request may arrive twice. The last statement below stores its digest as a *receipt*, so
+    # that a repetition can be recognized and ignored.
     request_digest = receipts.digest(queue.id, seq, token, "parked", kind, name)
     message_row = yield from settle.lock_leased_row(queue, seq, token, now, request_digest)
     if message_row is None:  # the receipt exists, so an earlier try has parked the job

@@ -1,8 +1,11 @@
-"""Defines how the unique key of a job is stored and locked. A job holds its key until it ends.
+"""Defines how the unique key of a job is stored and locked.
 
-The column `mqlite_jobs.unique_key` is unique within a queue, but several unfinished jobs sometimes
-need the key that the application gave. They store it with a suffix. The application's key cannot
-contain control characters, so a suffix that begins with one is unambiguous.
+The application gives a job a unique key to prevent duplicates of it. The job *holds* that key until
+it ends, in the column `mqlite_jobs.unique_key`, which is unique within a queue.
+
+Sometimes two unfinished jobs have the same key without being duplicates. The stored key then gets a
+suffix, as in `report<tab><job id>` or `report<newline><digest>`. The application's key cannot
+contain control characters, so these separators are unambiguous.
 """
 
 from __future__ import annotations
@@ -22,14 +25,15 @@ UniqueKey = tuple[int, str]
 """A queue's id, and the text of a key in that queue."""
 
 ID_SEPARATOR: Final = "\t"
-"""Precedes the job's own id. A new job gets this suffix if another job holds its key, but it is no
-duplicate of that job. For example, a debounced job cannot be merged into a job that has started."""
+"""Separates the key from the job's own id. A new job gets this suffix if it must exist alongside
+the job that holds its key. For example, a debounced job cannot be merged into a job that has
+already started."""
 DIGEST_SEPARATOR: Final = "\n"
-"""Precedes a digest of the job's predecessors, the jobs that it runs after. So jobs with different
-predecessors do not duplicate each other."""
+"""Separates the key from a digest of the job's predecessors, the jobs that it runs after. Jobs with
+different predecessors therefore do not count as duplicates."""
 CHAR_AFTER_SEPARATORS: Final = "\v"
-"""The character that sorts directly after the two separators, which are consecutive. So each kind
-of suffix can be found as a range of an index."""
+"""The character that sorts directly after the tab and the newline. It is the upper bound of an
+index range that covers a key's suffixes."""
 
 LOCK_KEYS: Final = Sql.with_advisory_lock(
     "SELECT length(CAST(? AS TEXT))", key=LockKeySpec((), json_list_index=0, kind="unique")
@@ -59,7 +63,7 @@ def key_without_job_id(key_text: str) -> str:
 
 def key_with_predecessor_digest(job: OutJob, predecessor_ids: Sequence[str]) -> str:
     """Returns the key text of a job that runs after other jobs. The digest also covers `if_failed`,
-    so a job that handles their failure does not duplicate one that needs their success."""
+    so a job that runs if they fail is no duplicate of one that runs if they succeed."""
     predecessors_json = json.dumps([job.if_failed, *sorted({*predecessor_ids})])
     digest = hashlib.sha256(predecessors_json.encode()).hexdigest()[:32]
     return f"{job.unique}{DIGEST_SEPARATOR}{digest}"

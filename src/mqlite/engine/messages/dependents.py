@@ -1,8 +1,12 @@
 """Finds the dependents that a job's failure canceled, for a redrive or a retry of that job.
 
 A dependent is a job that was enqueued to run after other jobs, its predecessors. Jobs that are
-connected in this way form a workflow. A *redrive* runs a failed job again, but leaves its
-dependents canceled. A *retry* also restores them, from the messages that the cancellation has kept.
+connected in this way form a workflow. For example, B runs after A:
+
+1. A fails, which cancels B. A copy of B's message is *kept*, so that B can be restored.
+2. A *redrive* of A runs A again, but leaves B canceled. A *retry* of A also restores B.
+3. After a redrive, the application may enqueue a *replacement* for B. A later retry must detect
+   the replacement, so the redrive records which jobs existed at the time.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -113,7 +117,8 @@ class CanceledDependent(msgspec.Struct):
     the message is not kept."""
     predecessor_ids: list[str] = []
     is_replaced: bool = False
-    """Whether the application has enqueued this job, or one before it, again since that redrive."""
+    """Whether the application has enqueued a replacement since that redrive, either for this job or
+    for a job that it depends on."""
 
     @property
     def message_is_kept(self) -> bool:
@@ -131,8 +136,8 @@ class CanceledDependent(msgspec.Struct):
 
 
 def find_canceled_dependents(job_ids: Collection[str]) -> OperationSteps[list[CanceledDependent]]:
-    """Returns the canceled dependents among these jobs and the jobs after them. Each comes after
-    its predecessors in the list."""
+    """Returns the canceled dependents that are among these jobs, or depend on them at any depth. In
+    the list, each job comes after its predecessors."""
     candidates = yield from _load_canceled_in_workflows(job_ids)
     dependents = _reachable_from(job_ids, candidates)
     yield from _detect_replacements(dependents, job_ids)
@@ -154,7 +159,7 @@ def _load_canceled_in_workflows(
         Statement(SELECT_CANCELED_DEPENDENTS, (workflows,)),
         Statement(SELECT_PREDECESSORS, (workflows,)),
     )
-    # Each row begins with the depth.
+    # Each row begins with the depth, so sorting puts predecessors first.
     dependents = [CanceledDependent(*row) for row in sorted(dependent_rows)]
     by_id = {dependent.id: dependent for dependent in dependents}
     for job_id, predecessor_id in links:
@@ -184,7 +189,7 @@ def _detect_replacements(
     dependents: list[CanceledDependent], requested_ids: Collection[str]
 ) -> OperationSteps[None]:
     """Sets `is_replaced` on each dependent that has a replacement, and on the dependents after it.
-    It does not look for replacements of the jobs that the request itself names."""
+    It does not look for replacements of `requested_ids`, the jobs being redriven or retried."""
     seqs = [
         each.seq for each in dependents if each.was_left_canceled and each.id not in requested_ids
     ]

@@ -36,8 +36,11 @@ REQUEUE_MESSAGE: Final = Sql.write("""
            failure_count = failure_count + ?, lock_token = NULL, locked_until = 0
      WHERE seq = ?
 """)
-"""Parameters: the state, `immediate_visible_at` (NULL keeps the old value), `sort_at` (the position in the
-queue), the number of failures to add, and the sequence number."""
+"""Ends a message's lease, and puts the message back into its queue.
+
+Parameters: the state, the time at which it is visible (NULL keeps the old value), `sort_at` (its
+position in the queue), the number of failures to add, and the sequence number.
+"""
 
 _MAX_DELAY_MS: Final = 2**62
 
@@ -61,9 +64,10 @@ def retry_or_dead_letter(
     when each becomes visible again, or None for a dead letter.
 
     - `delay_ms`: the delay before the retry. If None, the queue's retry policy decides.
-    - `immediate_visible_at`: the time to store for a retry without delay. None keeps the old value.
-    - `snooze`: no failure is counted, but the message is still dead-lettered if its queue counts
-      deliveries and this was the last.
+    - `immediate_visible_at`: the new `visible_at` of a message that is retried without delay. None
+      keeps the old value.
+    - `snooze`: the handler only postpones the message, so no failure is counted. If the queue
+      limits deliveries instead of failures, the last delivery still ends in a dead letter.
     - `error` and `report` are recorded in the failure history.
     """
     added_failures = 0 if snooze else 1
@@ -74,7 +78,7 @@ def retry_or_dead_letter(
     requeue_parameters: list[Row] = []
     due_times: list[int | None] = []
     is_due_now_by_job_seq: dict[int, bool] = {}
-    claimable_count = 0
+    receivable_count = 0
     for row in rows:
         ref = message_ref_from_row(row)
         delivery_count, message_id, is_head = row[MESSAGE_REF_COLUMN_COUNT:]
@@ -98,7 +102,7 @@ def retry_or_dead_letter(
         )
         due_times.append(due_at)
         if is_due_now and is_head:
-            claimable_count += 1
+            receivable_count += 1
         if ref.job_id:
             is_due_now_by_job_seq[ref.seq] = is_due_now
 
@@ -125,8 +129,8 @@ def retry_or_dead_letter(
     # Finally set the maintenance timer for the delayed retries, and wake receivers for the others.
     if future_times := [due_at for due_at in due_times if due_at is not None and due_at > now]:
         yield WorkDue(SCHEDULED_MESSAGE_DUE, min(future_times))
-    if claimable_count:
-        yield MessagesReady(queue.id, claimable_count)
+    if receivable_count:
+        yield MessagesReady(queue.id, receivable_count)
     return due_times
 
 

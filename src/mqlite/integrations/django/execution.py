@@ -119,7 +119,9 @@ class _AttemptRunner:
         try:
             call_task = _original_call_method(task)
             return_value = call_task(*context_args, *task_result.args, **task_result.kwargs)
-            if mqlite_context._park_outcome:  # the task caught the exception that parks it
+            # `_park_outcome` is set once the task has asked to park. If the task has returned
+            # anyway, it caught the internal exception. Leave the message to the worker.
+            if mqlite_context._park_outcome:
                 return
             self._record.return_value = results.round_trip_json(return_value)
             encoded_result = encode_result(self._message, self._record.for_storage())
@@ -162,8 +164,8 @@ class _AttemptRunner:
         Call this inside the `except` block, because mqlite's attempt history and Django's logging
         read the current exception.
         """
-        # A job saves the results of its waits, and later attempts replay them. Flag those that
-        # caused this error, such as a timed-out wait, so that retrying the job can replace them.
+        # A job stores how each of its waits ended, such as by a timeout, and later attempts get the
+        # same result. Mark the results that caused this error, so that a manual retry resets them.
         mqlite_context._mark_records_that_caused(error)
         # If the result of a `current_task().step` could not be saved, a retry would fail too.
         rejection = mqlite_context._rejection_for_unstorable_result(error)
@@ -200,6 +202,6 @@ class _AttemptRunner:
 
 
 def _original_call_method(task: Any) -> Any:
-    """Returns Django's original `call` method. `DjangoTask.call` would treat this run as a direct
-    call from another task."""
+    """Returns Django's own `call` method, bypassing the override in `DjangoTask`. The override is
+    for a task that another task calls as a function, whereas this task is the job itself."""
     return super(DjangoTask, task).call if isinstance(task, DjangoTask) else task.call

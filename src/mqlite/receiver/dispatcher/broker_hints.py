@@ -1,8 +1,11 @@
 """Tells a dispatcher that uses a broker over HTTP which of its queues might have messages.
 
-Two background threads long-poll the broker: one for queues with messages, and one for canceled
-jobs. Each thread starts when it is first needed. With a single queue, the dispatcher's receive
-requests are long polls themselves, so that queue is watched here only while it does not exist.
+The dispatcher receives (*claims*) messages for a worker's handlers, and should not poll empty
+queues. So two background threads long-poll the broker: one for queues with messages, and one for
+canceled jobs. Each thread starts when it is first needed.
+
+With a single queue, the dispatcher's receive requests are long polls themselves. That queue is then
+watched here only while it does not exist.
 """
 
 from __future__ import annotations
@@ -106,8 +109,8 @@ class BrokerHints(QueueHints):
             self._queue_emptied.wait(RECHECK_MS / 1000)
             self._last_readiness = Readiness()
             return
-        # Wait only briefly if a queue is ready or missing, because some changes to such a queue do
-        # not end the long poll.
+        # Two changes do not end the long poll: a missing queue is created, or a message is released
+        # in a queue that was already ready. Wait only briefly if either could happen.
         needs_recheck = previous.ready or previous.missing or self._missing_queues
         self._last_readiness = readiness = poll_mq.do(
             WaitForMessages(
@@ -117,15 +120,17 @@ class BrokerHints(QueueHints):
                 wait_time_ms=min(self._wait_ms, RECHECK_MS) if needs_recheck else self._wait_ms,
             )
         )
-        # Also receive from a queue that was created or deleted: the request logs that change.
+        # Also mark a queue that was created or deleted. Receiving from it is how the dispatcher
+        # notices and logs that change.
         existence_changed = self._missing_queues.symmetric_difference(readiness.missing)
         any_newly_ready = self._inflight.mark_queues_ready([*readiness.ready, *existence_changed])
         if readiness.ready and not any_newly_ready:
-            # The dispatcher has not acted on the previous hint yet, because its handlers are busy.
+            # These queues were marked already, so their handlers are busy. Poll less often.
             self._queue_emptied.wait(_BUSY_POLL_MS / 1000)
 
     def _on_queue_poll_failure(self, error: MqliteError) -> None:
         """Stops the worker after a permanent error, and pauses after a transient one."""
+        # The poll covers all queues, so report through the first one.
         reporter = next(iter(self._lanes.values())).reporter
         if is_permanent(error):
             reporter.report_queue_error("stopped receiving from", error)

@@ -1,9 +1,13 @@
 """Tracks the messages that a dispatcher holds, and chooses the queue to receive from next.
 
-A `Claim` is one leased message, and a `Batch` holds the claims for one handler call. Each batch
-occupies a slot in a `QueueLane`, the state of one queue in one process, until its handler ends. Its
-claims then stay here until they are settled, which means that their outcomes are stored. The module
-`slots` computes how many slots a lane has.
+The dispatcher receives messages and passes them to handlers. A `Claim` is one received message, and
+a `Batch` holds the claims for one handler call. A claim stays here until it is *settled*, which
+means that its handler's outcome is stored.
+
+A `QueueLane` is the state of one queue in one process. It has room for a limited number of batches,
+counted in *slots*. If handlers are quick, a lane gets more slots than handlers, and so
+*prefetches*: it receives messages before a handler is free. The module `slots` computes these
+numbers.
 """
 
 from __future__ import annotations
@@ -48,7 +52,7 @@ class InFlight:
     """
 
     on_claim_possible: Callable[[], object]
-    """A callback, set by the dispatcher. It is called when `reserve_slots` might succeed again."""
+    """The dispatcher sets this callback, to learn when `reserve_slots` might succeed again."""
 
     def __init__(
         self,
@@ -107,7 +111,8 @@ class InFlight:
         return min(map(partial_batch_deadline, self._lanes_with_partial_batch), default=NEVER)
 
     def _reserve_in_group(self, group: LaneGroup) -> SlotReservation | None:
-        """Reserves slots in the first ready lane that has any free. The lowest rank goes first."""
+        """Reserves slots in the first lane that has free slots and might have messages. Lanes are
+        tried in order of `rank`, their place in the turn order, lowest first."""
         ready_lanes = [group.lanes[queue] for queue in self._ready_queues]
         for lane in sorted(ready_lanes, key=_BY_RANK):
             capacity = refresh_capacity(lane, self._clock)
@@ -122,8 +127,8 @@ class InFlight:
                 self._add_slots_in_use(lane, slots)
                 return SlotReservation(lane, slots, min(idle_handlers, slots))
             if lane.slots_in_use < lane.concurrency and group.slots_in_use >= group.max_running:
-                # Only the process's `max_running` limit holds this lane back. Skip the lanes after
-                # it, which could otherwise keep the process at that limit by prefetching.
+                # This lane has room, but the process is at its `max_running` limit. Skip the later
+                # lanes: by prefetching, they could keep the process full and starve this lane.
                 break
         return None
 
@@ -140,17 +145,20 @@ class InFlight:
     ) -> None:
         """Assigns the reserved slots to the received batches, and frees the slots left over.
 
-        A message on its last allowed delivery becomes a dead letter if the process crashes. With
-        `protect_last_delivery`, the lane receives nothing more until such a message has started, so
-        that a newer message cannot crash the process first.
+        If the process crashes while it holds a message on its last allowed delivery, that message
+        becomes a dead letter, even if its handler never started. With `protect_last_delivery`, the
+        lane receives nothing more until that handler has started. The handler of a newer message
+        then cannot crash the process first.
         """
         lane, reserved_slots, idle_handlers = reservation
         with self._lock:
             lane.group.batches.update(dict.fromkeys(batches))
             unused_slots = reserved_slots - len(batches)
             self._add_slots_in_use(lane, -unused_slots)
-            # Assume a backlog if the queue filled all slots, even some without an idle handler.
-            has_backlog = unused_slots <= 0 and reserved_slots > idle_handlers
+            # More messages are probably waiting if the request prefetched and filled every slot.
+            filled_all_slots = unused_slots <= 0
+            tried_to_prefetch = reserved_slots > idle_handlers
+            has_backlog = filled_all_slots and tried_to_prefetch
             lane.queue_seems_empty = not has_backlog
             delivery_counts = [
                 claim.message.delivery_count for batch in batches for claim in batch.claims
@@ -222,7 +230,7 @@ class InFlight:
         """Frees the batches' slots, and marks their messages as waiting to be settled. Returns the
         batches that had not ended before."""
         newly_ended = []
-        can_claim_again = False
+        can_receive_again = False
         now = self._clock.elapsed()
         with self._lock:
             for batch in batches:
@@ -252,8 +260,8 @@ class InFlight:
                 needs_refill = lane.slots_in_use <= lane.refill_threshold
                 process_was_full = group.slots_in_use == group.max_running - 1
                 if needs_refill or process_was_full:
-                    can_claim_again = True
-            if can_claim_again or self.stopped:
+                    can_receive_again = True
+            if can_receive_again or self.stopped:
                 self._notify_change()
         return newly_ended
 
@@ -296,6 +304,8 @@ class InFlight:
             return not (self._unsettled or any(group.slots_in_use for group in self.groups))
 
     def _notify_change(self) -> None:
+        """Wakes the shutdown if it has begun, or else the dispatcher if a queue might have
+        messages."""
         if self.stopped:
             self._on_change_while_stopped()
         elif self._ready_queues:

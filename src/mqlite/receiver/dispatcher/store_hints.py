@@ -1,8 +1,9 @@
 """Tells a dispatcher with direct database access which of its queues might have messages.
 
-The store (the database layer) notifies this module of new messages and canceled jobs. Timers poll
-for the changes that it does not announce. All timers run on the thread that sends the receive
-requests.
+The dispatcher receives (*claims*) messages for a worker's handlers, and should not poll empty
+queues. So the store, the database layer, notifies this module of new messages and canceled jobs.
+Timers poll for the changes that the store does not announce. All timers run on the thread that
+sends the receive requests.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ class StoreHints(QueueHints):
         elif notified_queues := self._watcher.take_woken_queues():
             self._mark_ready(notified_queues)
         if self._has_received_jobs:
-            with suppress(MqliteError):  # failing receive requests and renewals report an outage
+            with suppress(MqliteError):  # receive requests and renewals will report an outage
                 self._apply_cancellations()
 
     def _apply_cancellations(self) -> None:
@@ -59,8 +60,9 @@ class StoreHints(QueueHints):
             self._must_read_cancellations = True
         if not self._must_read_cancellations:
             return
-        # The old ids matter only for a receive request that is in progress. There is none, because
-        # this thread sends those requests too.
+        # Forget the ids of earlier cancellations. They would be needed only if a receive request
+        # were about to return one of those jobs. But this thread sends the requests, so none is
+        # in progress.
         self._canceled_job_ids = frozenset()
         if held_claims := self._inflight.held_claims():
             self._read_cancellations(self._mq, wait_ms=0)
@@ -70,16 +72,16 @@ class StoreHints(QueueHints):
     def _mark_ready(
         self, queues: Collection[str], max_without_precheck: int = _MAX_QUEUES_WITHOUT_PRECHECK
     ) -> None:
-        """Lets the dispatcher receive from these queues. If there are many, a query first filters
-        out the empty ones."""
+        """Lets the dispatcher receive from these queues. If there are more than
+        `max_without_precheck`, one query first filters out the empty ones."""
         if len(queues) > max_without_precheck:
             with suppress(MqliteError):  # the receive requests will report the error
                 queues = self._queues_worth_receiving(queues)
         self._inflight.mark_queues_ready(queues)
 
     def _queues_worth_receiving(self, queues: Collection[str]) -> list[str]:
-        """Returns the queues that have messages, or have just been created or deleted. The receive
-        request logs such a change."""
+        """Returns the queues that have messages, or have just been created or deleted. Receiving
+        from such a queue is how the dispatcher notices and logs its creation or deletion."""
         has_messages_by_queue = self._watcher.claimable_by_queue(queues)  # omits missing queues
         worth_receiving = []
         for queue in queues:

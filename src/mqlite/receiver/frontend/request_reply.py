@@ -3,6 +3,10 @@
 The request names a temporary reply queue, and has a unique correlation id. The handle's
 `ReplyInbox` receives from that queue in the background, and passes each reply to the `PendingCall`
 with the same id.
+
+A process that crashes leaves its reply queue behind. So a live process always keeps one scheduled
+message, the *heartbeat*, in its reply queue, and replaces it every minute. An empty reply queue is
+therefore *orphaned*, and any process may delete it.
 """
 
 from __future__ import annotations
@@ -150,12 +154,7 @@ async def call_async(
 
 class ReplyInbox:
     """Receives the replies to all calls of one handle (one open `mq`) in a reply queue. The queue
-    is created by the first call, and deleted after a minute or two without calls.
-
-    The process always keeps one scheduled message, the heartbeat, in its reply queue, and replaces
-    it every minute. An empty reply queue has therefore been orphaned by a crash, and any process is
-    allowed to delete it.
-    """
+    is created by the first call, and deleted after a minute or two without calls."""
 
     def __init__(self, mq: BaseHandle) -> None:
         forks.reset_if_forked_and_get_pid()
@@ -164,8 +163,8 @@ class ReplyInbox:
         _inboxes.add(self)
 
     def reset(self) -> None:
-        """Forgets the reply queue and the pending calls. A forked child must do so, because the
-        parent would otherwise receive the replies to the child's calls."""
+        """Forgets the reply queue and the pending calls. A forked child must do so: if it kept the
+        parent's queue, the parent would receive the replies to the child's calls."""
         self._receiver: Receiver | AsyncReceiver | None = None
         self._pending_calls: dict[str, PendingCall] = {}
         """The calls that wait for a reply, by their correlation id."""

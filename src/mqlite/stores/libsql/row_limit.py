@@ -40,9 +40,11 @@ class RowLimiter:
         self.limit = limit
         """The most rows to claim or fetch at a time, or 0 for no limit."""
         self.deleted_message_count = 0
-        """How many messages the operation has claimed by deleting them; the runner updates this.
-        The operation saves them all in one row, for a retried receive to find. That row must not
-        grow too large, so they count against the limit together."""
+        """How many messages the operation has received and deleted so far; the runner updates this.
+
+        The operation saves a copy of all these messages in one row, so that a retried receive can
+        return them again. To keep that row small, the limit applies to their total.
+        """
         self._has_attempted_claim = False
         self._next_limit = 0
         """The limit to try if this attempt exceeds a size limit, or 0 if none would help."""
@@ -66,7 +68,8 @@ class RowLimiter:
         """Returns the row limit for another attempt, or 0 if fewer rows cannot avoid the error."""
         if not is_response_or_row_too_large(error):
             return 0
-        # Fewer rows shrink an oversized row only for a claim, which may save its messages in one.
+        # A lower limit cannot shrink a single row, except the row in which a claim saves its
+        # deleted messages.
         if is_row_too_large(error) and not self._has_attempted_claim:
             return 0
         return self._next_limit

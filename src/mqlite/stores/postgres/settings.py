@@ -45,7 +45,9 @@ def adapt_parameters_to_encoding(
     The server refuses characters that the encoding lacks. A statement that stores an error's text
     must not fail for that reason, so such characters are escaped in its parameters.
     """
-    if encoding == "SQL_ASCII":  # stores any bytes, but cannot resolve \u escapes in JSON
+    if encoding == "SQL_ASCII":
+        # This encoding stores any bytes, but cannot resolve \u escapes in JSON. So write the
+        # characters themselves.
         json_numbers = _json_parameter_numbers(sql)
         return [
             json.dumps(json.loads(value), ensure_ascii=False) if number in json_numbers else value

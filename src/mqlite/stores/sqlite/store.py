@@ -4,7 +4,8 @@ It passes writes to the `Writer`, and reads to read-only connections; `component
 parts. It also schedules maintenance, such as ending expired leases, in recurring *passes*.
 
 Background threads start with `start`, or with the first async call. Until then, maintenance runs
-*inline*: on the application's threads, before their own operations.
+*inline*: on the application's threads, before their own operations. A store that was given a
+`clock`, as in tests, has no automatic maintenance at all (`_auto_maintenance` is false).
 """
 
 from __future__ import annotations
@@ -109,7 +110,7 @@ class SqliteStore(Store):
                 logger=self._logger,
                 cleanup=cleanup,
             )
-            self._adopt(parts)
+            self._keep_components(parts)
             self._transactions = SqliteTransactionFactory(
                 self,
                 self._committer,
@@ -122,16 +123,18 @@ class SqliteStore(Store):
             parts.finish_opening()
             self._cleanup = cleanup.pop_all()
 
-    def _adopt(self, parts: SqliteComponents) -> None:
-        """Copies references to the parts, which `SqliteComponents` describes."""
+    def _keep_components(self, parts: SqliteComponents) -> None:
+        """Stores the components as attributes. `SqliteComponents` describes them all."""
         self.applied_migrations = parts.applied_migrations
         self.file_monitor = parts.file_monitor
         self.reserve = parts.reserve
+        """Disk space that is set aside, so that consumers can still write on a full disk."""
         self._pragmas = parts.pragmas
         self._connection = parts.connection
         self._committer = parts.committer
         self._writer = parts.writer
         self._upkeep = parts.upkeep
+        """The periodic care of the files, such as checkpoints of the write-ahead log."""
         self._process_watcher = parts.process_watcher
         # These are None for a database in memory.
         self._reader = parts.reader
@@ -185,8 +188,11 @@ class SqliteStore(Store):
     def submit(
         self, operation: Operation[Any], waiter: ResultSink, *, is_only_request: bool = False
     ) -> None:
-        """Like `run_async`, but gives the outcome to `waiter`. `is_only_request` means that no
-        other request is expected in this iteration of the event loop."""
+        """Like `run_async`, but returns at once, and sets the outcome on `waiter` as on a future.
+
+        `is_only_request` means that no other request is expected in this iteration of the event
+        loop.
+        """
         self.check_usable()
         if not self._threads_started:
             self._start_threads()
@@ -218,7 +224,7 @@ class SqliteStore(Store):
         with MeasuredBlock(self._storage_meter, operation):
             if self._small_read_reader is not None:
                 return await self._small_read_reader.run_inline_if_idle(operation, deadline)
-            return await self._writer.run_async(operation, deadline, None)
+            return await self._writer.run_async(operation, deadline, on_abandoned=None)
 
     def submit_cleanup(
         self, operation: Operation[Any], timeout: float = DEFAULT_LOCK_TIMEOUT_S
@@ -245,11 +251,13 @@ class SqliteStore(Store):
             # Maintenance runs inline until the background threads start.
             self._maintenance.mark_enabled_in_metrics()
             self._upkeep.set_inline(enabled=True)
+            # If commits do not wait for the disk, callers write on their own threads meanwhile.
             self._writer.bypasses_writer_thread = self._writer.commits_are_fast
             self._committer.wal.on_size_check_due = self._check_wal_size
 
     def start(self, *, prefer_for_maintenance: bool = False) -> None:
-        """Runs overdue maintenance, and starts the background threads if this process may."""
+        """Runs overdue maintenance, and starts the background threads if this process may have
+        threads. With `prefer_for_maintenance`, other processes leave maintenance to this one."""
         self._coordinator.is_broker |= prefer_for_maintenance
         if not self._threads_started:
             self.check_usable()
@@ -282,9 +290,11 @@ class SqliteStore(Store):
                 self._maintenance.other_process_has_priority = (
                     self._coordinator.other_process_is_broker
                 )
+                # If the reserved disk space is used up, try at once to restore it.
                 if self.reserve.refuses_sends:
                     self._maintenance.request_pass(_RESTORE_RESERVE_PASS)
                 self._maintenance.start()
+            # Only a database in a file has a checkpointer, and other processes to watch.
             if self._checkpointer is not None and (self._auto_maintenance or self._is_shared):
                 self._process_watcher.start()
             self._threads_started = True
@@ -308,7 +318,8 @@ class SqliteStore(Store):
         """Polls for other processes' commits, and runs the maintenance passes that are due."""
         if monotonic() >= self._next_inline_poll_at:
             self._next_inline_poll_at = monotonic() + _INLINE_POLL_INTERVAL_S
-            # The poll can time out on a lock that the application's request does not need.
+            # The poll may time out on a lock. That must not fail the application's request, which
+            # may not need the lock.
             with suppress(Unavailable):
                 self._process_watcher.poll(_INLINE_LOCK_TIMEOUT_S)
         self._maintenance.run_due(self._run_inline_operation)
@@ -365,6 +376,7 @@ class SqliteStore(Store):
         return self._coordinator.expiry_postponement.postpone_until(until)
 
     def check_database_in_place(self) -> None:
+        """Raises if the database file was found to be moved or deleted."""
         try:
             self.file_monitor.raise_if_lost()
         except sqlite3.Error as error:
@@ -373,6 +385,7 @@ class SqliteStore(Store):
     def vacuum(self, *, full: bool = False) -> None:
         """Returns free pages to the disk. `full` rewrites the file, and blocks all writers."""
         self.check_usable()
+        # A database in memory has no disk space to return.
         if self._disk_space is None:
             return
         if full:

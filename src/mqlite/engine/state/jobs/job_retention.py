@@ -35,11 +35,14 @@ _HAS_DEPENDENT_WITH_MESSAGE: Final = """(
          CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
          CROSS JOIN mqlite_messages AS m ON m.seq = j.seq
          WHERE d.after_id = mqlite_jobs.job_id LIMIT 1) IS NOT NULL"""
+"""True for a job with a dependent that can still run: it is unfinished, or has a dead letter."""
 EXTEND_IF_NEEDED: Final = Sql.write(f"""
     UPDATE mqlite_jobs SET forget_at = ?
      WHERE {_ID_IN_LIST} AND ({_HAS_MESSAGE} OR {_HAS_DEPENDENT_WITH_MESSAGE})
     RETURNING job_id
 """)
+"""Sets a later `forget_at` on each given job that meets either condition above, and returns its
+id."""
 SET_FORGET_AT: Final = Sql.write(f"UPDATE mqlite_jobs SET forget_at = ? WHERE {_ID_IN_LIST}")
 LOCK_FINISHED: Final = Sql.skip_locked(f"""
     SELECT job_id FROM mqlite_jobs WHERE {_ID_IN_LIST} AND forget_at + 0 > 0 AND lease_until <= ?
@@ -73,9 +76,11 @@ def forget_jobs(limit: int = JOBS_PER_TRANSACTION) -> OperationSteps[int]:
 def delete_finished(
     job_ids: Sequence[str], *, keep_if_needed_for_retry: bool = False
 ) -> OperationSteps[int]:
-    """Deletes finished jobs before their retention has expired, and returns how many. It keeps the
-    jobs that `_delete_unless_needed` keeps, and those whose workers may not know yet that they were
-    canceled."""
+    """Deletes finished jobs before their retention has expired, and returns how many.
+
+    Jobs that are still needed stay; see `_delete_unless_needed`. So does a canceled job whose
+    worker may not know of the cancellation yet.
+    """
     now: int = yield GET_TIME
     rows = (yield Statement(LOCK_FINISHED, (json.dumps(job_ids), now))) if job_ids else []
     finished_ids = {job_id for (job_id,) in rows}
@@ -91,8 +96,9 @@ def _delete_unless_needed(
 ) -> OperationSteps[int]:
     """Deletes these jobs with their related rows, and returns how many.
 
-    A job is kept if it or a dependent still has a message. With `keep_if_needed_for_retry`, it is
-    also kept if retrying a failed job would restore it or read its result.
+    A job is still needed if it has a dead letter, or if a dependent can still run. With
+    `keep_if_needed_for_retry`, it is also needed if retrying a failed job would restore it or read
+    its result. A needed job gets a later `forget_at` instead.
     """
     new_forget_at = now + _RETENTION_EXTENSION_MS
     if keep_if_needed_for_retry:
@@ -108,6 +114,7 @@ def _delete_unless_needed(
     # Yielding a tuple of statements returns one list of rows for each.
     deleted_jobs, _, _ = yield tuple(Statement(sql, (ids_json,)) for sql in DELETE_JOB_ROWS)
     dependent_seqs = [seq for seq, depth in deleted_jobs if depth]
+    # A canceled dependent may have a copy of its message, from which a retry would restore it.
     yield from canceled_dependents.delete_kept_messages(dependent_seqs)
     yield from failure_history.delete_history([seq for seq, _ in deleted_jobs])
     return len(deleted_jobs)

@@ -1,8 +1,11 @@
-"""Finds the parked jobs that can resume, and the child jobs of canceled jobs.
+"""Finds the paused jobs that can resume, and the child jobs of canceled jobs.
 
 A running job can *park* (pause) until a time, until the application sends it a signal, or until the
-child jobs that it has enqueued end. It stores this *wait* in `mqlite_checkpoints`, next to its
-saved progress and the signals sent to it. The job's `parked_in` column has the id of that row.
+child jobs that it has enqueued end. This *wait* is a row of `mqlite_checkpoints`, and the job's
+`parked_in` column has that row's id. The same table holds the job's saved progress and its signals.
+
+A row of `mqlite_dependencies` links a waiting parent (`job_id`) to one child (`after_id`). These
+links have a negative number in the column `place`; see `first_child_place`.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
 sequence number of its message, and its `forget_at` is 0 while it is unfinished. In SQL, `+ 0` and
@@ -26,13 +29,12 @@ _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 _ID_IN_LIST: Final = "job_id IN (SELECT value FROM json_each(?))"
 
 _FIRST_CHILD_PLACE: Final = f"c.id * -{MAX_JOBS_PER_ENQUEUE}"
-"""`first_child_place` in SQL."""
+"""The function `first_child_place` as SQL, for the wait `c`."""
 _CHILDREN_OF_WAIT: Final = f"""
     mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
     WHERE d.job_id = c.job_id
       AND d.place >= {_FIRST_CHILD_PLACE} AND d.place < {_FIRST_CHILD_PLACE} + c.children"""
-"""SQL to follow FROM: the child jobs `a` that the checkpoint `c` waits for. A row of
-`mqlite_dependencies` with a negative `place` links a parent (`job_id`) to a child (`after_id`)."""
+"""SQL to follow FROM: the child jobs `a` of the wait `c`, and their links `d`."""
 WAIT_IS_OVER_SQL: Final = f"""CASE c.kind
     WHEN 'wait' THEN (
         SELECT s.id FROM mqlite_checkpoints AS s
@@ -75,8 +77,8 @@ is backing off before a retry.
 DEFER_RESUMED_MESSAGES: Final = Sql.write(
     f"UPDATE mqlite_messages SET state = 'deferred', visible_at = ?, sort_at = 0 WHERE {_SEQ_IN_LIST}"
 )
-"""Hides messages from claims, and resets their positions in their queues (`sort_at`). Parameters:
-the current time and the sequence numbers."""
+"""Hides messages from receivers until the caller activates them, and resets their positions in
+their queues (`sort_at`). Parameters: the current time and the sequence numbers."""
 CLEAR_TTL: Final = Sql.write(f"""
     UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE {_SEQ_IN_LIST} AND {HAS_CHECKPOINTS_SQL}
 """)
@@ -98,8 +100,11 @@ SELECT_CHILDREN_OF_CANCELED: Final = Sql.no_lock(f"""
 """)
 """Selects the unfinished children `a` of the canceled parents `p`.
 
-A child can be a job that already existed with the same unique key. So this excludes a child that
-the application enqueued itself (its `parent_id` is empty), or that has another unfinished parent.
+A child may be shared: if a job with its unique key already existed, the parent waits for that job.
+Others may still need such a child, so two kinds are left out:
+
+- a child that the application enqueued itself (its `parent_id` is empty);
+- a child that has another unfinished parent.
 """
 DELETE_ORPHANED_CHECKPOINTS: Final = Sql.write(f"""
     DELETE FROM mqlite_checkpoints WHERE {_ID_IN_LIST} AND (
@@ -128,12 +133,15 @@ def select_parent_ids(child_ids: Collection[str]) -> OperationSteps[set[str]]:
 
 def prepare_to_resume(job_ids: Collection[str]) -> OperationSteps[list[int]]:
     """Returns the sequence number of each of these jobs that is parked and whose wait is over.
-    Their messages are left locked and deferred, for `job_phases.resume_parked_jobs` to activate."""
+
+    Their messages stay locked, in the hidden state "deferred". The caller,
+    `job_phases.resume_parked_jobs`, then activates them.
+    """
     if not job_ids:
         return []
     if (yield IN_APP_TRANSACTION):
         # The application's transaction can stay open for long, and so must not lock the messages.
-        # Call this function again after the commit.
+        # Record a follow-up, which calls this function again after the commit.
         yield from follow_ups.record(follow_ups.CHECK_WAITS, job_ids)
         return []
     job_id_by_seq = dict((yield Statement(SELECT_UNFINISHED, (json.dumps([*job_ids]),))))
@@ -143,8 +151,8 @@ def prepare_to_resume(job_ids: Collection[str]) -> OperationSteps[list[int]]:
     if not messages:
         return []
     if seqs_with_ttl := [message.ref.seq for message in messages if message.expires_at]:
-        # An application's transaction that stores a checkpoint cannot clear the time to live
-        # itself. It leaves that to this function, which then runs after its commit.
+        # A job must not expire once it has a checkpoint. If the application's transaction stored
+        # the checkpoint, it could not update the message, and left that to this follow-up.
         yield ExecuteMany(CLEAR_TTL, [(json.dumps(seqs_with_ttl),)])
     locked_seqs = [message.ref.seq for message in messages]
     rows = yield Statement(SELECT_WITH_ENDED_WAIT, (json.dumps(locked_seqs),))
@@ -179,8 +187,9 @@ def delete_orphaned_checkpoints(job_ids: Collection[str]) -> OperationSteps[None
 def _lock_messages_or_retry_later(
     job_id_by_seq: dict[int, str],
 ) -> OperationSteps[list[_LockedJobMessage]]:
-    """Locks the messages with these sequence numbers. If another transaction has locked one, it is
-    skipped, and the job that it maps to is checked again shortly after the commit."""
+    """Locks the messages with these sequence numbers, and skips those that another transaction has
+    locked. For each skipped message, the job `job_id_by_seq[seq]` is checked again shortly after
+    the commit."""
     if not job_id_by_seq:
         return []
     rows = yield Statement(LOCK_MESSAGES, (json.dumps([*job_id_by_seq]),))

@@ -29,9 +29,12 @@ EXCLUSIVE_WAIT_MS: Final = 250
 
 # Compatibility with older releases of mqlite, which may still run during an upgrade.
 #
-# They lock the table's row instead of the table. Our exclusive lock waits for their writers,
-# because a row lock implies a shared lock on the table. But their deletion of a queue would not
-# wait for our writers. So a trigger refuses such a change unless `mqlite.alone` is set.
+# An older release locks the table's row instead of the table. That is safe in only one direction:
+#
+# - If this release deletes a queue, it waits for the older writers, because their row lock implies
+#   a shared lock on the table.
+# - If an older release deleted a queue, it would not wait for the writers of this release. So a
+#   trigger refuses to delete or reorder a queue unless `mqlite.alone` is set.
 
 CREATE_OLD_VERSION_TRIGGER: Final = """
 CREATE FUNCTION mqlite_guard() RETURNS trigger LANGUAGE plpgsql AS $$
@@ -52,4 +55,4 @@ LOCK_SHARED_WITH_ROW_FALLBACK: Final = (
     f"SELECT FROM mqlite_catalogue WHERE NOT {HAS_OLD_VERSION_TRIGGER} FOR KEY SHARE"
 )
 """Takes the shared lock in an application's transaction, which cannot install the trigger. If the
-trigger is missing, this also locks the row, so that an older release waits for us."""
+trigger is missing, this also locks the row, so that an older release waits for the transaction."""

@@ -39,7 +39,9 @@ class ProcessCoordinator:
     def __init__(self, database: Path | None, clock: Clock, meters: StoreMeters) -> None:
         self.shared_state = SharedMemoryState()
         self.is_broker = False
-        """Whether this process is a broker (mqlite's server). Others leave maintenance to it."""
+        """Whether other processes leave maintenance to this one. That is so for a broker (mqlite's
+        server). The main process of `mqlite worker` can take the same role, and then counts as a
+        broker here."""
         self.access: FileAccess | None = None
         """The locks on the database. It stays None for a database in memory."""
         self._database = database = database or Path()
@@ -121,7 +123,8 @@ class ProcessCoordinator:
         return self.access is None or self.access.begin_close_and_check_last()
 
     def record_heartbeat(self, running: bool = True) -> None:
-        """Records that this process's maintenance threads are `running`, or else have stopped."""
+        """Records that this process's maintenance threads are alive. With `running=False`, clears
+        the heartbeat instead."""
         heartbeat_at = self._clock.now() if running else 0
         self.shared_state.numbers[MAINTENANCE_HEARTBEAT_AT] = heartbeat_at
         if self.is_broker:
@@ -133,13 +136,17 @@ class ProcessCoordinator:
         return abs(age_ms) < _HEARTBEAT_VALID_MS
 
     def other_process_is_broker(self) -> bool:
-        """Whether this process is no broker, and one that is has a recent heartbeat."""
+        """Whether another process is a broker with a recent heartbeat. Always False in a broker."""
         seen_at = self.shared_state.numbers[BROKER_SEEN_AT]
         return not self.is_broker and abs(self._clock.now() - seen_at) < _HEARTBEAT_VALID_MS
 
     def wake_other_processes(self, effects: Sequence[Effect]) -> None:
-        """Wakes the processes that wait for one of `effects`, the notifications of a commit. New
-        messages are left out, because the store's `Waiters` sends those wake-ups."""
+        """Wakes the processes that wait for one of `effects`, the notifications of a commit.
+
+        A process waits on a *channel*, such as a queue's id, or on the fixed *bucket* for one kind
+        of maintenance work. New messages are not handled here, because the store's `Waiters` sends
+        those wake-ups.
+        """
         for effect in effects:
             if isinstance(effect, WorkDue):
                 is_due_soon = effect.at < self._clock.now() + _WAKE_IF_DUE_WITHIN_MS

@@ -1,8 +1,9 @@
 """Memory that all processes using one database share, through the mapped file `<database>-state`.
 
-Processes exchange hints here, because reading them needs no system call. The memory holds an array
-of 64-bit integers (`SharedMemoryState.numbers`), followed by one-byte wake-up flags. Per-process
-entries are indexed by *slot*, the number that a process gets when it opens the database.
+Processes publish small facts here, such as heartbeats, because reading them needs no system call.
+The memory holds an array of 64-bit integers (`SharedMemoryState.numbers`), followed by one-byte
+wake-up flags. Per-process entries are indexed by *slot*, the number that a process gets when it
+opens the database.
 """
 
 from __future__ import annotations
@@ -30,11 +31,13 @@ CATALOG_CHANGE_MARK: Final = 2
 BROKER_SEEN_AT: Final = 3
 """When a broker (mqlite's server) last recorded a heartbeat."""
 CHECKPOINT_STARTED_AT: Final = 4
-"""When the running checkpoint began, or 0 if there is none."""
+"""When the running checkpoint (a copy of SQLite's write-ahead log into the database) began, or 0 if
+there is none."""
 CHECKPOINT_COUNT: Final = 5
 """The number of checkpoints that have copied the whole write-ahead log."""
 WAITING_SINCE: Final = 6
-"""When the process that has requested priority for SQLite's write lock began to wait."""
+"""A process that waits for SQLite's write lock can request priority over other writers. This is
+when that process began to wait."""
 WRITER_PRIORITY_UNTIL: Final = 7
 """When that request for priority expires, or 0 if there is none."""
 MAINTENANCE_HEARTBEAT_AT: Final = 8

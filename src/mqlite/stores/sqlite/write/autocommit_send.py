@@ -4,8 +4,11 @@ SQLite then takes and releases the write lock inside one call into C. A transact
 lock while Python runs, which takes many milliseconds in a process with busy threads.
 
 A send that writes only to `mqlite_messages` uses `insert_if_catalog_current`. One that may also
-write a payload or job row uses `INSERT_THROUGH_TRIGGER`. Both rely on cached queue settings, so
-they write nothing if the *catalog version*, which changes with any queue or topic, is different.
+write a payload or job row uses `INSERT_THROUGH_TRIGGER`.
+
+Both rely on cached queue settings, which may be stale. So the sender passes the *catalog version*
+of its cache, a number that changes with any queue or topic. If the database has a different
+version, the statement writes nothing.
 """
 
 from __future__ import annotations
@@ -56,7 +59,8 @@ _CREATE_VIEW: Final = f"""CREATE TEMP VIEW IF NOT EXISTS mqlite_append ({", ".jo
 _CREATE_RESULT_TABLE: Final = (
     "CREATE TEMP TABLE IF NOT EXISTS mqlite_appended AS SELECT 0 AS seq, 0 AS head"
 )
-"""A trigger cannot return values, so it stores its result in this table's only row."""
+"""A trigger cannot return values, so it stores its result in this table's only row.
+`SELECT_TRIGGER_RESULT` reads that row."""
 
 _PAYLOAD_VALUES: Final = {
     "payload_id": "CASE WHEN NEW.apart THEN last_insert_rowid() END",
@@ -88,8 +92,9 @@ _INSERT_JOB_IF_ANY: Final = """
         SELECT last_insert_rowid(), NEW.job_id, id, name, NEW.job_subject, NEW.priority, '', '', 0,
                0, 0, last_insert_rowid(), 0, 0, NEW.enqueued_at, NEW.job_retain_ms, NEW.job_call_id
           FROM mqlite_queues WHERE NEW.job_id <> '' AND id = NEW.queue_id;"""
-"""Writes a plain job. Its unique key, its limits, and its `step` and `waiting_for` are empty or 0,
-and its `workflow` is its own `seq`."""
+"""Writes the job's row if the message is a job. Such a job has no unique key, no limit and no
+predecessors, so those columns are empty or 0. It forms a `workflow` of its own, named by its
+`seq`."""
 
 _TRIGGER_BODY: Final = (
     _INSERT_PAYLOAD_IF_SEPARATE + _INSERT_MESSAGE + _STORE_RESULT + _INSERT_JOB_IF_ANY

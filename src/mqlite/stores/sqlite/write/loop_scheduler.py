@@ -18,7 +18,8 @@ from mqlite.stores.tickets import AsyncTicket
 
 
 class EventLoopScheduler:
-    """Routes tickets. A ticket holds an operation, and delivers its outcome to the caller."""
+    """Chooses the thread for each *ticket*: an operation together with the means to deliver its
+    outcome to the waiting caller."""
 
     def __init__(
         self,
@@ -29,7 +30,8 @@ class EventLoopScheduler:
         send_to_writer_thread: Callable[[AsyncTicket], None],
     ) -> None:
         self._watchers = watchers
-        """Has an object for each event loop, on which the held tickets are stored."""
+        """One deadline watcher for each event loop. The scheduler uses a watcher only as the place
+        to keep that loop's held tickets, in `tickets_this_iteration`."""
         self._can_run_nonblocking = can_run_nonblocking
         self._run_nonblocking = run_nonblocking
         self._send_to_writer_thread = send_to_writer_thread
@@ -58,7 +60,8 @@ class EventLoopScheduler:
                     ticket.deliver()
 
     def _try_run_on_loop(self, ticket: AsyncTicket) -> bool:
-        """Runs the ticket, unless its caller has left. Returns False if that would block."""
+        """Runs the ticket's operation, or skips it if its caller no longer waits. Returns False if
+        the operation would block, and so needs the writer thread."""
         assert ticket.operation is not None
         if ticket.is_wanted:
             try:
