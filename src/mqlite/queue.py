@@ -55,8 +55,8 @@ class Handle(BaseHandle):
 
     @cached_property
     def _inbox(self) -> ReplyInbox:
-        """Receives the replies to `call`. It is created on first use, and only then appears in
-        `vars(self)`."""
+        """Receives the replies to `call`. `cached_property` creates it on first use, so `"_inbox"
+        in vars(self)` tells whether it exists."""
         from mqlite.receiver.frontend.request_reply import ReplyInbox
 
         return ReplyInbox(self)
@@ -134,10 +134,11 @@ class MQ(BaseMQ, Handle):
         return call(self, self._inbox, queue, body, timeout, type, fields)
 
     def receiver(self, queue: str, **options: Unpack[ReceiverOptions]) -> Receiver:
-        """Create a consumer that claims, renews and settles automatically. Options:
+        """Create a consumer that receives the queue's messages and passes them to a handler. It
+        renews their leases (temporary locks), and reports each handler's outcome. Options:
 
         - `concurrency`: the most handlers that run concurrently, 1 by default.
-        - `prefetch`: how many messages may be claimed before a handler is free for them. By
+        - `prefetch`: how many messages may be received before a handler is free for them. By
           default, as many as are handled in 50 ms, up to 512.
         - `batch`: the handler takes a list of up to this many messages.
         - `batch_wait`: how long the first message of a batch waits for the others, 0 by default.
@@ -152,7 +153,7 @@ class MQ(BaseMQ, Handle):
           default.
         - `tracebacks`: whether a failed attempt is stored with its traceback; true by default.
         - `grace`, `weight`: used by `mqlite worker` and `Workers`, and described there.
-        - `wait`: the length of one long poll, 20 s by default.
+        - `wait`: how long one request waits for messages to arrive, 20 s by default.
         - `on_error`: called with each error and its message or None, one call at a time. Without
           it, errors are logged.
 

@@ -1,4 +1,9 @@
-"""Received messages, with the methods that settle them on the queue they came from."""
+"""The message objects that `receive` returns.
+
+A consumer holds each message under a lease, a temporary lock. To *settle* the message is to end
+that lease, for example with `complete` or `abandon`. The methods here do that through the handle
+that received the message.
+"""
 
 from __future__ import annotations
 
@@ -29,11 +34,12 @@ behalf: the queue name, the sequence number and the lock token."""
 
 
 class BaseMessage(MessageData):
-    """The base class of sync and async messages. Its fields never change after it is received; a
-    renewal returns the new deadline instead of updating them.
+    """The base class of sync and async messages. A message's fields never change after it is
+    received, so `renew` returns the new deadline instead of storing it.
 
-    The lease lasts at least until `lease_deadline`, which is 0 without a lease. It is in seconds on
-    the handle's clock, `mq.clock.elapsed() / 1000`, which by default is that of `time.monotonic()`.
+    The lease lasts at least until `lease_deadline`, which is 0 without a lease. That deadline is in
+    seconds, on the same scale as `mq.clock.elapsed() / 1000`. With the default clock, you can
+    compare it with `time.monotonic()`.
     """
 
     queue: str = ""
@@ -145,7 +151,7 @@ def _not_received_error() -> TypeError:
 def wrap_messages(
     message_class: Callable[..., M], queue: str, received: Received, mq: Any
 ) -> list[M]:
-    """Wraps claimed messages in `message_class`, whose methods settle them through `mq`."""
+    """Wraps received messages in `message_class`, whose methods settle them through `mq`."""
     # The constructor takes the fields of `MessageData`, then `queue`, `lease_deadline` and `mq`.
     astuple = msgspec.structs.astuple
     return [

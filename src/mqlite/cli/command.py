@@ -1,7 +1,8 @@
 """Decorators that turn a function into a command, and `run_command`, which runs one.
 
 The decorators add the options that commands share, such as `--db`, `--endpoint` and `--output`. The
-commands are built on click, but accept command lines in the style of Go programs.
+commands are built on click, but accept command lines in the style of Go programs. For example, a
+long option may have a single dash, as in `-help`.
 """
 
 from __future__ import annotations
@@ -95,9 +96,12 @@ def command(name: str, *, help: str) -> Callable[[CommandFunction], Command]:
 
 
 def with_location_options(function: CommandFunction) -> CommandFunction:
-    """Adds `--app` and `--db` to a command. While the command runs, they override the environment
-    variables that select the database or broker. They therefore also take precedence over a
-    configuration file, which only fills in unset variables."""
+    """Adds `--app` and `--db` to a command.
+
+    While the command runs, these options override the environment variables that select the
+    database or broker. They take precedence over a configuration file too, because that only fills
+    in unset variables.
+    """
 
     @wraps(function)
     def wrapper(*, app: str | None, db: str | None, **params: Any) -> None:
@@ -112,8 +116,8 @@ def with_location_options(function: CommandFunction) -> CommandFunction:
         with override_env_vars(variables):
             function(**params)
 
-    # Click collects a function's parameters in `__click_params__`, and then reverses that list. So
-    # the help shows these two options after the command's own.
+    # Click keeps a function's parameters in `__click_params__`, in reverse order. Putting these two
+    # options first therefore makes the help show them after the command's own.
     existing_parameters = function.__dict__.get("__click_params__", [])
     wrapper.__dict__["__click_params__"] = [
         ValueOption(["--db"], metavar="url", help="use this file or database URL (or MQLITE_DB)"),

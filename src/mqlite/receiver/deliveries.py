@@ -1,9 +1,11 @@
 """The message objects that handlers receive.
 
-A `Delivery` is a `Message` with a `Claim`, the receiver's record of the message's lease. A handler
-can settle (complete, abandon and so on) or renew the message itself. The delivery then checks that
-the lease is still held, and records the change in the claim. It does so by wrapping the message's
-`_runner`, the object through which all of a message's methods send their database requests.
+A `Delivery` is a `Message` with a `Claim`, the receiver's record of the message's lease (its
+temporary lock). A handler can settle (complete, abandon and so on) or renew the message itself. The
+delivery then checks that the lease is still held, and records the change in the claim.
+
+All methods of a message send their requests through its `_runner`. So a delivery only has to wrap
+that one object, in a `_GuardedRunner`.
 """
 
 from __future__ import annotations
@@ -96,8 +98,8 @@ class _GuardedRunner:
         self._inner_runner = inner_runner
 
     def do(self, request: Request[T], /) -> T:
-        """Sends the request and returns its response. Where it applies, a report of the handler's
-        timings and error is attached."""
+        """Sends the request and returns its response. A request that fails the message, or that
+        settles a job, gets a report of the handler's timings and error attached."""
         claim = self._claim
         request_with_report = attach_attempt_report(
             request, claim.batch, claim.message, claim.now()

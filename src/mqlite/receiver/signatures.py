@@ -1,9 +1,16 @@
 """Inspects the parameters and annotations of handlers, looking through their decorators.
 
-A decorator returns a *wrapper*, which calls the *inner* function (its `__wrapped__`).
-`inspect.signature` reports the inner function's parameters. That is wrong if, for example, the
-wrapper opens a session and passes it as the first argument. `effective_signature` corrects for
-this, using the analysis of the wrapper's source in `wrappers`.
+A decorator returns a *wrapper*, which calls the *inner* function (its `__wrapped__`). For example:
+
+    def inner(session, order_id): ...
+
+    @functools.wraps(inner)
+    def wrapper(*args, **kwargs):
+        return inner(open_session(), *args, **kwargs)
+
+`inspect.signature(wrapper)` reports `(session, order_id)`, but a caller must pass only `order_id`.
+`effective_signature` corrects this. It relies on the module `wrappers`, which reads the wrapper's
+source and returns a `Forwarding`: a description of the wrapper's call of the inner function.
 """
 
 from __future__ import annotations
@@ -96,8 +103,10 @@ def effective_signature(handler: Any, *, lenient: bool = False) -> Signature:
     """Returns the signature with which the handler must be called, allowing for arguments that its
     decorators supply or consume.
 
-    Some wrappers cannot be fully analyzed, so they might supply any argument. With `lenient`, the
-    parameters that such a wrapper takes through `*args` or `**kwargs` are reported as optional.
+    A wrapper that cannot be fully analyzed might supply any argument itself. With `lenient`, an
+    inner parameter is therefore reported as optional if it is reached through the `*args` or
+    `**kwargs` of such a wrapper.
+
     Raises TypeError and ValueError, as `inspect.signature` does.
     """
     declared_signature = undecorated_signature(handler)
@@ -143,15 +152,16 @@ def _wrapper_signature(wrapper: Any, inner_signature: Signature, *, lenient: boo
     # If the source cannot be analyzed, assume that the wrapper passes its arguments on in order.
     forwarding = analyze_wrapper(wrapper) or Forwarding(positional=_positional_names(own_signature))
 
-    # The caller can pass the parameters that the wrapper names,
+    # The caller can pass three groups of parameters.
+    # 1. The parameters that the wrapper declares by name.
     parameters = _named_wrapper_parameters(own_signature, inner_signature, forwarding)
-    # the inner parameters to which the wrapper's `*args` and `**kwargs` lead,
+    # 2. The inner parameters that the wrapper fills from its `*args` and `**kwargs`.
     for parameter in _passed_through_parameters(own_signature, inner_signature, forwarding):
         may_be_supplied = parameter.name in forwarding.optional_keywords or (
             lenient and not forwarding.is_exhaustive
         )
         parameters[parameter.name] = _make_optional(parameter) if may_be_supplied else parameter
-    # and the keywords that the wrapper takes out of `kwargs` for its own use.
+    # 3. The keywords that the wrapper takes out of `kwargs` for its own use.
     for name in forwarding.removed_keywords:
         with suppress(ValueError):  # the key is not a valid identifier
             keyword = Parameter(name, Parameter.KEYWORD_ONLY, default=SUPPLIED_BY_DECORATOR)
@@ -170,7 +180,10 @@ def _positional_names(signature: Signature) -> tuple[str, ...]:
 
 def _explicit_arguments(inner_signature: Signature, forwarding: Forwarding) -> dict[str, str]:
     """Returns the inner parameters that the wrapper passes explicitly. Each maps to the name of the
-    wrapper's variable that is passed, or to "" for any other expression."""
+    wrapper's variable that is passed, or to "" for any other expression.
+
+    For `def inner(a, b)` and the call `inner(x, b=1)`, the result is `{"a": "x", "b": ""}`.
+    """
     by_position = zip(_positional_names(inner_signature), forwarding.positional, strict=False)
     return dict(by_position) | dict(forwarding.keywords)
 
@@ -207,6 +220,7 @@ def _passed_through_parameters(
         *_explicit_arguments(inner_signature, forwarding),
         *(parameter.name for parameter in own_parameters if parameter.kind not in _VARIADIC_KINDS),
     }
+    # The wrapper's explicit arguments fill the first positions, and its `*args` fill the rest.
     filled_from_args = _positional_names(inner_signature)[len(forwarding.positional) :]
 
     for parameter in inner_signature.parameters.values():
@@ -225,8 +239,8 @@ def _passed_through_parameters(
 
 
 def _arrange_for_signature(parameters: Iterable[Parameter]) -> list[Parameter]:
-    """Sorts parameters by kind, and makes a positional one optional if it follows one with a
-    default. Python requires both of a signature."""
+    """Makes the parameters valid for a `Signature`. It sorts them by kind, and makes a positional
+    parameter optional if it follows one with a default."""
     arranged: list[Parameter] = []
     for parameter in sorted(parameters, key=lambda parameter: parameter.kind):
         follows_default = bool(arranged) and arranged[-1].default is not Parameter.empty

@@ -20,19 +20,20 @@ def new_daemon_thread(work: Callable[[], object], name: str) -> threading.Thread
 
     def run() -> None:
         if forks.is_gevent_patched():
-            _run_confined(work)
+            _run_only_in_this_process(work)
         else:
             work()
 
     return threading.Thread(target=run, name=name, daemon=True)
 
 
-def _run_confined(work: Callable[[], object]) -> None:
-    """Runs `work` in a greenlet that a forked child never resumes.
+def _run_only_in_this_process(work: Callable[[], object]) -> None:
+    """Runs `work` in the current greenlet, and keeps a forked child from resuming that greenlet.
 
     Under gevent a thread is a greenlet, which survives a fork and would use the parent's
-    connections. Killing it in the child would run its cleanup on those connections too. So its
-    `switch` and `throw` methods are replaced by ones that do nothing in another process.
+    connections. Killing it in the child would run its cleanup on those connections too. gevent
+    resumes a greenlet by calling its `switch` or `throw` method. So this function replaces both
+    with methods that do nothing in another process.
     """
     current = sys.modules["greenlet"].getcurrent()
     greenlet_class, attributes = type(current), vars(current)
@@ -46,8 +47,8 @@ def _run_confined(work: Callable[[], object]) -> None:
     def in_owner_process() -> bool:
         return attributes.get(_OWNER_PID) in (None, os.getpid())
 
-    # The bound methods refer back to the greenlet. That also keeps a child from freeing the
-    # greenlet, which would kill it.
+    # Freeing a greenlet kills it too. The bound methods hold a reference to this greenlet, which
+    # keeps a child from freeing it.
     guards = {"switch": MethodType(switch, current), "throw": MethodType(throw, current)}
     attributes.update(guards, **{_OWNER_PID: os.getpid()})
     try:
@@ -57,7 +58,7 @@ def _run_confined(work: Callable[[], object]) -> None:
             del attributes[name]
 
 
-def _keep_forking_thread() -> None:
+def _let_forking_greenlet_continue() -> None:
     """Lets the forking greenlet continue in the child, because a job handler may fork on
     purpose."""
     if forks.is_gevent_patched():
@@ -66,4 +67,4 @@ def _keep_forking_thread() -> None:
             attributes[_OWNER_PID] = os.getpid()
 
 
-forks.on_fork(_keep_forking_thread)
+forks.on_fork(_let_forking_greenlet_continue)

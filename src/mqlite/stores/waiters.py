@@ -3,9 +3,12 @@
 Each waits on a channel: a queue's id, or a number that stands for another event, such as a job's
 end. There are two kinds of waiter:
 
-- A receiver waits to claim a message from one queue. Each new message wakes one receiver, in FIFO
-  order.
+- A receiver waits to *claim* a message from one queue, that is, to lock it for processing. Each new
+  message wakes one receiver, in FIFO order.
 - A watcher claims nothing, so every event on its channels wakes it.
+
+A receiver registers, and then alternates between trying to claim and calling `wait`. It unregisters
+when it has a message or gives up.
 """
 
 from __future__ import annotations
@@ -31,8 +34,8 @@ _POLL_MS: Final = 50
 class Waiters:
     """The receivers and watchers of one store. Safe to share between threads and event loops.
 
-    A receiver registers before it tries to claim a message. A message that arrives between an empty
-    claim and the wait therefore still wakes it.
+    A receiver registers before it tries to claim a message. So a message still wakes it if that
+    message arrives after the receiver has found the queue empty, but before it has begun to wait.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -218,7 +221,8 @@ class _BaseWaiter:
         self.woken = False
         """Whether the waiter has a wake-up that it has not yet acted on."""
         self.used_wakeup = False
-        """Set when a woken receiver resumes, just before it tries to claim."""
+        """Whether the receiver has ever resumed from a wake-up to try a claim. If the receiver then
+        fails, `Waiters.unregister` wakes another one in its place."""
         self._waiters = waiters
         self._clock = clock
 

@@ -1,9 +1,13 @@
 """Finds out which of a job's stored records made an attempt fail.
 
-A job stores the result of each wait as a record, so that later runs take the same branch. Three
-results raise an error in the task: a timeout, a failed child job, and a signal of the wrong type.
-If that error makes the attempt fail, the record is marked as `fatal`. A manual retry or a new
-signal can then replace the record, which would otherwise fail the job again.
+A task can wait for something, such as a child job or a signal from outside. The job stores the
+result of each wait as a *record*. When the job runs again, the wait returns the stored result, so
+that the task takes the same branch.
+
+Three results raise an error in the task: a timeout, a failed child job, and a signal of the wrong
+type. Suppose that a wait times out, and the task does not catch the error. Every retry would then
+read the same timeout, and fail again. So such a record is marked as `fatal`, which lets a manual
+retry or a new signal replace it.
 """
 
 from __future__ import annotations
@@ -28,14 +32,16 @@ class RecordErrorTracker:
     def __init__(self) -> None:
         self._raised: list[_RecordError] = []
         self._pending_error: BaseException | None = None
-        """The latest error from a record, until the task begins another step or wait."""
+        """The latest error from a record. It is cleared when the task moves on to a step or another
+        wait."""
         self._step_errors: list[BaseException] = []
-        """The errors that the task's steps have raised since the first error from a record."""
+        """The errors that the task's steps have raised since the first error from a record. A step
+        is a function call whose result the job stores."""
 
     def raise_for_record(self, error: Exception, record: JobStep) -> NoReturn:
         """Raises the error, and remembers which record it came from."""
-        # Of several timeouts of one wait, only the latest can fail the job. So drop any earlier
-        # error of this record, which its `number` identifies.
+        # One wait can time out several times, but only its latest timeout can fail the job. So drop
+        # any earlier error of the same record, which has the same `number`.
         self._raised = [each for each in self._raised if each.record.number != record.number]
         self._raised.append(_RecordError(error, record))
         self._pending_error = error
@@ -66,15 +72,17 @@ class RecordErrorTracker:
         causes_by_id: dict[int, BaseException] = {}
         unvisited = [attempt_error]
         if isinstance(attempt_error, Reject) and self._pending_error is not None:
-            # A task gives up by returning or raising `Reject`. Outside of an `except` block, Python
-            # does not chain it to any error, so assume that the pending error led to it.
+            # The task has given up with `Reject`, before it moved on from the pending error. So
+            # assume that this error was the reason. Python links the two only if the `Reject` is
+            # raised inside the `except` block.
             unvisited.append(self._pending_error)
         while unvisited:
             cause = unvisited.pop()
             causes_by_id[id(cause)] = cause
             linked = [*cause.exceptions] if isinstance(cause, BaseExceptionGroup) else []
-            # Do not follow the chain of a step's own error. If the step ran in an `except` block
-            # for a timeout, Python chains the timeout to that error, although it did not cause it.
+            # Do not follow the chain of a step's own error. Suppose that a step fails inside an
+            # `except` block for a timeout. Python then chains the timeout to the step's error,
+            # although the timeout did not cause it.
             if not any(cause is step_error for step_error in self._step_errors):
                 linked += filter(None, [cause.__cause__, cause.__context__])
             unvisited += [error for error in linked if id(error) not in causes_by_id]

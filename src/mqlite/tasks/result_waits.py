@@ -5,8 +5,8 @@ its slot while it waits for the other job. If every slot holds such a waiting jo
 to run the awaited job.
 
 To detect that, each waiting job keeps refreshing a marker: an expiring entry for its id in the
-database's key-value store. It compares the markers with the running jobs that the workers report in
-their heartbeats, and raises if all slots are marked.
+database's key-value store. The job also checks which jobs the workers report as running in their
+heartbeats. If every slot holds a job with a marker, `result()` raises an error.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ _MARKER_TTL_S: Final = 5
 
 
 def deadlock_detecting_wait(job_id: str, *, has_no_timeout: bool) -> RequestGenerator[Job] | None:
-    """Returns the requests of a wait that detects deadlocks, or None if a plain wait will do.
+    """Returns a generator of requests that waits for the job and detects deadlocks, or None if a
+    plain wait will do.
 
     Detection applies only to a wait that has no timeout, in a job whose worker sends heartbeats.
     Inside a task, this function also warns once that the wait occupies a slot.
@@ -52,6 +53,7 @@ def deadlock_detecting_wait(job_id: str, *, has_no_timeout: bool) -> RequestGene
 
 def _heartbeat_worker_id(message: Any) -> str:
     """Returns the id of the worker that runs this message, or "" if it sends no heartbeats."""
+    # The receiver keeps the worker's id in its state for the message's queue (`lane`).
     batch = message.claim.batch
     return batch.lane.worker_stamp.id if batch else ""
 
@@ -62,13 +64,14 @@ def _wait_unless_deadlocked(
     """Returns the awaited job when it has finished. Raises Unavailable in a deadlock. `caller_id`
     is the job that waits, and `worker_id` is its worker."""
     job = yield from jobs.get_job(awaited_id, wait=_CHECK_INTERVAL_S)
-    if job.finished:
+    if job.finished:  # a short wait needs no marker
         return job
     deadlocked = False
     while not (job.finished or deadlocked):
         with suppress(Unavailable, PermissionDenied, Unsupported):
             yield values.set_value(_marker_key(caller_id), b"", ttl=_MARKER_TTL_S)
             deadlocked = yield from _is_deadlocked(job, caller_id, worker_id)
+        # After a deadlock was found, check once more, in case the job has finished meanwhile.
         job = yield from jobs.get_job(awaited_id, wait=0 if deadlocked else _CHECK_INTERVAL_S)
     with suppress(MqliteError):
         yield values.delete_values([_marker_key(caller_id)])
@@ -92,7 +95,7 @@ def _is_deadlocked(awaited: Job, caller_id: str, worker_id: str) -> RequestGener
     serving = [each for each in workers if awaited.queue in each.queues and each.state == "running"]
     for worker in serving:
         other_job_ids = {other.job_id for other in worker.running} - {caller_id}
-        # In the caller's own worker, leave out the caller's slot, which is known to wait.
+        # The caller is known to wait, so only the other jobs and slots need checking.
         other_slots = worker.capacity - 1 if worker.id == worker_id else worker.capacity
         if len(other_job_ids) < other_slots:
             return False  # a slot is free

@@ -1,4 +1,8 @@
-"""Validates the options of a task, and builds its jobs and its schedule from them."""
+"""Validates the options of a task, and builds its jobs and its schedule from them.
+
+A job is built in two stages. `TaskRules.build_job_template` applies the options, and
+`JobTemplate.build_job` then adds what depends on the arguments of one call.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +70,8 @@ class TaskRules:
         options: TaskBehavior,
         extra_attempts_after_crash: int = 0,
     ) -> None:
-        """Raises InvalidArgument if an option is invalid."""
+        """`extra_attempts_after_crash` are granted only to a job whose worker has crashed. Raises
+        InvalidArgument if an option is invalid."""
         self.name = name
         self.retry_policy = RetryPolicy(options, extra_attempts_after_crash)
         self.timeout_ms = checks.to_positive_ms(options.get("timeout"), "timeout")
@@ -79,7 +84,8 @@ class TaskRules:
         self._timezone = options.get("timezone", "UTC")
         self.cron = _cron_expression(options)
         if self.cron:
-            # An oversized step is an interval that exceeds its field, such as `*/90` for minutes.
+            # Parse the expression only to validate it. A step is oversized if it exceeds its field,
+            # such as `*/90` for minutes.
             Cron.parse(self.cron, self._timezone, reject_oversized_steps=True)
             _check_callable_without_arguments(name, function)
 
@@ -91,6 +97,7 @@ class TaskRules:
         # time or dependency turns off the task's default debouncing.
         if "debounce" not in overrides and any(options.get(key) for key in _START_OPTIONS):
             options.pop("debounce", None)
+        # The task's default `max_debounce` applies only to a job that is debounced.
         if "max_debounce" not in overrides and not options.get("debounce"):
             options.pop("max_debounce", None)
         if options.get("unique"):
@@ -149,7 +156,8 @@ def _check_callable_without_arguments(task_name: str, function: Callable[..., An
 
 
 def _cron_expression(options: TaskBehavior) -> str:
-    """The cron expression of `cron` or `every`; empty for a task that is not periodic."""
+    """Returns the schedule that the option `cron` or `every` gives, as a cron expression. It is
+    empty for a task that is not periodic."""
     if "every" not in options:
         if "cron" in options and not checks.validate_text(options["cron"], "cron").strip():
             raise InvalidArgument("cron must not be empty")

@@ -62,22 +62,23 @@ def check_transaction(worker_mq: Any, connection: Any, *, allow_async: bool) -> 
     if _test_holder_for(connection):
         return
     if "sqlalchemy" in libraries and is_sqlite_file:
-        # The check would begin the session's transaction, which may lock the file while the step
-        # runs.
+        # Skip the checks below. They would begin the session's transaction, which may lock the file
+        # while the step runs.
         return
     _handle_in_transaction(worker_mq, connection)  # only for the errors that it raises
-    if library := _library_if_autocommit(orm.strip_tracing_proxies(connection), libraries):
+    if library := _autocommitting_library_name(orm.strip_tracing_proxies(connection), libraries):
         raise orm.no_transaction_error(library)
 
 
 def save_step(worker_mq: Any, connection: Any, request: SaveCheckpoint) -> None:
-    """Stores a step or a checkpoint in the connection's open transaction."""
+    """Stores a step in the connection's open transaction. A task's checkpoints are stored in the
+    same way."""
     _refuse_async(connection)
     if holder := _test_holder_for(connection):
         was_stored = holder.hold_request(connection, request)
     else:
         was_stored = run_requests(_handle_in_transaction(worker_mq, connection), request)
-    _check_stored(request.name, was_stored)
+    _raise_if_not_stored(request.name, was_stored)
 
 
 async def save_step_async(worker_mq: Any, connection: Any, request: SaveCheckpoint) -> None:
@@ -87,7 +88,7 @@ async def save_step_async(worker_mq: Any, connection: Any, request: SaveCheckpoi
     else:
         handle = _handle_in_transaction(worker_mq, connection)
         was_stored = await run_requests_async(handle, request)
-    _check_stored(request.name, was_stored)
+    _raise_if_not_stored(request.name, was_stored)
 
 
 def _test_holder_for(connection: Any) -> RequestHolder | None:
@@ -113,7 +114,7 @@ def _handle_in_transaction(worker_mq: Any, connection: Any) -> Any:
     return worker_mq.join(connection)
 
 
-def _library_if_autocommit(connection: Any, libraries: set[str]) -> str:
+def _autocommitting_library_name(connection: Any, libraries: set[str]) -> str:
     """Returns the name of the connection's library if the connection commits each statement
     immediately, and otherwise ""."""
     if "django" in libraries:
@@ -134,8 +135,9 @@ def _library_if_autocommit(connection: Any, libraries: set[str]) -> str:
 class StepTransaction:
     """Remembers the transaction that is open on a connection, so that it can be rolled back later.
 
-    A wait or a worker's shutdown can interrupt a task before it reaches its own `commit()`. On
-    SQLite, the transaction that it leaves open blocks every writer.
+    A task can be interrupted before it reaches its own `commit()`, because it is suspended to wait
+    for something or its worker shuts down. On SQLite, the open transaction then blocks every
+    writer.
 
     Only that same transaction may be rolled back, because a pool may meanwhile have given the
     connection to other code.
@@ -172,14 +174,14 @@ class StepTransaction:
             )
             return sync_connection.get_transaction()
         if "sqlite3" in libraries or "aiosqlite" in libraries:
-            # SQLite has no transaction ids, so the count of changed rows stands in for one: any
-            # later write changes it.
+            # SQLite has no transaction ids, so the connection's count of changed rows stands in for
+            # one. Any later write changes the count, and so counts as a different transaction.
             with suppress(sqlite3.ProgrammingError, ValueError):  # the connection is closed
                 return connection.total_changes if connection.in_transaction else None
         return None
 
 
-def _check_stored(name: str, was_stored: bool) -> None:
+def _raise_if_not_stored(name: str, was_stored: bool) -> None:
     """Raises TransactionConflict if an earlier run has stored the step first.
 
     That happens when the earlier run's worker died during a commit, and the commit took effect only

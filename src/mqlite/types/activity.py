@@ -1,6 +1,7 @@
 """Public types for operators: workers, attempts, failure groups and statistics by task.
 
-A message's task is its `subject`. Units are those of `mqlite.types`.
+A message's task is its `subject`. An attempt is one run of a handler on a message. Times are epoch
+milliseconds, and durations are milliseconds.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ MAX_TASK_CHARS: Final = 255
 MAX_TASKS: Final = 2_000
 """How many distinct tasks get their own statistics."""
 MAX_TASKS_OF_QUEUE: Final = 200
+"""How many distinct tasks of one queue get their own statistics."""
 OTHER_TASKS_NAME: Final = "(other)"
 """The name under which tasks beyond `MAX_TASKS` or `MAX_TASKS_OF_QUEUE` are counted."""
 MAX_STATS_WINDOW_MS: Final = 7 * 24 * 3600 * 1000
@@ -65,9 +67,9 @@ class AttemptReport(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
     message. `attempts` and `failure_groups` show them.
 
     `waited_ms` is the time from when the message was due until its handler started. This is attempt
-    `number` of `max_attempts`; if they are 0, the queue's own count and limit are used. `location`
-    is where the exception was raised. If the run does not count as an attempt, as after a snooze,
-    `reason` says why it ended.
+    `number` of `max_attempts`; if those two are 0, the queue's count and limit are used. `location`
+    is where the exception was raised. Some runs do not count toward the limit of attempts, such as
+    one that postpones its job. For those, `reason` says why the run ended.
     """
 
     worker: str = ""
@@ -270,7 +272,8 @@ class BulkProgress(msgspec.Struct, kw_only=True, frozen=True):
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True):
-    """The response to a heartbeat: the store's time, and whether the worker should drain."""
+    """The response to a heartbeat. `now_ms` is the store's time. `drain` tells the worker to finish
+    its running jobs and take no new ones."""
 
     now_ms: int
     drain: bool

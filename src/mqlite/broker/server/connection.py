@@ -1,10 +1,17 @@
 """One HTTP connection: parses its requests and starts them.
 
 This extends uvicorn's protocol class to fix three shortcomings: uvicorn has no limit on header
-size, stops reading while a pipelined request waits, and creates a task for every request. Common
-requests take the fast path (`fast_path.py`) instead, which needs no task.
+size, stops reading while a pipelined request waits, and creates a task for every request.
 
-A cycle is uvicorn's object for one request and its response. As in HTTP, the header is everything
+A request takes one of three routes:
+
+1. A normal request is parsed, and the ASGI application handles it in a new task.
+2. A common, small request is parsed, and then takes the *fast path* (`fast_path.py`), which needs
+   no task. If its body turns out to be large or incomplete, it becomes a normal request.
+3. A request that repeats the header of a recent fast-path request is not even parsed. It is
+   recognized by its bytes, and takes the fast path directly.
+
+A *cycle* is uvicorn's object for one request and its response. As in HTTP, the header is everything
 before a request's body, and the trailer is the fields that may follow a chunked body.
 """
 
@@ -31,7 +38,7 @@ _MAX_HEADER_LINES: Final = 5000
 _MAX_PIPELINED: Final = 8  # Parsing pauses while this many pipelined requests wait.
 # The parser cannot be paused during a call, so it gets the data in chunks of this size.
 _PARSE_CHUNK_BYTES: Final = 16 * 1024
-# One header for each kind of request that a worker makes: receive, settle, renew and send.
+# Enough for one header for each kind of request that a worker makes, such as receive and send.
 _MAX_CACHED_HEADERS: Final = 4
 # uvicorn pauses reading once it has buffered more of a request body than this, until the ASGI
 # `receive` function is called. So only bodies up to this size can bypass `receive`.
@@ -49,9 +56,11 @@ class HttpConnection(LimitedConnection):
     - `running_cycle`: the request that is being handled.
     - `pipeline`: the requests that wait for `running_cycle` to finish, newest first.
     - `deadline`: the loop time at which the connection times out, or 0 for never.
+    - `ignoring_input`: whether new data is discarded, as it is after a refused request.
     """
 
     flow: Backpressure
+    """Pauses and resumes reading, and holds the data that has not been parsed yet."""
     task_start_pending = False
     """Whether the task for `running_cycle` has yet to be started."""
     request_began_at = 0.0
@@ -92,7 +101,7 @@ class HttpConnection(LimitedConnection):
 
     def data_received(self, data: bytes) -> None:
         if self.ignoring_input:
-            self.extend_linger()
+            self.extend_linger()  # Postpone closing the connection while the client still sends.
             return
         # If the data is exactly one request with a cached header, run it without the parser.
         if self.can_skip_parser and self.cycle.response_complete:
@@ -103,7 +112,7 @@ class HttpConnection(LimitedConnection):
                     must_close = self.config.closing_connections or broker.stopping
                     cycle = self._prepare_fast_path_cycle(header, keep_alive=not must_close)
                     # If the broker's previous fast-path request came from this connection too,
-                    # there is probably no other client.
+                    # there is probably no other client whose request could share the commit.
                     is_only_request = broker.last_fast_path_connection_id == id(self)
                     self._run_on_fast_path(header, cycle, body, is_only_request=is_only_request)
                     return
@@ -126,7 +135,8 @@ class HttpConnection(LimitedConnection):
         if self.complete_fast_path_request is not None:
             header, cycle, body = self.complete_fast_path_request
             self.complete_fast_path_request = None
-            # The header's raw bytes can be cut from the data only if it holds no other request.
+            # Cache the header's raw bytes, so that the next such request can skip the parser. They
+            # can be taken from the data only if the data holds no other request.
             is_single_request = was_between_requests and self.requests_begun_in_data == 1
             if is_single_request and cycle.keep_alive and header.try_cache_raw_header(data, body):
                 self.cached_headers.appendleft(header)
@@ -273,16 +283,16 @@ class HttpConnection(LimitedConnection):
         *,
         is_only_request: bool,
     ) -> None:
-        """With `is_only_request`, the database does not wait for other requests to commit together
-        with this one."""
+        """Starts a request without a task. With `is_only_request`, the database does not wait for
+        other requests to commit together with this one."""
         header.broker.last_fast_path_connection_id = id(self)
         asgi_receive: Any = cycle.receive
         FastPathCall(header, asgi_receive, self._start_task).begin(body, is_only_request)
 
     def _should_keep_alive(self) -> bool:
         """Whether the connection stays open after the response."""
-        # Check whether the server is stopping, because `shutdown` was never called on a connection
-        # that was accepted during the shutdown.
+        # A stopping server calls `shutdown` on each connection. A connection that is accepted later
+        # misses that call, so check the server's state here.
         if self.config.closing_connections or self.config.broker.stopping:
             return False
         return self.parser.get_http_version() != "1.0" and self.parser.should_keep_alive()
@@ -311,8 +321,8 @@ class HttpConnection(LimitedConnection):
     def _start_pending_task(self) -> None:
         """Starts the task of the running request, unless it has started already.
 
-        Pipelined requests always get a task. On the fast path, each of them would start the next
-        one recursively.
+        Pipelined requests always get a task. If they took the fast path, the end of each would
+        start the next one, in an ever deeper recursion.
         """
         if self.task_start_pending:
             self.task_start_pending = False

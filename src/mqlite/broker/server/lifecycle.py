@@ -1,4 +1,8 @@
-"""Binds the listening socket, and starts and stops uvicorn with a graceful shutdown."""
+"""Starts and stops the broker's HTTP server, which is based on uvicorn.
+
+`bind` opens the listening socket. `BrokerServer` serves requests on it, and lets the requests in
+progress finish when it shuts down.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +26,11 @@ from mqlite.errors import InvalidArgument
 
 _BACKLOG: Final = 2048
 _WIND_DOWN_S: Final = 0.25
-"""After a signal, the server waits this long for connections to close after their next response. It
-checks them every `_CHECK_INTERVAL_S` seconds."""
+"""After a signal, the server waits this long for connections to close after their next response."""
 _CHECK_INTERVAL_S: Final = 0.01
+"""How often the server checks whether all connections have closed during that wait."""
 _TICK_S: Final = 0.1
-"""The interval of the main loop, which checks whether the server should stop."""
+"""The interval of the main loop. On each pass (a *tick*), it checks whether to stop."""
 _ACCEPT_ITERATIONS: Final = 4
 """The event loop needs this many iterations to register an accepted connection or to remove a
 closed one."""
@@ -35,10 +39,9 @@ closed one."""
 class BrokerServer(uvicorn.Server):
     """Serves a broker until a signal arrives, the database closes, or `stop` is called.
 
-    It then accepts no new requests, ends the long polls, and finishes the requests in progress. A
-    second signal stops it immediately. Unlike uvicorn, it does not raise the signal again
-    afterwards, because a requested stop is a successful exit. It logs when it starts, why it is
-    stopping, and when it has stopped.
+    The server then accepts no new requests, ends the long polls (requests that wait for messages),
+    and finishes the requests in progress. A second signal stops it immediately. Unlike uvicorn, it
+    does not raise the signal again afterwards, because a requested stop is a successful exit.
     """
 
     config: BrokerConfig
@@ -85,10 +88,11 @@ class BrokerServer(uvicorn.Server):
         LOGGER.info("broker stopping: %s", self._stop_reason())
         if self._signal is not None:
             await self._wind_down_connections()
-        self.broker.drain()
+        self.broker.drain()  # Refuses new operations, and ends the long polls.
         try:
             await self._close_idle()
-            # uvicorn's shutdown always pauses for 100 ms, so skip it when nothing is left.
+            # uvicorn's shutdown waits for the requests in progress. It always pauses for 100 ms, so
+            # skip it when there are none.
             if self.server_state.connections or self.server_state.tasks:
                 await super().shutdown(sockets=sockets)
         finally:

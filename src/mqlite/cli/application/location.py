@@ -26,6 +26,7 @@ def env_vars_for_app(app_spec: str) -> dict[str, str | None]:
             return _env_vars_for_handle(application, app_spec)
         if not isinstance(application, mqlite.App):
             raise CommandError(f"{app_spec} works only with 'mqlite worker'; give --db")
+        # If the app's configuration names the location, there is no need to open it.
         if location_and_token := application._connection.configured_location():
             return _location_env_vars(*location_and_token)
         with application._connection.open() as mq:
@@ -50,7 +51,8 @@ def _env_vars_for_handle(mq: MQ | AsyncMQ, app_spec: str) -> dict[str, str | Non
 
 
 def _location_env_vars(location: str, token: str | None) -> dict[str, str | None]:
-    """Returns the variables that select a broker, or a database if `token` is None."""
+    """Returns the variables that select `location`. It is a database if `token` is None, and
+    otherwise the address of a broker."""
     if token is None:
         return {"MQLITE_DB": location, "MQLITE_ENDPOINT": None}
     return {"MQLITE_DB": None, "MQLITE_ENDPOINT": location, "MQLITE_TOKEN": token}

@@ -1,8 +1,14 @@
 """Counts the recent sends, completions and failures of all processes, for throughput statistics.
 
-The counts cost no extra write, because they come from rows that exist anyway. A job or message
-records when it was sent. A completion leaves a *receipt*, a row that is kept for 30 minutes so that
-a retry is recognized. Only the newest rows are read, so the counts are lower bounds.
+The counts cost no extra write, because they come from rows that exist anyway:
+
+- Sends come from the rows of jobs and messages, which record when they were sent.
+- Failures come from the rows of failed attempts.
+- Completions come from *receipts*. A completion leaves such a row for 30 minutes, so that a client
+  can safely repeat its request.
+
+The caller calls `since` periodically, and each call counts what is new since the previous one. Only
+the newest rows are read, so the counts are lower bounds.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -35,7 +41,7 @@ SELECT_MESSAGES: Final = Sql.no_lock(f"""
          WHERE seq > ? ORDER BY seq DESC LIMIT ?) AS newest
      WHERE job_id = '' GROUP BY 1, 2
 """)
-"""The same for messages without a job."""
+"""Like `SELECT_JOBS`, for messages without a job."""
 SELECT_FAILURES: Final = Sql.no_lock(f"""
     SELECT queue_id, failed_at / {MINUTE_MS}, count(*), max(id) FROM (
         SELECT id, failed_at, coalesce(
@@ -46,13 +52,15 @@ SELECT_FAILURES: Final = Sql.no_lock(f"""
          WHERE rejected IN (0, 1)) AS newest
      GROUP BY 1, 2
 """)
-"""The same for failed attempts, by the id of their row. It counts failures (`rejected` is 0) and
-rejections (1), but not runs such as snoozes, which have higher codes. The queue id is 0 if neither
-the message nor its job still exists."""
+"""Like `SELECT_JOBS`, for failed attempts, with the row's id in place of a sequence number.
 
-# The `digest` column of a completion's receipt is "<queue id> <lock token>". These cases find the
-# space, which is the parameter ?5, and return the digits before it. Other receipts have a hash of
-# 16 bytes there, and `length(digest) > 16` below excludes them.
+`rejected` is 0 for a failure and 1 for a rejection. Higher codes mark runs that did not fail, such
+as one that postponed its job. The queue id is 0 if neither the message nor its job still exists.
+"""
+
+# The branches of an SQL CASE that extracts the queue id from a completion's receipt. The receipt's
+# `digest` column is "<queue id> <lock token>". Each branch looks for the space (the parameter ?5)
+# at one position, and returns the digits before it.
 _QUEUE_ID_CASES: Final = " ".join(
     f"WHEN substr(digest, {digits + 1}, 1) = ?5 THEN substr(digest, 1, {digits})"
     for digits in range(1, 13)
@@ -70,6 +78,10 @@ SELECT_RECEIPTS: Final = Sql.no_lock(f"""
 """)
 """Counts completions by queue and minute, as `_CompletionRow`s.
 
+The innermost query takes the newest receipts. The middle one keeps those in the time range, and
+adds each one's queue id and whether its message was a job. It also drops the receipts of operations
+other than completions, whose `digest` is a hash of 16 bytes.
+
 Parameters: `?1` and `?2` are the range of the receipts' expiry times, `?3` is the highest sequence
 number already counted as sent, `?4` is a row limit, and `?5` is a space as bytes.
 """
@@ -81,7 +93,8 @@ class _CompletionRow(NamedTuple):
     """Minutes since the epoch."""
     completed: int
     completed_in_final_ms: int
-    """How many of the completions fall into the final millisecond of the range."""
+    """How many of the completions fall into the final millisecond of the range. More can still
+    happen in that millisecond, so the next read includes it again, and subtracts this count."""
     not_yet_counted_as_sent: int
     """How many of the messages have no job, and were sent after the previous read."""
     highest_seq: int
@@ -134,8 +147,8 @@ def since(
     from_time = previous.read_at if previous else first_read_from
     # A receipt stores only its expiry time, which is `RECEIPT_LIFETIME_MS` after the completion.
     expiry_range = (from_time + RECEIPT_LIFETIME_MS, now + RECEIPT_LIFETIME_MS)
-    # Receipts are read first, so that a message that is completed between two statements is not
-    # counted twice.
+    # Read the receipts first. Otherwise a message that is completed between two statements would
+    # count as sent twice: once for its own row, and once for its receipt.
     receipt_rows, failure_rows, job_rows, message_rows = yield (
         Statement(SELECT_RECEIPTS, (*expiry_range, after_seq, MAX_ROWS_PER_TABLE, b" ")),
         Statement(SELECT_FAILURES, (after_failure_id, MAX_ROWS_PER_TABLE)),
@@ -145,7 +158,7 @@ def since(
     completions = _completions_with_queue_id(receipt_rows)
     completed, completed_in_final_ms = _count_completions(completions, previous)
     # A completed message without a job has no row left with its send time, so it counts as sent
-    # when it was completed.
+    # in the minute of its completion.
     sent_and_completed_rows = [
         (queue_id, row.minute, row.not_yet_counted_as_sent, row.highest_seq)
         for queue_id, row in completions
@@ -153,7 +166,7 @@ def since(
     sent, highest_seq = _sum_by_minute([*sent_and_completed_rows, *job_rows, *message_rows])
     failed, highest_failure_id = _sum_by_minute(failure_rows)
 
-    # `create_steps` runs that operation as part of the current transaction.
+    # `totals()` is an operation of its own; `create_steps` runs it in the current transaction.
     attempt_totals = {
         (each.queue, each.task): AttemptTotals(each.succeeded, each.failed)
         for each in (yield from task_history.totals().create_steps())

@@ -1,7 +1,8 @@
 """Writes a batch of new jobs, after `job_enqueueing` has validated it and removed the duplicates.
 
 Each job is a message and a row of `mqlite_jobs`, which share one sequence number, `seq`. A job's
-predecessors are the jobs that it must run after (`OutJob.after`).
+predecessors are the jobs that it must run after (`OutJob.after`). A job is blocked while it waits
+for one of them. Jobs that are linked in this way form a workflow.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -56,14 +57,16 @@ unblocked."""
 def insert_jobs(
     new_jobs: Sequence[OutJob], queues: Mapping[str, Queue], now: int, call_id: int
 ) -> OperationSteps[None]:
-    """Writes new jobs, with a few statements for the whole batch. `call_id` identifies the request,
-    so that its retry can be recognized."""
+    """Writes new jobs, with a few statements for the whole batch. `call_id` identifies the client's
+    request, so that a repeat of that request can be recognized."""
     if not new_jobs:
         return
     # Insert the messages first. That can wait for a FIFO group's lock, and we must not hold a
     # predecessor's lock while we wait.
     seqs = yield from _insert_messages(new_jobs, queues, now)
+    # A predecessor is either part of this batch, or already stored in the database.
     stored_predecessors = yield from job_predecessors.lock_stored_predecessors(new_jobs)
+    # A job's position is its workflow, its depth there, and how many predecessors block it.
     positions = yield from job_predecessors.place_in_workflows(new_jobs, seqs, stored_predecessors)
     jobs_by_seq = dict(zip(seqs, new_jobs, strict=True))
     yield ExecuteMany(INSERT_JOB, _job_rows(jobs_by_seq, positions, queues, now, call_id))
@@ -79,8 +82,8 @@ def insert_jobs(
     if dependency_rows:
         yield ExecuteMany(job_predecessors.INSERT_DEPENDENCY, dependency_rows)
 
-    # The message of a job that is due now was inserted as claimable. Hold such a job back if it
-    # must wait for a predecessor, or for room under its concurrency or rate limit.
+    # A job that is due now was inserted as ready for a worker. `set_phases_of_due_jobs` holds it
+    # back if it must wait for a predecessor, or for room under its concurrency or rate limit.
     due_seqs_to_check = [
         seq
         for seq, job in jobs_by_seq.items()
@@ -144,9 +147,9 @@ def _job_rows(
                 limit.rate,
                 limit.per_ms,
                 position.workflow,
-                position.depth,  # step
+                position.depth,  # step; the comments name the columns
                 position.blocker_count,  # waiting_for
-                int(job.id in predecessor_ids),  # followed
+                int(job.id in predecessor_ids),  # followed: whether another job runs after it
                 now,  # enqueued_at
                 job.retain_ms or DEFAULT_RETAIN_MS,
                 int(job.if_failed),
@@ -176,7 +179,8 @@ def _cancel_jobs_that_cannot_run(
     )
     yield from removal.delete_canceled_job_messages(canceled_messages)
 
-    # Any other job cannot run after a failed or canceled predecessor. Recounting cancels it.
+    # An ordinary job cannot run after a failed or canceled predecessor. `recount_predecessors`
+    # checks the predecessors again, and cancels such a job.
     unsuccessful_ids = {
         id_
         for id_, position in stored_predecessors.items()

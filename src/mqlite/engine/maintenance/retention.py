@@ -1,6 +1,8 @@
 """Limits each queue's dead letters by age, count and size, deleting the oldest first.
 
-Each transaction deletes only a small chunk of dead letters, so that other writers never wait long.
+A dead letter is a message that has failed for good. For each queue, `find_excess` finds the newest
+dead letter that exceeds a limit. That one and all older ones are then deleted in small chunks, one
+transaction each, so that other writers never wait long.
 
 The operations yield SQL to the store, which runs it and sends back the rows; see `engine/steps.py`.
 A `TransactionPlan` yields whole operations instead, each of which is one transaction.
@@ -112,9 +114,9 @@ def find_excess(queue: Queue, limits: DeadLetterLimits) -> OperationSteps[int]:
         cutoff = now - limits.max_age_ms
         rows = yield Statement(SELECT_FIRST_WITHIN_MAX_AGE, (queue.id, cutoff))
         first_young_seq = rows[0][0] if rows else MAX_INT64
-        # Look up the last dead letter that is too old, instead of using `first_young_seq - 1`. A
-        # young message between the two could become a dead letter before the deletion runs, and
-        # would then be deleted too.
+        # Deleting up to `first_young_seq - 1` would be unsafe. A young message in that range could
+        # become a dead letter before the deletion runs, and would be deleted too. So end the range
+        # at the last dead letter that really is too old.
         rows = yield Statement(SELECT_LAST_TOO_OLD, (queue.id, first_young_seq, cutoff))
         excess_seqs += [seq for (seq,) in rows]
     if limits.max_count:

@@ -1,8 +1,8 @@
 """Retains completed and canceled messages in `mqlite_finished`, and deletes them again later.
 
 A queue retains them for its `retain_completed_ms`. A message that was published with an idempotency
-key is retained whatever that setting is, because a repeated publish finds the key through it. Live
-messages never depend on these rows.
+key is retained even if that setting is 0, because its row is needed to recognize a repeated
+publish. Unfinished messages never depend on these rows.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. `seq` is a message's
 sequence number.
@@ -95,12 +95,13 @@ def retain_and_return_rest(
 
 @operation()
 def forget(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
-    """Deletes up to `limit` messages whose retention has expired, and returns how many."""
+    """Deletes up to `limit` messages whose retention has expired. Returns `limit` if more may be
+    left, and otherwise how many it deleted."""
     now: int = yield GET_TIME
     rows = yield Statement(SELECT_RETAINED_TOO_LONG, (now, limit))
     deleted_count = (yield from _delete_as_many_as_fit(rows)) if rows else 0
     if deleted_count < len(rows):
-        # The rows were too large for one transaction. Reporting `limit` makes the caller run again.
+        # The messages were too large for one transaction, so the caller must run this again.
         return limit
     return deleted_count
 

@@ -3,6 +3,9 @@
 In `mqlite_values`, the `items` column is the length of the key's list. In `mqlite_value_items`,
 `place` is an item's position in that list, from 1.
 
+A read returns one *page* of data, which ends once it has reached `PAGE_BYTES`. So it first selects
+only the sizes, and then the data of the entries that belong on the page.
+
 The generators here yield SQL for the database backend to run; see `engine/steps.py`.
 """
 
@@ -207,6 +210,7 @@ def list_items(key: str, offset: int) -> OperationSteps[list[bytes]]:
     """Returns a page of the key's list, skipping `offset` items. Raises InvalidArgument."""
     value_rows = yield Statement(SELECT_SIZES, (_validated_keys_json([key]),))
     now: int = yield GET_TIME
+    # A missing or expired key has no items.
     if not any(expires_at > now for *_, expires_at in value_rows):
         return []
     sizes = yield Statement(SELECT_ITEM_SIZES, (_encode_key(key), offset, PAGE_ITEMS))
@@ -227,8 +231,8 @@ def _first_page(entries_with_sizes: Iterable[tuple[T, int]]) -> list[T]:
     return page
 
 
-# `is_settlement` treats this like completing a message: the backend may retry it, and lets it use
-# the write capacity that is reserved for such operations.
+# `is_settlement` gives this operation the privileges of one that completes a message: the backend
+# may retry it, and it may use the write capacity that is reserved for completions.
 @operation(is_settlement=True)
 def delete_values(keys: Sequence[str]) -> OperationSteps[None]:
     """Deletes keys with their lists. Raises InvalidArgument."""

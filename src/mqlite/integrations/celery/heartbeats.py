@@ -21,10 +21,12 @@ from mqlite.types.values import MAX_KEYS
 from mqlite.wire.celery import QUEUE_IN_USE_KEY_PREFIX
 
 _HEARTBEATS_PER_LEASE: Final = 4
+"""A heartbeat's TTL is at least its queue's lease duration (`lease_ms`). The heartbeat is refreshed
+this many times in that period."""
 _ROUNDS_BEFORE_CLEANUP: Final = 3
-"""During a database outage, the heartbeats of live processes expire too. So a process looks for
-expired ones only after this many successful rounds in a row, when the others have had time to
-refresh theirs."""
+"""A process looks for expired heartbeats only after it has refreshed its own this many times in a
+row. During a database outage, the heartbeats of live processes expire too, and this delay gives
+those processes time to refresh them."""
 
 
 class QueueHeartbeats:
@@ -86,8 +88,8 @@ class QueueHeartbeats:
                 successful_rounds = 0
 
     def _interval_s(self, first_lease_ms: int) -> float:
-        """Returns the pause between rounds. A heartbeat lasts at least its queue's lease duration,
-        so the pause is a fraction of the shortest one."""
+        """Returns the pause between two rounds of refreshing, based on the shortest lease duration.
+        `first_lease_ms` is that of the queue for which the thread was started."""
         leases_ms = [first_lease_ms, *(queue.lease_ms for queue in self._consumed_queues)]
         return min(leases_ms) / 1000 / _HEARTBEATS_PER_LEASE
 

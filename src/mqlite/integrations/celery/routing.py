@@ -1,7 +1,11 @@
-"""The routing table: the bindings of Celery's exchanges, and the names of its temporary queues.
+"""The routing table, which says which queues get a message that Celery publishes to an exchange.
 
-All processes share the table, which is one versioned entry in mqlite's key-value store. Inside the
-application's transaction, the table is read and written in that transaction.
+The table holds bindings, each of which links an exchange to a queue for some routing keys. It also
+lists the temporary queues. All processes share the table, which is one versioned entry in mqlite's
+key-value store.
+
+If the application has a transaction open, the table is read and written in that transaction;
+`SharedDatabase.outbox_or_handle` makes that choice.
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
-"""The Django app's configuration, which makes `migrate` create mqlite's tables and queues.
+"""The Django app's configuration, which prepares the databases that hold tasks.
 
-It also configures connections to a SQLite file that holds tasks, so that their transactions take
-the write lock early. Otherwise SQLite would refuse a transaction's write whenever a worker had
+Each mqlite entry in the setting TASKS is a *backend*, whose `config.database` names an alias in
+DATABASES. This module makes `migrate` create mqlite's tables and queues in those databases.
+
+If such a database is a SQLite file, this module also makes Django's transactions on it take the
+write lock early. Otherwise SQLite would refuse a transaction's write whenever a worker had
 committed since the transaction's first read.
-
-A backend is an mqlite entry in the setting TASKS. Its `config.database` is an alias in DATABASES.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ class MqliteConfig(AppConfig):  # type: ignore[misc]  # Django has no types
     def ready(self) -> None:
         connection_created.connect(_configure_connection)
         # Tell mqlite that this process has connections that lock early, even while none is open.
-        # This object stands in for the SQLAlchemy engine that the function expects.
+        # The function is meant for a SQLAlchemy engine, but accepts any object that stays alive.
         mark_engine_configured(self)
         # `pre_migrate` is needed because migrations and other apps' `post_migrate` receivers may
         # enqueue tasks. `post_migrate` is needed because Django's `flush` sends only that signal.

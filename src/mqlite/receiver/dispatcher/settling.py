@@ -1,8 +1,13 @@
 """Settles messages: sends the outcomes of their handlers to the database or broker.
 
-Completions and releases are sent in batches, and other outcomes one at a time. After a transient
-error, the request is retried until the message's lease ends. A `Claim` is one leased message, and
-carries the outcome to send.
+A `Claim` is one leased message, and carries the outcome to send. It passes through these stages:
+
+1. `schedule_settlement` adds it to the new claims.
+2. If more messages are about to finish, it waits for them for a few milliseconds, the *batch
+   window*.
+3. It becomes part of a request. Completions and releases (which return a message to its queue) are
+   sent in batches, and other outcomes one at a time.
+4. After a transient error, it is retried until the message's lease ends.
 """
 
 from __future__ import annotations
@@ -62,7 +67,8 @@ class Settler:
     ) -> None:
         self._mq = mq
         self._inflight = inflight
-        """Holds each claim until `forget_claims` is called, whether or not it was settled."""
+        """Tracks the claims that still need work. Each claim must be removed from it with
+        `forget_claims`, even if it could not be settled."""
         self._clock = mq.clock
         self._stop_with_error = stop_with_error
         self._timer = scheduler.add(self._settle_for_time_slice)
@@ -74,7 +80,8 @@ class Settler:
         """The `monotonic` time until which new claims are collected for a batch, or 0."""
         self._stopped = False
         self.ignores_failures = False
-        """Set when the shutdown has reported the unsettled messages. Later failures are ignored."""
+        """Whether failed settlements are ignored. The shutdown sets this once it has reported the
+        unsettled messages."""
 
     def stop(self) -> None:
         """Tries the remaining settlements once more, without further retries."""
@@ -136,6 +143,7 @@ class Settler:
         enough claims have been collected, or the worker is stopping."""
         end_s = self._batch_window_end_s
         new_claims = self._new_claims
+        # A lane is the receiver's state for one queue. Its prefetched messages wait for a handler.
         if not end_s and new_claims and has_prefetched(new_claims[0].lane):
             end_s = now_s + _BATCH_WINDOW_S
         is_open = now_s < end_s and len(new_claims) < _FLUSH_SIZE and not self._stopped
@@ -213,8 +221,8 @@ class Settler:
             return
         except Exception as error:
             is_locked = isinstance(error, Unavailable) and error.reason == "open_transaction"
-            # An application's open transaction has locked one of the messages, for example to
-            # cancel its job. Settle them singly, so that only the locked message has to wait.
+            # An application's open transaction can lock one of the messages, for example to cancel
+            # its job. Then settle them singly, so that only the locked message has to wait.
             if is_locked and len(claims) > 1:
                 for claim in claims:
                     self._settle_batch([claim], send_batch)

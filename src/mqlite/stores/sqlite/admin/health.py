@@ -103,8 +103,8 @@ def collect_warnings(
     """Returns the problems that an operator should know about.
 
     `latest_transaction` is the application's most recent `mq.transaction()`, if any.
-    `has_wal_reset_risk` means that another connection's writes could trigger the WAL-reset bug, with
-    which some SQLite versions lose pages.
+    `has_wal_reset_risk` means that another connection's writes could trigger the WAL-reset bug,
+    with which some SQLite versions lose pages.
     """
     problems = []
     free_bytes = (probe.free_pages or 0) * int(pragmas["page_size"])

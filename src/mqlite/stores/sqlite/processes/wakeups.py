@@ -1,13 +1,16 @@
 """Wakes other processes that wait for a commit, for example a receiver that waits for messages.
 
-A process waits on a *channel*, an integer such as a queue's id. Channels are hashed into buckets.
-Shared memory has a table of flags, with a row for each bucket and a column for each process's
-number (its *slot*).
+A process waits on a *channel*, an integer such as a queue's id. Channels are hashed into a fixed
+number of buckets. Shared memory has a table of flags, with a row for each bucket and a column for
+each process. The number of a process's column is its *slot*.
 
-A waiting process sets its flag to `_ARMED`. After a commit, the writer sets the bucket's armed
-flags to `_SIGNALED`, and sends each of those processes a datagram without blocking. So no system
-call is needed while no process waits, and a suspended process gets only one datagram per bucket. If
-a datagram is lost, the process still finds the flag at its next check.
+1. A process that is about to wait sets its flag in the channel's bucket to `_ARMED`.
+2. After a commit, the writer changes the bucket's armed flags to `_SIGNALED`, and sends each of
+   those processes a datagram, without blocking.
+3. The datagram wakes the process, which reads its flags to learn which buckets were signaled.
+
+So a writer makes no system call while no process waits, and a suspended process gets only one
+datagram per bucket. If a datagram is lost, the process still finds the flag at its next check.
 """
 
 from __future__ import annotations
@@ -38,9 +41,11 @@ from mqlite.stores.sqlite.processes.shared_memory import (
 )
 
 OUTBOX_BUCKET: Final = 0
-"""Signaled when an application's own transaction has sent messages and is about to commit."""
+"""Signaled when an application has sent messages inside its own transaction (the outbox pattern),
+and is about to commit."""
 BUCKET_BY_DUE_KIND: Final = {kind: bucket for bucket, kind in enumerate(DUE_KINDS, start=1)}
-"""Signaled when maintenance work of that kind will soon be due."""
+"""One bucket for each kind of timed maintenance work. It is signaled when such work will soon be
+due."""
 _FIXED_BUCKET_COUNT: Final = 1 + len(BUCKET_BY_DUE_KIND)
 """The number of buckets above, which a listener always keeps armed. Channels share the others."""
 
@@ -49,7 +54,8 @@ _ARMED_BYTE: Final = bytes([_ARMED])
 _ROW_OFFSETS: Final = tuple(range(WAKEUP_FLAGS_OFFSET, SHARED_MEMORY_BYTES, MAX_PROCESS_SLOTS))
 """Where each bucket's flags start in shared memory. A flag is at `_ROW_OFFSETS[bucket] + slot`."""
 
-# Each listener stores its address in shared memory: one of these, or a UDP port on `_LOOPBACK`.
+# Each listener stores its address in shared memory, as an integer. That is `_NO_ADDRESS`,
+# `_UNIX_ADDRESS`, or the number of a UDP port on `_LOOPBACK`.
 _NO_ADDRESS: Final = 0
 _UNIX_ADDRESS: Final = -1
 """Stands for the slot's Unix socket next to the database."""
@@ -74,7 +80,7 @@ class WakeupSender:
 
     def wake_channel(self, channel: int) -> None:
         """Wakes the other processes that wait on this channel."""
-        if self._shared_state.numbers[OTHER_PROCESS_JOINED]:
+        if self._shared_state.numbers[OTHER_PROCESS_JOINED]:  # else this is the only process
             self.wake_bucket(bucket_of(channel))
 
     def wake_bucket(self, bucket: int) -> None:
@@ -101,8 +107,9 @@ class WakeupSender:
             elif 0 < address < 2**16:
                 self._get_socket(_socket.AF_INET).sendto(b"!", (_LOOPBACK, address))
         except OSError as error:  # the process has ended or is busy
-            # `reraise_if_interrupt` takes an OSError without `errno` for a signal handler's error.
-            # Python's error for an overlong socket path has no `errno` either, and must be ignored.
+            # Ignore the error, unless a signal handler raised it. `reraise_if_interrupt` recognizes
+            # that case by the missing `errno`. Python's error for an overlong socket path has no
+            # `errno` either, so rule it out first.
             path_is_too_long = error.args and "too long" in str(error)
             if not path_is_too_long:
                 reraise_if_interrupt(error)
@@ -125,8 +132,8 @@ class WakeupListener:
 
     def __init__(self, database: Path, shared_state: SharedMemoryState) -> None:
         self.slot = MAX_PROCESS_SLOTS
-        """Slots from `MAX_PROCESS_SLOTS` up have no flags, and so receive nothing. The listener has
-        such a slot until `listen` is called."""
+        """This process's slot. Until `listen` is called it is `MAX_PROCESS_SLOTS`, which is past
+        the end of the flag table. A listener with such a slot receives nothing."""
         self._database = database
         self._shared_state = shared_state
         self._socket: _socket.socket | None = None
@@ -191,8 +198,9 @@ class WakeupListener:
     def is_only_waiter(self, channel: int) -> bool:
         """Whether no other process waits on this channel's bucket.
 
-        A dead process leaves its wake-up flags set. So only processes that are flagged as lease
-        holders count, because that flag is cleared after their death.
+        The wake-up flags alone cannot tell, because a dead process leaves them set. So a process
+        counts only if shared memory also says that it may hold leases on messages. That second flag
+        is cleared after the process has died.
         """
         row_start = _ROW_OFFSETS[bucket_of(channel)]
         flags = self._shared_state.memory[row_start : row_start + MAX_PROCESS_SLOTS].rstrip(b"\0")
