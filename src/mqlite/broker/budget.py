@@ -25,7 +25,7 @@ _MAX_WAITING_REQUESTS: Final = 256
 
 
 class BudgetFull(MqliteError):
-    """The response does not fit in the budget now. No message was read or claimed, so the request
+    """The response does not fit in the budget now. No message was read or leased, so the request
     can be retried."""
 
 
@@ -42,7 +42,7 @@ class RequestBudget:
 
     Sends and receives cannot use the whole budget. The rest is kept for settlements (requests that
     complete, abandon or otherwise act on leased messages), so that workers can still finish their
-    messages during an overload, and thereby end it.
+    messages during an overload. That is what ends the overload.
 
     Use it from one event loop only. The exception is `response_bytes`, which other threads change
     too.

@@ -19,11 +19,13 @@ _STANDARD_ATTRIBUTES: Final = {
     *("message", "asctime", "time", "level", "logger"),
     *("color_message", "_logger", "_name", "_from_structlog"),  # internals of uvicorn and structlog
 }
+"""The attributes of a record that are not shown as `extra` fields."""
 
 
 class JsonFormatter(logging.Formatter):
     """Formats a record as one line of JSON with `time`, `level`, `msg`, the job's attributes and
-    any `extra` fields. A batch of request records gets one line for each request."""
+    any `extra` fields. A record of the broker's request log can cover several requests, and gets
+    one line for each."""
 
     def format(self, record: logging.LogRecord) -> str:
         requests: list[RequestRecord] | None = getattr(record, "requests", None)

@@ -1,9 +1,14 @@
 """Defines how the engine's queue logic talks to the stores (SQLite, PostgreSQL and libSQL).
 
-An `Operation` is one transaction, written as a generator. It yields *steps*, such as a `Statement`
-or `GetTime`, and the store carries out each step and sends back its result. The operation itself
-does no I/O and reads no clock, so the same code serves every store, and both sync and async
-callers. A `TransactionPlan` strings several operations together.
+An `Operation` is one transaction, written as a generator. It yields *steps*, and the store carries
+out each step and sends back its result:
+
+    now = yield GET_TIME
+    rows = yield Statement(sql, (now,))
+
+The operation itself does no I/O and reads no clock, so the same code serves every store, and both
+sync and async callers. It can also yield *effects*: announcements, such as `MessagesReady`, that
+the store publishes after the commit. A `TransactionPlan` strings several operations together.
 """
 
 from __future__ import annotations
@@ -92,8 +97,8 @@ class InsertSingleMessage(_Step, frozen=True):
     has_separate_payload: bool
     """Whether to store the body and properties in a row of their own."""
     fifo_group: str | None
-    """If other messages of this group come first, the message cannot be received yet. The store
-    then drops the `MessagesReady` effect that the operation has yielded."""
+    """The message's FIFO group, if any. If other messages of this group come first, the message
+    cannot be received yet. The store then drops the operation's `MessagesReady` effect."""
     job_id: str = ""
     """Empty if the message has no job."""
     job_subject: str = ""
@@ -124,8 +129,9 @@ class GetQueueById(_Step, frozen=True):
 
 
 class GetEarliestDueTime(_Step, frozen=True):
-    """Gets the earliest time at which maintenance work of this `kind` (one of `DUE_KINDS`) can be
-    due. The store answers from memory, and the result is 0 if it would need a query to know."""
+    """Gets the earliest time at which maintenance work of this `kind`, such as expiring leases, can
+    be due. The kinds are listed in `DUE_KINDS`. The store answers from memory, and the result is 0
+    if it would need a query to know."""
 
     kind: str
 
@@ -158,8 +164,8 @@ class InAppTransaction(_Step, frozen=True):
 
 
 class FollowUpsExpected(_Step, frozen=True):
-    """Checks whether an application's transaction has recently recorded follow-ups (see above)
-    through this store."""
+    """Checks whether an application's transaction has recently left work for after its commit,
+    through this store; see `InAppTransaction`."""
 
 
 class GetProcessMark(_Step, frozen=True):
@@ -225,7 +231,7 @@ Step = (
     | FinalStatement
 )
 """Anything that an operation can yield. For a tuple of statements, the result is a list with the
-rows of each. An `Effect` is an announcement that the store publishes after the commit."""
+rows of each."""
 OperationSteps = Generator[Step, Any, T]
 """The generator of an operation, or of a part of one, which returns a `T`."""
 
@@ -259,14 +265,14 @@ class Operation(msgspec.Struct, Generic[T], eq=False):
     merge_spec: MergeSpec | None = None
     """How remote stores batch it with similar operations."""
     combines_requests: bool = False
-    """Whether it does the work of several requests. The store may then raise Contended, instead of
-    making all of them wait for a lock that only one needs."""
+    """Whether it does the work of several requests. The store may then raise LockContended, instead
+    of making all of them wait for a lock that only one needs."""
     is_quick: bool = False
     """Whether it touches so few rows that it may run on an event loop's thread."""
     try_without_write_lock: bool = False
-    """Set this if it often writes nothing, or only one insert. The SQLite store first runs it
-    without the write lock, and starts over with the lock if it needs that. The PostgreSQL store
-    honors the flag only if `estimated_bytes` is set."""
+    """Set this if the operation often writes nothing, or only one insert. The SQLite store first
+    runs it without the write lock, and starts over with the lock if that turns out to be needed.
+    The PostgreSQL store honors the flag only if `estimated_bytes` is set."""
     fail_fast_if_locked: bool = False
     """Set this if the caller has other work to do. If an open transaction holds a lock that the
     operation needs, it soon raises Unavailable with the reason `open_transaction`."""
@@ -339,5 +345,6 @@ class MaintenancePass(NamedTuple):
     """The longest time between two runs."""
     create_plan: Callable[[], TransactionPlan[Any]]
     due_kind: str | None = None
-    """If set, the plan also runs whenever work of this kind is due. It must then yield a `WorkDue`
-    for its earliest remaining work, or the store assumes that there is none."""
+    """If set, the plan also runs whenever work of this kind is due. One of its operations must then
+    announce the earliest remaining work with a `WorkDue` effect, or the store assumes that there is
+    none."""

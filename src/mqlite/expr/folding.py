@@ -42,9 +42,8 @@ def fold_constants(source: str, node: Node) -> Node | None:
             return _fold_and_or(left, right, neutral=True)
         case Binary("or" | "||", left, right):
             return _fold_and_or(left, right, neutral=False)
-        case Binary(
-            "==", FoldedConstant(a), FoldedConstant(b)
-        ):  # two arrays that were folded below
+        case Binary("==", FoldedConstant(a), FoldedConstant(b)):
+            # Both sides are arrays of literals, which the `Array` case below has folded.
             return Literal(equal(Budget(), a, b))
         case Binary("==", Literal(a), Literal(b)) if type(a) is type(b) and type(a) in (
             int,

@@ -153,13 +153,14 @@ def with_trace_context(request: Request[Any], context: Mapping[str, str]) -> Req
 
 
 def _message_with_trace_context(message: M, context: Mapping[str, str]) -> M:
-    # "baggage" alone does not show that the sender has set a context: another tracer may add it.
+    # Keep a context that the sender has set itself. The "baggage" property alone does not count as
+    # one, because another tracer may add it.
     has_own_context = (message.properties.keys() & context.keys()) - {"baggage"}
     if has_own_context:
         return message
     if isinstance(message, Publication) and message.idempotency_key:
-        # A repeated publish has a different trace context, but its properties may differ only in
-        # the standard `TRACE_PROPERTIES`. So add no other properties.
+        # A repeated publish must have the same properties as the first, except for the standard
+        # `TRACE_PROPERTIES`. Its trace context will differ, so add only those properties.
         context = {name: value for name, value in context.items() if name in TRACE_PROPERTIES}
     return replace(message, properties={**context, **message.properties})
 

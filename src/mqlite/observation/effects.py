@@ -1,5 +1,10 @@
 """Counts message events, such as "enqueued" and "completed", for each queue's metrics. The store
-reports an event after its transaction has committed."""
+reports an event after its transaction has committed.
+
+Events identify a queue by its id, but metrics identify it by its name. If a queue is deleted and
+then created again, it has a new id, and its metrics continue from the old counts. So most of this
+module keeps track of names.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +18,9 @@ from mqlite.observation.vocabulary import FILTER_EVENTS, FILTER_STAGES, MESSAGE_
 from mqlite.runtime.locks import new_lock
 
 MAX_DELETED_QUEUES: Final = 1_000
-"""How many deleted queues keep their counts by name; older ones are evicted. The limit is needed
-because a program may create and delete queues indefinitely."""
+"""How many deleted queues keep their counts by name. Older ones are *evicted*: they disappear from
+the metrics by name. The limit is needed because a program may create and delete queues
+indefinitely."""
 
 _EVICTION_BATCH: Final = 100
 """How many deleted queues are evicted together, because each eviction scans the names of all
@@ -59,8 +65,10 @@ class _DeletedQueueCounts:
     ) -> None:
         """Adds a deleted queue's counts. An empty `name` means that the name is unknown.
 
-        If there are too many names, this evicts the oldest, except those in `counted_names` or
-        `live_names`. Those belong to recreated queues, whose metrics include the old counts.
+        If there are too many names, this evicts the oldest. It spares the name of a recreated
+        queue, whose metrics include the old counts. Two maps from id to name show which names are
+        in use: `counted_names` has the queues with counts, and `live_names` those of the latest
+        snapshot.
         """
         self.total.update(counts)
         if not name:
@@ -114,9 +122,9 @@ class MessageEventCounter:
         """Records that a queue was deleted. Its counts are kept, under its name if that is given or
         known."""
         with self._lock:
-            name = self._names_by_id.pop(queue_id, name) or self._deleted.names_by_id.get(
-                queue_id, ""
-            )
+            name = self._names_by_id.pop(queue_id, name)
+            if not name:  # this deletion may have been recorded before, with a name
+                name = self._deleted.names_by_id.get(queue_id, "")
             self._unnamed_ids.discard(queue_id)
             self._deleted.names_by_id[queue_id] = name
             if len(self._deleted.names_by_id) > MAX_DELETED_QUEUES:
@@ -131,8 +139,8 @@ class MessageEventCounter:
         totals: dict[str, _CountsByEvent] = {}
         with self._lock:
             self._live_names = live_names
-            # Keep the names that were missing. Another thread may call next with an outdated
-            # `live_names` that lacks these queues, and must still report their counts.
+            # Remember the names that were unknown until now. Another thread's snapshot may come
+            # with an outdated `live_names` that lacks these queues, and must still report them.
             newly_named = self._unnamed_ids & live_names.keys()
             self._names_by_id |= {queue_id: live_names[queue_id] for queue_id in newly_named}
             self._unnamed_ids -= newly_named

@@ -1,9 +1,9 @@
-"""Runs the main thread's server transactions in another thread, out of reach of signal handlers.
+"""Protects the main thread's transactions on a database server from signal handlers.
 
 A signal handler can raise an exception, such as KeyboardInterrupt, anywhere in the main thread.
 Inside a database library or connection pool, that can lose the connection or libSQL's session
-token, and so leave the server's locks held. So the main thread only waits, and another thread does
-the work.
+token, and so leave the server's locks held. So another thread runs the transaction, and the main
+thread only waits.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class ShieldedTransaction(HeldTransaction):
     """An application's transaction, whose calls run in order on a thread of its own. A signal
     handler can interrupt only the wait for a call.
 
-    After `release_resources`, that thread rolls back whatever is uncommitted, and ends.
+    Calling `release_resources` tells that thread to roll back whatever is uncommitted, and to end.
     """
 
     _transaction: BackendTransaction
@@ -57,9 +57,8 @@ class ShieldedTransaction(HeldTransaction):
         """Whether a signal handler has raised during the wait for a call."""
         self._thread_ended = InterruptibleEvent()
         release_generator = self._release_when_closed()
-        next(
-            release_generator
-        )  # runs it up to its `yield`, so that `close` will run its `finally` block
+        # Run the generator up to its `yield`, so that `close` will run its `finally` block.
+        next(release_generator)
         self.release_resources = release_generator.close
 
     def begin(self, open_backend_transaction: Callable[[], BackendTransaction]) -> None:
@@ -131,6 +130,7 @@ class ShieldedTransaction(HeldTransaction):
             self._is_released = True
             self._calls.put(None)
             if self._was_interrupted and self._has_begun:
+                # The interrupted statement may still be running, so cancel it from a new thread.
                 # `Thread.start` is Python code, which a second interrupt could stop. So one C call
                 # starts a raw thread, in which `run_in_new_thread` starts the `Thread`.
                 _thread.start_new_thread(

@@ -2,8 +2,9 @@
 children import the application, so only they have its logging configuration.
 
 The supervisor logs most when children hang or die, so nothing here blocks. The relay holds each
-record until a child acknowledges that it has written it. Otherwise the relay offers the record to
-another child, and finally writes it to standard error.
+record until a child acknowledges that it has written it. If the child does not do so in time, the
+relay offers the record to another child. As a last resort, a fallback handler writes it to standard
+error.
 """
 
 from __future__ import annotations
@@ -107,6 +108,7 @@ class LogRelay(logging.Handler):
                 child.send(protocol.LogRecords(fields, until=self._ack_deadline_ms))
 
     def _can_take_records(self, child: ChildHandle) -> bool:
+        # A child sends its `hello` once it has loaded the application.
         ready = child.hello is not None and child.connected
         return ready and not (child.is_exiting_or_killed or child in self._unacknowledged)
 

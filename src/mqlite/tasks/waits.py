@@ -1,7 +1,13 @@
-"""Implements the three ways in which a task can wait: for a time, for a signal and for child jobs.
+"""Implements the three ways in which a task can wait: for a time, for a signal (a named value that
+is sent to the job), and for child jobs.
 
-A wait that is not over parks the job: the job gives up its worker, and later runs its task again
-from the top. The job stores a record of each wait, from which the later run learns how it ended.
+A task does not block while it waits. Instead:
+
+1. `run.park` raises an exception that ends the current run of the task's function. The job is then
+*parked*: it has no worker, and the database has a *record* of what it waits for.
+2. When the wait is over, a worker runs the function again from the top.
+3. That run reaches the same wait, learns from the record how it ended, and continues.
+
 The functions here yield database requests, so that sync and async tasks can share them.
 """
 
@@ -36,20 +42,24 @@ def sleep(run: JobRun, name: str, duration: Duration) -> RequestGenerator[None]:
 def wait_signal(run: JobRun, name: str, timeout: Duration | None) -> RequestGenerator[JobStep]:
     """Returns the signal's record, raises TimeoutError, or parks the job.
 
-    A task may wait for one name repeatedly, and every run must take the same branches. So if N
-    timeouts are stored, the first N calls of a run raise TimeoutError, and only the next call looks
-    for the signal.
+    A task may catch a timeout and wait for the same name again. Every run must take the same
+    branches as the runs before it, so the wait's record counts the timeouts. If it has counted N,
+    the first N calls of a run raise TimeoutError again, and only the next call looks for the
+    signal.
     """
     timeout_ms = None if timeout is None else to_ms(timeout, "timeout")
-    cache_may_be_stale = run.records.is_loaded  # otherwise `begin` is about to load the records
-    # There are two records with this name: the "wait" for the signal, and the "signal" itself.
+    # The run caches the job's records. If it has not loaded them yet, `begin` loads fresh ones.
+    cache_may_be_stale = run.records.is_loaded
+    # Two records can have this name: the "wait" for the signal, and the "signal" itself.
     wait_record = yield from run.begin("wait", name)
     if wait_record is None or run.timeouts_raised[name] >= _stored_timeout_count(wait_record):
-        # A wait from an earlier run also needs a refresh, which returns the database's time.
+        # No stored timeout is left to repeat, so look for the signal. A refresh rereads the records
+        # and the database's time. That time is needed to check the deadline of a stored wait.
         needs_refresh = cache_may_be_stale or wait_record is not None
         signal = yield from _find_signal_or_park(run, name, timeout_ms, refresh=needs_refresh)
         if signal is not None:
             return signal
+        # The wait has just timed out.
         timeout_count = run.timeouts_raised[name] + 1
         wait_record = yield from _store_failure(run, "wait", name, timeout_count)
     run.timeouts_raised[name] += 1
@@ -89,8 +99,9 @@ def _find_signal_or_park(
 def decode_signal(run: JobRun, signal: JobStep, value_type: Any) -> RequestGenerator[Any]:
     """Returns the signal's value as a `value_type`. Raises InvalidArgument if it does not fit."""
     if signal.fatal:
-        # The signal made an earlier attempt fail, so senders are allowed to replace it. This run
-        # may act on its value, so it must not change any more. Saving it clears the `fatal` mark.
+        # `fatal` means that an earlier attempt failed because it could not decode the value, and it
+        # lets senders replace the signal. This run may act on the value, so the value must not
+        # change any more. Saving the record clears `fatal`; then read the final value.
         yield run.build_save_request("signal", signal.name, value=None)
         yield from run.records.refresh(signal.name)
         signal = (yield from run.records.find("signal", signal.name)) or signal
@@ -120,16 +131,19 @@ def gather(run: JobRun, name: str, calls: Iterable[OutJob]) -> RequestGenerator[
         children = yield from list_children(run.job_id, name)
         if not all(child.finished for child in children):
             run.park(Gather(**run.lease_fields, name=name), waiting_for=f"children {name!r}")
-        culprit = _find_unsuccessful_child(children)
-        if culprit is None:
+        unsuccessful_child = _find_unsuccessful_child(children)
+        if unsuccessful_child is None:
             return children
-        record = yield from _store_failure(run, "gather", name, msgspec.to_builtins(culprit))
+        record = yield from _store_failure(
+            run, "gather", name, msgspec.to_builtins(unsuccessful_child)
+        )
+    # The record of a failed gather holds the unsuccessful child as its value.
     run.errors.raise_for_record(JobFailed(msgspec.convert(record.value, Job)), record)
 
 
 def _find_unsuccessful_child(children: list[Job]) -> Job | None:
     """Returns the first failed child, or else the first canceled one, or else None."""
-    # An `on_failure` job is canceled with `HANDLER_NOT_NEEDED_ERROR` if nothing has failed.
+    # Ignore `on_failure` jobs that were canceled only because nothing had failed.
     unsuccessful = [
         child
         for child in children

@@ -48,9 +48,9 @@ class JobStep(msgspec.Struct, kw_only=True, omit_defaults=True):
     children: int = 0
     """The number of child jobs of a `gather`."""
     fatal: bool = False
-    """On a `wait` or `gather`: its timeout or failed child made the job's last attempt fail, and
-    `retry_job` clears this. On a `signal`: its value has the wrong type, and the next signal of
-    that name replaces it."""
+    """Whether this record made the job's last attempt fail. A `wait` does so by its timeout, and a
+    `gather` by a failed child; `retry_job` resets both. A `signal` does so by a value of the wrong
+    type; the next signal of that name replaces it."""
     value: Any = None
 
     def __repr__(self) -> str:
@@ -63,7 +63,7 @@ class StepPage(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     steps: list[JobStep] = []
     next_after: int = 0
-    """The next page starts after this, which is 0 on the last page."""
+    """The position after which the next page starts. It is 0 on the last page."""
     waiting: JobStep | None = None
     """The record that suspends the job now. Every page repeats it."""
     now_ms: int = 0
@@ -71,8 +71,8 @@ class StepPage(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class ChildPage(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """A page of the child jobs of a `gather`. The next page starts at `next_offset`, which is 0 at
-    the end."""
+    """A page of the child jobs of a `gather`. The next page starts at `next_offset`, which is 0 on
+    the last page."""
 
     jobs: list[Job] = []
     next_offset: int = 0

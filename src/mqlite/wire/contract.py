@@ -158,8 +158,8 @@ _ALREADY_DELETED_ERRORS: Final = (NotFound, QueueChanged)
 #   while a delivery of the message is stored, and the first try's deliveries may already be gone.
 # - Creating, pausing and subscribing set a state, so they can be retried. So can deleting a queue:
 #   the request has the queue's generation, which differs for a new queue of the same name.
-# - A broker remembers a settlement for 30 minutes, and gives a retry the same response. A renewal
-#   never shortens a lease.
+# - A broker remembers for 30 minutes how a lease ended, such as by a completion, and gives a retry
+#   the same response. Repeating a renewal is harmless, because it never shortens a lease.
 RPCS: Final = (
     _queue_rpc(sending.Send, responses.Sent, UNSAFE, permission="send"),
     _queue_rpc(receiving.Receive, responses.Claimed, REPEATABLE),

@@ -37,8 +37,8 @@ class StoreAddress(msgspec.Struct):
     is_shareable: bool = msgspec.field(default=True, name="shared")
     """False if no other process can use the database at all."""
     identity: str = msgspec.field(default="", name="place")
-    """Tells whether two addresses mean the same database or broker. It is `location`, but without
-    the credentials if an open handle can change them."""
+    """A text that is equal for two addresses of the same database or broker. It is normally
+    `location`. If an open handle can change its credentials, they are left out of this text."""
     driver_variables: dict[bytes, bytes] = msgspec.field(default_factory=dict, name="variables")
     """The environment variables that the reporting process connected with."""
     from_environment: bool = msgspec.field(default=False, name="ambient")
@@ -49,6 +49,7 @@ class StoreAddress(msgspec.Struct):
         """Returns the address of the database or broker that `mq` uses."""
         client_config = getattr(mq, "_target", None)  # Only a broker's client has this.
         database = getattr(mq, "opened", None)  # Only a handle on a database has this.
+        # `reopen_target` is the database's path or URL. An in-memory database has none.
         if client_config is None and (database is None or database.reopen_target is None):
             return cls(is_shareable=False)
         source: Any = client_config or database
@@ -89,7 +90,8 @@ class StoreAddress(msgspec.Struct):
                 with mqlite.connect(self.location, token=self.token, **self.options) as client:
                     yield client
             elif self.from_environment:
-                with embedded_handle(self.location) as mq:  # Reads its options from there too.
+                # `embedded_handle` takes the options from the environment too.
+                with embedded_handle(self.location) as mq:
                     yield mq
             else:
                 with mqlite.open(self.location, **self.options) as mq:
@@ -98,10 +100,11 @@ class StoreAddress(msgspec.Struct):
             _set_driver_variables(previous_variables)
 
     def try_adopt_credentials(self, mq: Any, reported_address: Any) -> bool:
-        """Gives `mq`, which was opened from this address, the credentials of a newer child process,
-        if `mq` can change them. `reported_address` is that child's `StoreAddress` as plain data.
+        """Updates the credentials of `mq`, a handle that was opened from this address.
 
-        Returns False, and changes nothing, if the child uses a different database or broker.
+        `reported_address` is the `StoreAddress` of a newer child process, as plain data. Returns
+        False, and changes nothing, if that child uses a different database or broker. A handle that
+        cannot change its credentials keeps them, and the result is still True.
         """
         newer_address = msgspec.convert(reported_address, StoreAddress)
         if newer_address.identity != self.identity:

@@ -1,4 +1,5 @@
-"""Records the runs of a job that do not count as attempts, such as a snooze or an interruption.
+"""Records the runs of a job that do not count as attempts, for example because the job asked to run
+again later (it "snoozed"), or was interrupted.
 
 Such a run gets a row in `mqlite_failures`, although it is no failure. Only the job's timeline
 (`timeline.py`) lists these rows.
@@ -49,7 +50,7 @@ SELECT_MESSAGES_WITH_LATEST_RUN: Final = Sql.no_lock("""
         SELECT l.id FROM mqlite_failures AS l WHERE l.seq = m.seq ORDER BY l.id DESC LIMIT 1)
      WHERE m.seq IN (SELECT value FROM json_each(?)) AND m.queue_id = ? AND m.job_id <> ''
 """)
-"""Selects those of the given messages that have a job, as `_StartedMessageRow`s."""
+"""Selects those of the given messages that have a job, as `_MessageWithLatestRun` rows."""
 DELETE_OLDEST: Final = Sql.write("""
     DELETE FROM mqlite_failures WHERE seq = ? AND rejected > 1 AND id <= (
         SELECT id FROM mqlite_failures WHERE seq = ? AND rejected > 1 ORDER BY id DESC LIMIT 1 OFFSET ?)
@@ -58,7 +59,7 @@ DELETE_OLDEST: Final = Sql.write("""
 how many to keep."""
 
 
-class _StartedMessageRow(NamedTuple):
+class _MessageWithLatestRun(NamedTuple):
     """A message, and its latest row in `mqlite_failures`. The `latest_` fields are None if it has
     no such row."""
 
@@ -107,7 +108,7 @@ def _record_runs(
     message_rows = yield Statement(SELECT_MESSAGES_WITH_LATEST_RUN, (json.dumps(seqs), queue_id))
     now: int = yield GET_TIME
     new_rows = []
-    for message in map(_StartedMessageRow._make, message_rows):
+    for message in map(_MessageWithLatestRun._make, message_rows):
         report = reports.get((message.seq, message.lock_token))
         if report is None:
             continue
@@ -140,7 +141,7 @@ def _record_runs(
 
 
 def _repeats_latest_row(
-    message: _StartedMessageRow, outcome: AttemptOutcome, reason: str, report_json: str
+    message: _MessageWithLatestRun, outcome: AttemptOutcome, reason: str, report_json: str
 ) -> bool:
     """Whether the message's latest row already covers this run."""
     if _is_unknown_task(reason):

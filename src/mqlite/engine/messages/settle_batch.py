@@ -1,8 +1,12 @@
 """Completes or releases a batch of leased messages in one transaction, with a result for each.
 
-Each of these settlements writes a *receipt*, a row by which a retry of the request is recognized
-and succeeds again. A completion first tries two fast paths for messages that need no cleanup of
-other rows: one for jobs, and one for other messages. The general path handles the rest.
+Each completed or released message gets a *receipt*, a row by which a retry of the request is
+recognized and succeeds again. A message is completed in one of three ways:
+
+1. A fast path for jobs that need no cleanup of other rows, in `plain_jobs`.
+2. A fast path for *simple* messages, which have no FIFO group, separately stored body, failure
+history or job. One DELETE completes them.
+3. The general path, for all the rest.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -47,8 +51,7 @@ _FROM_SIMPLE_LEASED: Final = f"""
         ON m.seq = CAST(lease.key AS INTEGER) AND m.lock_token = lease.value
      WHERE m.queue_id = ?2 AND m.state = 'locked' AND {lease_is_live_sql("?3", "m.")} AND {IS_SIMPLE_MESSAGE}
 """
-"""Finds the listed messages that have a valid lease and are *simple*: they have no FIFO group,
-separately stored body, failure history or job.
+"""Finds those of the listed messages that are simple and have a valid lease.
 
 `?1` is a JSON object `{seq: lock token}`, `?2` is the queue id, and `?3` is the current time.
 """
@@ -86,6 +89,8 @@ SELECT_LEASED: Final = Sql.for_update(f"""
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'
        AND {lease_is_live_sql()}
 """)
+"""Selects and locks those of the listed messages that are still leased, under any token.
+Parameters: a JSON list of sequence numbers, the queue id and the current time."""
 
 
 @operation(is_settlement=True)
@@ -106,7 +111,7 @@ def complete_batch(
     if queue is None:
         return [SettleResult(seq, ok=False) for seq, _ in leases]
     now: int = yield GET_TIME
-    job_outputs = results or {}
+    job_return_values = results or {}
     reports = reports or {}
     # A token with a NUL is never valid, and SQLite would truncate it in a JSON parameter.
     lost_leases = {(seq, token) for seq, token in leases if not token or "\0" in token}
@@ -121,15 +126,16 @@ def complete_batch(
         fast_count = 0
         if use_fast_paths:
             completed_jobs, fast_count = yield from _complete_by_fast_paths(
-                queue, chunk, job_outputs, reports, now
+                queue, chunk, job_return_values, reports, now
             )
         if fast_count >= len(chunk):
             continue
         # `remaining` still includes any simple messages that were just deleted, because their fast
-        # path returns only a count. The general path does not find them, but they have receipts.
+        # path returns only a count. That is harmless: the general path does not find them, and
+        # `_find_lost_leases` sees their receipts.
         remaining = [lease for lease in chunk if lease not in completed_jobs]
         completed = yield from _complete_by_general_path(
-            queue, remaining, job_outputs, reports, now
+            queue, remaining, job_return_values, reports, now
         )
         completed_by_general_path += completed
         if fast_count + len(completed) < len(chunk):
@@ -149,18 +155,23 @@ def complete_batch(
 def _complete_by_fast_paths(
     queue: Queue,
     leases: Sequence[Lease],
-    job_outputs: Mapping[Lease, bytes],
+    job_return_values: Mapping[Lease, bytes],
     reports: Mapping[int, AttemptReport],
     now: int,
 ) -> OperationSteps[tuple[set[Lease], int]]:
     """Completes the jobs and simple messages that need no cleanup. Returns the leases of the
     completed jobs, and the number of all completed messages."""
     # Only a job has a return value or a worker's report.
-    job_leases = [lease for lease in leases if lease[_SEQ] in reports or job_outputs.get(lease)]
-    completed_jobs = yield from plain_jobs.complete(queue, job_leases, job_outputs, reports, now)
+    job_leases = [
+        lease for lease in leases if lease[_SEQ] in reports or job_return_values.get(lease)
+    ]
+    completed_jobs = yield from plain_jobs.complete(
+        queue, job_leases, job_return_values, reports, now
+    )
     completed_count = len(completed_jobs)
     if len(job_leases) < len(leases):
-        # If a message is listed with several tokens, the general path tries all but the last.
+        # A message may be listed with several tokens. This keeps the last, and leaves the others to
+        # the general path.
         token_by_seq = dict(leases)
         completed_count += yield DeleteWithReceipts(
             DELETE_SIMPLE_MESSAGES,
@@ -175,7 +186,7 @@ def _complete_by_fast_paths(
 def _complete_by_general_path(
     queue: Queue,
     leases: Sequence[Lease],
-    job_outputs: Mapping[Lease, bytes],
+    job_return_values: Mapping[Lease, bytes],
     reports: Mapping[int, AttemptReport],
     now: int,
 ) -> OperationSteps[list[Lease]]:
@@ -188,14 +199,16 @@ def _complete_by_general_path(
         token, ref = row[0], MessageRef(*row[1:])
         ref_by_stored_lease[ref.seq, token] = ref
     refs = {lease: ref_by_stored_lease[lease] for lease in leases if lease in ref_by_stored_lease}
-    outputs_and_refs = [
-        (job_outputs[lease], ref) for lease, ref in refs.items() if job_outputs.get(lease)
+    values_and_refs = [
+        (job_return_values[lease], ref)
+        for lease, ref in refs.items()
+        if job_return_values.get(lease)
     ]
-    # Long outputs are stored now. Short ones are stored by the statement that ends the jobs.
-    short_outputs = yield from job_results.store_long_results(outputs_and_refs)
+    # Long return values are stored now. Short ones are stored by the statement that ends the jobs.
+    short_values = yield from job_results.store_long_results(values_and_refs)
     if refs:
         yield from removal.finish_messages(
-            queue, [*refs.values()], "completed", reports=reports, results=short_outputs
+            queue, [*refs.values()], "completed", reports=reports, results=short_values
         )
     return [*refs]
 
@@ -233,8 +246,8 @@ def release_batch(queue_name: str, leases: Sequence[Lease]) -> OperationSteps[li
     stored_receipts: set[Row] = set()
     if len(valid_leases) < len(digest_by_lease):
         stored_receipts = yield from receipts.load(seqs, now)
-        # A worker also releases jobs that were canceled while running. It has now stopped them, so
-        # stop counting them toward their concurrency limits.
+        # An invalid lease may belong to a job that was canceled while it ran. The release shows
+        # that the worker has stopped the job, so stop counting it toward its concurrency limit.
         yield from job_limits.vacate_slots_on_hold(
             [seq for seq, token in digest_by_lease if is_worker_token(token)]
         )

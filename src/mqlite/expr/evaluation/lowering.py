@@ -63,8 +63,8 @@ def lower(tree: Node, env: Env) -> LoweredTree:
 
 
 def _with_string_cost(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Wraps a function of the environment to charge one unit of work for each character of its
-    string arguments."""
+    """Wraps one of `Env.functions`, so that a call charges the budget one unit of work for each
+    character of its string arguments."""
 
     def apply(budget: Budget, *values: Any) -> Any:
         for value in values:
@@ -105,8 +105,8 @@ _LOOPS_WITH_MERGED_MAP = {
 # run time. This is the error that expr-lang's Go implementation then gives.
 _WRONG_ARGUMENT_COUNT_MESSAGE = "runtime error: index out of range"
 
-# A loop stores its current element, written `#`, in a slot. Its index `#index` and its accumulator
-# `#acc` follow at these offsets.
+# Local variables are kept in a list, and a variable's index in it is its *slot*. A loop has a slot
+# for its current element `#`. Those of its `#index` and accumulator `#acc` follow at these offsets.
 _LOOP_VARIABLE_SLOT_OFFSETS = {
     "index": loops.INDEX_SLOT_OFFSET,
     "acc": loops.ACCUMULATOR_SLOT_OFFSET,

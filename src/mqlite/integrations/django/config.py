@@ -76,8 +76,8 @@ def build_task_rules(task: base.Task[..., Any], config: BackendOptions) -> TaskR
     own_options = options_of(task.func)
     has_own_retries = "retries" in own_options
     merged: Any = {"retries": config.attempts - 1, "retain": config.retain, **own_options}
-    # Only a task with its own `retries` gets the default backoff of mqlite's tasks, and only if the
-    # queue sets no retry delay. Otherwise a backoff of 0 leaves the delay to the queue.
+    # A backoff of 0 leaves the delay between attempts to the queue. The default backoff of mqlite's
+    # tasks applies only if the task sets `retries` and the queue sets no delay.
     if not has_own_retries or "retry_initial_delay" in config.queue:
         merged.setdefault("backoff", 0)
     return TaskRules(

@@ -11,7 +11,7 @@ from mqlite.stores.libsql.hrana import HranaClient, Query, Stream
 from mqlite.stores.libsql.hrana_json import QueryResult
 
 SERVER_TIME_MS_SQL: Final = "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
-"""SQL: epoch milliseconds."""
+"""SQL for the server's time in epoch milliseconds. 2440587.5 is the Julian day of the epoch."""
 _SELECT_TIME: Final = Query(f"SELECT {SERVER_TIME_MS_SQL}")
 _ROUNDING_MS: Final = 2
 """The tolerance for a measurement, because all times are rounded to milliseconds."""

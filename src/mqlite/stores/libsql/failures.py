@@ -111,8 +111,8 @@ def open_with_retries(
     try:
         return call_with_retries(work, deadline, on_retry, get_retry_delay_s)
     except NoDatabase as error:
-        # A wrong address gives 404 for a database other than `default`, which a running sqld
-        # always has.
+        # Only a 404 shows that the address is wrong. The exception is a 404 for the database
+        # `default`: a running sqld always has that one, so the server must be restarting.
         if error.status != 404 or "`default`" in str(error):
             raise
         raise InvalidArgument(

@@ -1,7 +1,8 @@
-"""Sends many rows in one statement.
+"""Sends many rows to PostgreSQL in one statement.
 
-Each column becomes one array parameter, or a single value if it is the same in all rows. Array
-literals are built here, because psycopg takes four times as long for them.
+Each column becomes one array parameter, or a single value if it is the same in all rows. For
+example, the rows (1, "a") and (2, "a") become the parameters "{1,2}" and "a". Array literals are
+built here, because psycopg takes four times as long for them.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 An operation is a generator that yields steps, such as SQL statements. The base class, `Driver`,
 passes each step to the method for its type, and sends the result back. This module overrides the
 methods that run SQL.
+
+When several operations share a transaction, each needs a savepoint, so that it can fail alone. The
+`before_write` hook lets the caller open that savepoint only if it is really needed.
 """
 
 from __future__ import annotations
@@ -95,7 +98,8 @@ class SqliteRunner(Driver):
         rows = handler(inner_step)
         self.wrote_without_savepoint = self._connection.total_changes != changes_before
         if not self.wrote_without_savepoint:
-            # A "last" statement that changed no row may be followed by others, which need the hook.
+            # If a `FinalStatement` changes no row, the operation is allowed to continue. Its later
+            # writes then need the hook.
             self.before_write = hook
         return rows
 
@@ -106,8 +110,8 @@ class SqliteRunner(Driver):
         self._executemany(step.sql.text, step.rows)
 
     def _handle_catalog_change(self, step: CatalogChanged) -> None:
-        """Handles a change to a queue or topic. It stores a new random version of them in the
-        database, which makes other processes drop their cached copies."""
+        """Handles a change to the catalog: the queues and topics. It stores a new random catalog
+        version in the database, which makes other processes drop their cached copies."""
         super()._handle_catalog_change(step)
         version = os.urandom(7).hex()
         self._execute_statement(Statement(SET_VERSION, (version,)))

@@ -1,4 +1,4 @@
-"""Finds out which of many queues have a message to claim, in one statement.
+"""Finds out which of many queues have a message ready to be received, in one statement.
 
 The generator yields steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -27,7 +27,7 @@ SELECT_NEXT: Final = Sql.no_lock("""
       FROM mqlite_queues AS q
      WHERE q.name IN (SELECT value FROM json_each(?)) AND q.deleted_at IS NULL
 """)
-"""Selects each named queue, whether it or its topic is paused, and its next claimable message as
+"""Selects each named queue, whether it or its topic is paused, and its next ready message as
 "<sequence number>.<delivery count>". `head = 1` excludes messages that wait behind another in a
 FIFO group. Parameters: the current time and the names."""
 
@@ -39,8 +39,8 @@ class QueueState(NamedTuple):
     name: str
     max_delivery_count: int
     next_delivery: str
-    """Identifies the delivery that a claim would get, as "<sequence number>.<delivery count>". It
-    is empty if there is none, or if the queue or its topic is paused."""
+    """Identifies the delivery that a receive would get, as "<sequence number>.<delivery count>".
+    It is empty if there is none, or if the queue or its topic is paused."""
 
 
 def check_queue_names(names: Sequence[str]) -> None:

@@ -1,8 +1,10 @@
 """Reads who holds the slots of a concurrency or rate limit, and which jobs wait for one.
 
-Jobs with the same limit key share a number of *slots*, and a job needs one to run. A due job
-without a slot is *waiting*, and has the phase "limited". Waiting jobs are served by priority and
-then by age, which is the order of their sequence numbers (`seq`).
+A *limit key* is the name of such a limit. Jobs with the same key share a number of *slots*, and a
+job needs one to run. For example, a concurrency of 3 means three slots. A slot that is in use is a
+row in `mqlite_slots`. A job that lacks only a slot is *waiting*, and has the phase "limited".
+Waiting jobs are served by priority and then by age, which is the order of their sequence numbers
+(`seq`). A job with a slot starts when a worker *claims* (receives) its message.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. In SQL, `|| ''` keeps the
 planner from choosing a worse index.
@@ -56,8 +58,8 @@ SELECT_USAGE: Final = Sql.no_lock(f"""
            min({_if_occupied_sql("queue_id")}), max({_if_occupied_sql("queue_id")})
       FROM mqlite_slots WHERE limit_key = ?1
 """)
-"""Selects for a key: the number of slots that jobs hold, the number of all slots, and the holders'
-lowest priority, lowest queue id and highest queue id."""
+"""Selects for a key: the number of slots that jobs hold, the number of all its rows (which includes
+ended attempts), and the holders' lowest priority, lowest queue id and highest queue id."""
 SELECT_NEXT_WAITING_JOB: Final = Sql.no_lock(f"""
     SELECT {_WAITING_COLUMNS}, (SELECT queue_id {_FROM_WAITING} ORDER BY queue_id LIMIT 1),
            (SELECT queue_id {_FROM_WAITING} ORDER BY queue_id DESC LIMIT 1)
@@ -129,7 +131,8 @@ class UnstartedJob(NamedTuple):
     reserved_until_ms: int
     """Until this time, the slot is reserved for the workers of the job's queue."""
     has_standby_flag: int
-    """1 if a claim must first check whether another queue should get the slot; see `standbys`."""
+    """1 if jobs in other queues compete for the slot, so that a claim must first decide which queue
+    gets it; see `standbys.py`."""
 
     @property
     def seq(self) -> int:

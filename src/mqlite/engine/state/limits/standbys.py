@@ -1,10 +1,14 @@
-"""Moves the slots of a concurrency or rate limit to the queue that a worker is claiming from.
+"""Moves the slots of a concurrency or rate limit to a queue whose worker is ready to use them.
 
-Jobs with the same limit key share a number of *slots*, and a job needs one to run. Suppose that the
-only slot belongs to an unstarted job in queue A, while a worker that serves only queue B is idle.
-So that the worker need not wait, `admission` makes B's first waiting job a *standby*: claims can
-see it although it has no slot. Both jobs' messages get the `standby` flag, and a claim that finds
-either calls `reassign_slots`.
+Jobs with the same limit key share a number of *slots*, and a job needs one to run. A worker starts
+a job by *claiming* (receiving) its message. Suppose that there is only one slot:
+
+1. A job in queue A has the slot, but has not started. A job in queue B waits for the slot, although
+B has an idle worker.
+2. `admission` makes B's job a *standby*: claims can see it although it has no slot. It sets the
+`standby` flag on the messages of both jobs.
+3. B's worker claims first. It finds the flag and calls `reassign_slots`, which moves the slot from
+A's job to B's job. Had A's worker claimed first, A's job would have kept the slot.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
 sequence number of its message.
@@ -29,7 +33,7 @@ SELECT_LIMIT_KEYS: Final = Sql.no_lock(
 
 
 class Claimant(NamedTuple):
-    """The receiver that is claiming."""
+    """The worker or other receiver that is claiming messages."""
 
     is_worker: bool = False
     """False for a plain receive."""
@@ -59,44 +63,51 @@ def reassign_slots(
     now: int = yield GET_TIME
     rows = yield Statement(SELECT_LIMIT_KEYS, (json.dumps(flagged_seqs),))
     keys = yield from slot_queries.lock_limit_keys(sorted({name for _, name, _ in rows}))
+    # For each key, find the candidates (waiting jobs that should get a slot now), and the jobs that
+    # have a slot but have not started.
     target_queues = yield from _choose_target_queues(keys, queue, claimant)
     candidates_by_key = yield from _select_candidates(target_queues, max_messages)
     unstarted_lists = yield from slot_queries.select_unstarted_jobs(keys)
-    holders_by_key = dict(zip(keys, unstarted_lists, strict=True))
+    unstarted_by_key = dict(zip(keys, unstarted_lists, strict=True))
 
     # If a key has too few free slots for its candidates, unstarted jobs give up theirs.
     to_revoke: list[tuple[LimitKeyState, UnstartedJob]] = []
-    for key, holders in holders_by_key.items():
+    for key, unstarted_jobs in unstarted_by_key.items():
         if target_queues[key] is queue:
-            revocable = yield from _revocable_in_other_queues(holders, queue, claimant, now)
+            revocable = yield from _revocable_in_other_queues(unstarted_jobs, queue, claimant, now)
         else:
             # The claimant prefers another queue, so the jobs in this queue give way.
-            revocable = [job for job in holders if job.queue_id == queue.id]
+            revocable = [job for job in unstarted_jobs if job.queue_id == queue.id]
         if candidates := candidates_by_key[key]:
             free_slots = key.free_slot_count(candidates[0])
-            if free_slots + len(revocable) > 0:
+            # `free_slots` is negative if the limit is exceeded, so revoking may free no slot.
+            revoking_can_help = free_slots + len(revocable) > 0
+            if revoking_can_help:
                 shortage = max(len(candidates) - free_slots, 0)
                 to_revoke += [(key, job) for job in revocable[:shortage]]
     yield from slot_changes.revoke_slots(to_revoke, make_standbys=True)
-    admitted = [
+    to_admit = [
         (key, job) for key, jobs in candidates_by_key.items() for job in key.jobs_that_fit(jobs)
     ]
     yield from slot_changes.give_slots(
-        admitted, keep_position_seqs={job.seq for _, job in admitted}
+        to_admit, keep_position_seqs={job.seq for _, job in to_admit}
     )
 
     # Give out any slots that are still free, and choose new standbys.
-    changed_keys = {key.name for key, _ in (*to_revoke, *admitted)}
+    changed_keys = {key.name for key, _ in (*to_revoke, *to_admit)}
     yield from admission.assign_slots(changed_keys, claiming_queue_id=queue.id)
     keys_without_slot = yield from _clear_flags_and_defer_waiting(flagged_seqs, claimant)
 
-    # Try again shortly for the keys that have a job whose message could not be locked.
+    # Leave two kinds of work to background maintenance, as `follow_ups`. First, retry the keys that
+    # have a job whose message could not be locked.
     yield from follow_ups.record_retry(
         follow_ups.ASSIGN_SLOTS, [key.name for key in keys if key.skipped_seqs]
     )
-    # The slot that this claim could not take may be reserved for another queue. Check again when
-    # the reservation has ended, in case no worker has used it.
-    keys_with_unstarted = {key.name for key, holders in holders_by_key.items() if holders}
+    # Second, a slot that this claim could not take may be reserved for another queue. Check again
+    # when the reservation has ended, in case no worker has used the slot.
+    keys_with_unstarted = {
+        key.name for key, unstarted_jobs in unstarted_by_key.items() if unstarted_jobs
+    }
     yield from follow_ups.record(
         follow_ups.ASSIGN_SLOTS,
         keys_without_slot & keys_with_unstarted,
@@ -133,12 +144,15 @@ def _select_candidates(
 
 
 def _revocable_in_other_queues(
-    holders: Sequence[UnstartedJob], own_queue: Queue, claimant: Claimant, now: int
+    unstarted_jobs: Sequence[UnstartedJob], own_queue: Queue, claimant: Claimant, now: int
 ) -> OperationSteps[list[UnstartedJob]]:
-    """Returns the jobs in other queues whose slots this claim may take. A slot that is still
-    reserved for its job's queue may be taken only if the claimant serves that queue too."""
+    """Returns the jobs in other queues whose slots this claim may take.
+
+    A slot can be reserved for its job's queue for a short time. Only a claimant that also serves
+    that queue may take such a slot. A claimant never takes a slot from a queue that it prefers.
+    """
     revocable = []
-    for job in holders:
+    for job in unstarted_jobs:
         is_reserved = job.reserved_until_ms > now and job.queue_name not in claimant.queues
         if job.queue_id == own_queue.id or is_reserved:
             continue
@@ -154,7 +168,8 @@ def _clear_flags_and_defer_waiting(
     """Clears the `standby` flag of these messages, and defers those whose jobs got no slot. Returns
     the limit keys of the deferred ones."""
     rows = yield Statement(SELECT_LIMIT_KEYS, (json.dumps(seqs),))
-    yield ExecuteMany(slot_changes.SET_STANDBY, [(0, json.dumps(seqs))])
+    standby = 0
+    yield ExecuteMany(slot_changes.SET_STANDBY, [(standby, json.dumps(seqs))])
     # The phase "limited" means that the job still waits for a slot.
     key_by_waiting_seq = {seq: limit_key for seq, limit_key, phase in rows if phase == "limited"}
     if key_by_waiting_seq:

@@ -24,11 +24,11 @@ _QUICK_POLL: Final = """
                 SELECT 1 FROM mqlite_messages WHERE queue_id = awaited AND state = 'active' AND head = 1)),
            EXISTS (SELECT 1 FROM mqlite_follow_ups WHERE due_at = 0)
 """
-"""`$1` has the ids on which this process waits: those of queues, and of signals such as the end of
-a job. The statement selects two values:
+"""`$1` has the ids on which this process waits, which `Waiters` calls channels. Each stands for a
+queue, or for an event such as the end of a job. The statement selects two values:
 
-- The ids of the queues that have a claimable message. `head = 1` means that no earlier message of
-  the same FIFO group blocks the message.
+- The ids of the queues that have a message ready. `head = 1` means that no earlier message of the
+  same FIFO group blocks the message.
 - Whether a follow-up is due at once. That is work which a transaction left for after its commit.
 """
 _FULL_POLL: Final = f"""{_QUICK_POLL},
@@ -36,8 +36,8 @@ _FULL_POLL: Final = f"""{_QUICK_POLL},
                 SELECT 1 FROM mqlite_queues WHERE id = awaited AND deleted_at IS NULL)),
            (SELECT version FROM mqlite_catalogue), {due_times.NEXT_DUE_COLUMNS}
 """
-"""Also selects the ids in `$1` that belong to no live queue, the counter of changes to queues and
-topics, and the due times of maintenance work."""
+"""Also selects the ids in `$1` that stand for events or deleted queues, the counter of changes to
+queues and topics, and the due times of maintenance work."""
 
 
 class Poller:
@@ -48,13 +48,13 @@ class Poller:
         schema: str,
         clock: DatabaseClock,
         name_cache: SharedNameCache,
-        deadlines: MaintenanceDueTimes,
+        maintenance_due_times: MaintenanceDueTimes,
         waiters: Waiters,
     ) -> None:
         self._schema = schema
         self._clock = clock
         self._name_cache = name_cache
-        self._deadlines = deadlines
+        self._maintenance_due_times = maintenance_due_times
         self._waiters = waiters
         self._last_full_poll_at = self._clock_synced_at = monotonic()
 
@@ -68,7 +68,7 @@ class Poller:
 
     def schedule_follow_ups(self) -> None:
         """Makes maintenance run the follow-ups now."""
-        self._deadlines.record_due_time(FOLLOW_UP_DUE, self._clock.now())
+        self._maintenance_due_times.record_due_time(FOLLOW_UP_DUE, self._clock.now())
 
     def poll(self, connection: Connection, *, full_poll_interval_s: float) -> None:
         """Runs a full poll if one is due. Otherwise it runs a quick poll, if there are waiters."""
@@ -86,13 +86,13 @@ class Poller:
         if not is_full_poll:
             return
         self._last_full_poll_at = monotonic()
-        signal_and_deleted_queue_ids, catalog_version, *due_columns = full_poll_columns
+        event_and_deleted_queue_ids, catalog_version, *due_columns = full_poll_columns
         self._name_cache.advance_to(catalog_version)  # drops cached queues and topics if stale
-        # A signal leaves no trace in the database, so its waiters must check for themselves.
-        for id_ in signal_and_deleted_queue_ids:
+        # The poll cannot see whether an event has happened, so its waiters check for themselves.
+        for id_ in event_and_deleted_queue_ids:
             self._waiters.wake_channel(id_)
         for due in due_times.due_work_from_row(due_columns, self._clock.now()):
-            self._deadlines.record_due_time(due.kind, due.at)
+            self._maintenance_due_times.record_due_time(due.kind, due.at)
         if self.is_clock_sync_due:
             self._clock_synced_at = monotonic()
             self._clock.measure(connection)

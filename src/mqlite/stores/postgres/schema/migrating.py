@@ -1,7 +1,10 @@
-"""Applies the engine's migrations to a PostgreSQL schema.
+"""Brings a PostgreSQL schema up to date: applies the engine's migrations, and installs mqlite's
+triggers and stored functions.
 
 The table `mqlite_ledger` records which migrations have been applied. Several processes may open a
-schema at the same time, so they take an advisory lock before they change it.
+schema at the same time, so they take an advisory lock before they change it. A migration also takes
+the *catalog lock* exclusively. Every writing transaction holds that lock in shared mode, so nothing
+else writes during the migration.
 """
 
 from __future__ import annotations
@@ -93,12 +96,12 @@ def migrate(
     """
     if not allow_unfinished_copy and UNFINISHED_COPY_TABLE in list_tables(connection, location):
         raise unfinished_copy_error(location)
-    tables_are_current = False
+    tables_and_trigger_are_current = False
     # These errors mean that the schema or its ledger has yet to be created.
     with suppress(UndefinedTable, InvalidSchemaName):
         if not _missing_migrations(connection, location):
-            tables_are_current = _has_old_version_trigger(connection, location)
-        if tables_are_current and functions.are_up_to_date(connection, location.schema):
+            tables_and_trigger_are_current = _has_old_version_trigger(connection, location)
+        if tables_and_trigger_are_current and functions.are_up_to_date(connection, location.schema):
             return ()
 
     def apply_in_transaction() -> tuple[Migration, ...]:
@@ -110,8 +113,9 @@ def migrate(
                 "an open transaction delays the schema's upgrade"
             ) from error
         except InsufficientPrivilege as error:
-            if tables_are_current:
-                return ()  # only the stored functions differ, as they can between versions
+            if tables_and_trigger_are_current:
+                # Only the stored functions differ. They can between versions, so this is no error.
+                return ()
             raise SchemaMismatch(
                 f"the schema of {location} is not up to date, and this role may not change it: run"
                 f" `mqlite migrate` as its owner ({str(error).splitlines()[0]})"

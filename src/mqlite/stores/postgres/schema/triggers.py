@@ -1,7 +1,11 @@
 """The triggers that some migrations install on PostgreSQL only.
 
-Version 0.2 of mqlite may keep running on an upgraded schema, so most of these triggers refuse or
-correct what that version does wrong with newer features. The last one checks a lease at commit.
+Version 0.2 of mqlite may keep running on an upgraded schema. All but one of these triggers refuse
+or correct what that version does wrong with newer features. The exception is
+`_CHECK_LEASE_AT_COMMIT`.
+
+Two triggers fire when a job ends. They detect that by its `forget_at`, the time at which its row
+may be deleted, which is 0 until the job has ended.
 """
 
 from __future__ import annotations
@@ -26,8 +30,8 @@ CREATE TRIGGER standby AFTER UPDATE OF lock_token ON mqlite_messages FOR EACH RO
 # 0.2 deletes their messages, so a retry could not restore them. This trigger saves a copy of each
 # message in `mqlite_finished`, where the queue id 0 marks such copies.
 #
-# It fires when such a job ends, which is when its `forget_at` changes from 0. It recognizes version
-# 0.2 by the text of the statement, which does not mention `former_key`.
+# The trigger recognizes version 0.2 by the text of the statement that ends the job. Only newer
+# versions mention the column `former_key` in it.
 _KEEP_CANCELED_WORKFLOW_JOBS: Final = f"""
 CREATE FUNCTION mqlite_keep_step() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -48,8 +52,8 @@ CREATE TRIGGER keep_step AFTER UPDATE OF forget_at ON mqlite_jobs FOR EACH ROW
     EXECUTE FUNCTION mqlite_keep_step();
 """
 
-# Version 0.2 does not know that a job can wait for its child jobs. So when a job ends (`forget_at`
-# changes from 0), this trigger leaves the missing work to maintenance, in `mqlite_follow_ups`:
+# Version 0.2 does not know that a job can wait for its child jobs. So when a job ends in one of
+# these two cases, this trigger adds a row to `mqlite_follow_ups`, the to-do list of maintenance:
 #
 # - A parent waits for this job (`awaited > 0`), and was not woken (`awaited` is unchanged).
 #   Maintenance wakes the parent.
@@ -103,10 +107,12 @@ CREATE TRIGGER debounce AFTER UPDATE OF body ON mqlite_messages FOR EACH ROW
 # transaction that writes a checkpoint sets `mqlite.lease` to the message's sequence number and lock
 # token. The trigger runs only at the commit, so the open transaction need not lock the message.
 #
-# The first query looks for the lease. It is also gone if this same transaction has ended the job,
-# which is allowed. So the second query tests whether the transaction that wrote the job's row
-# (`xmin`) is still in progress. If so, it is this one, because the uncommitted rows of other
-# transactions are invisible.
+# The commit is allowed in two cases, with one query for each:
+#
+# 1. The message still has the lock token.
+# 2. The lease is gone because this same transaction has ended the job. The query tests whether the
+#    transaction that wrote the job's row (`xmin`) is still in progress. Such a transaction must be
+#    this one, because the uncommitted rows of other transactions are invisible.
 _CHECK_LEASE_AT_COMMIT: Final = """
 CREATE FUNCTION mqlite_check_lease() RETURNS trigger LANGUAGE plpgsql AS $$
 DECLARE

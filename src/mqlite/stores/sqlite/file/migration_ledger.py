@@ -1,7 +1,7 @@
 """Applies migrations to a database file, and records them in its ledger, the table `mqlite_ledger`.
 
-A migration's `version` is its number, counted from 1. `SCHEMA_VERSION` is a separate value, which
-is stored in the table `mqlite_meta`.
+A migration's `version` is its number, counted from 1. `SCHEMA_VERSION` is unrelated to that number.
+It is a fixed text in the table `mqlite_meta`, and mqlite refuses a file that has a different one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""Decides when the maintenance thread checkpoints SQLite's write-ahead log (WAL).
+"""Decides when the maintenance thread runs a checkpoint, which copies the commits in SQLite's
+write-ahead log (WAL) into the database file.
 
 A checkpoint blocks writers, so it normally waits for a quiet moment: no commit since the previous
 check. Under load, it runs only once the WAL is large.
@@ -34,7 +35,8 @@ class CheckpointSchedule:
         is_quiet = commits == self._commits_at_last_check
         # One commit still counts as idle, because it might be only a worker's heartbeat.
         this_process_is_idle = own_commits - self._own_commits_at_last_check <= 1
-        only_others_write = this_process_is_idle and commits != own_commits
+        others_have_written = commits != own_commits
+        only_others_write = this_process_is_idle and others_have_written
         self._commits_at_last_check = commits
         self._own_commits_at_last_check = own_commits
 
@@ -46,7 +48,8 @@ class CheckpointSchedule:
         yield from ()
 
     def _notice_other_processes_checkpoints(self, commits: int, *, is_quiet: bool) -> None:
-        """Counts the WAL as copied if any process has checkpointed since the last commit."""
+        """Records that nothing is left to copy, if any process has completed a checkpoint since the
+        last commit."""
         checkpoints = self._shared_state.numbers[CHECKPOINT_COUNT]
         if not is_quiet:
             self._checkpoints_at_last_commit = checkpoints
@@ -56,15 +59,16 @@ class CheckpointSchedule:
     def _handle_uncopied_commits(
         self, commits: int, *, is_quiet: bool, only_others_write: bool
     ) -> None:
+        """Runs a checkpoint if the database is quiet or the WAL is large."""
         if is_quiet and self._checkpointer.would_block_others_for_long():
-            # Syncing the WAL makes the commits just as durable, and needs no lock. So sync it
-            # instead, and count it as copied.
+            # Sync the WAL to disk instead of checkpointing. That makes the commits just as durable
+            # and needs no lock, so they can count as copied.
             sync_wal(self._checkpointer.wal_path)
             self._wal.commit_count_at_checkpoint = commits
         elif is_quiet or self._checkpointer.is_checkpoint_urgent():
             if only_others_write:
-                # Avoid the write lock. If one of those connections had an open read, SQLite would
-                # fail its write instead of letting it wait for that lock.
+                # Do not take the write lock. If another connection reads and then writes in one
+                # transaction while we hold that lock, SQLite fails its write without waiting.
                 self._checkpointer.checkpoint_beside_other_writers(may_block_them=not is_quiet)
             else:
                 self._checkpointer.checkpoint()

@@ -1,10 +1,16 @@
-"""Checkpoints: copying SQLite's write-ahead log (WAL) into the database file.
+"""Runs checkpoints, which copy SQLite's write-ahead log (WAL) into the database file.
 
 Once all of the WAL's *frames* (changed pages) are copied, the next writer *resets* the WAL and
-writes from its beginning again. Another connection's open read can prevent both.
+writes from its beginning again. Another connection's open read can prevent both the copying and the
+reset.
 
 SQLite has a bug that can corrupt the database if the WAL is reset while a checkpoint is copying. So
-each checkpoint here runs on a connection of its own, while the writer connection prevents a reset.
+each checkpoint here runs on a connection of its own, while the store's writer connection prevents a
+reset in one of two ways:
+
+- Normally it holds SQLite's write lock, so that all writers wait.
+- In a checkpoint *without the write lock*, it only keeps a read open. Others can then keep writing,
+  so the checkpoint may never catch up with them.
 """
 
 from __future__ import annotations
@@ -43,9 +49,10 @@ CHECKPOINT_BYTES: Final = 5 * 1024 * 1024
 """The WAL size at which a checkpoint runs even under load. It is small because all writers wait
 during a checkpoint."""
 _GIL_CONTENDED_CHECKPOINT_BYTES: Final = 4 * CHECKPOINT_BYTES
-"""The same limit for a process whose checkpoint would block other processes for long."""
+"""Replaces `CHECKPOINT_BYTES` in a process whose threads compete for the GIL, because its
+checkpoints block other processes for long."""
 _FORCE_RESET_BYTES: Final = 6 * CHECKPOINT_BYTES
-"""From this WAL size on, even `checkpoint_beside_other_writers` may block those writers."""
+"""From this WAL size on, `checkpoint_beside_other_writers` may take the write lock after all."""
 _PRECOPY_BYTES: Final = 8 * CHECKPOINT_BYTES
 """From this size on, most of the WAL is copied before SQLite's write lock is taken. Otherwise an
 application's write could time out behind the checkpoint."""
@@ -86,7 +93,8 @@ class Checkpointer:
         self._wal = committer.wal
         self._file_monitor = file_monitor
         self._reserve = reserve
-        """Disk space that is set aside for consumers. A checkpoint can borrow it."""
+        """Disk space that is set aside so that consumers can still write on a full disk. A
+        checkpoint can borrow it."""
         self._shared_state = shared_state
         self._hold_writer_connection = hold_writer_connection
         """Takes a deadline, and keeps this process's other threads off the writer connection."""
@@ -165,9 +173,11 @@ class Checkpointer:
             self._shared_state.numbers[CHECKPOINT_STARTED_AT] = 0
 
     def checkpoint_beside_other_writers(self, *, may_block_them: bool) -> None:
-        """Checkpoints without the write lock. If the copying makes progress but the WAL is still
-        very large, the writers append too fast for it to be reset. With `may_block_them`, a second
-        checkpoint then takes the lock."""
+        """Checkpoints without the write lock, so that other connections can keep writing.
+
+        If frames were copied but the WAL is still very large, those writers append too fast for the
+        WAL to be reset. With `may_block_them`, a second checkpoint then takes the lock.
+        """
         self.checkpoint(take_write_lock=False)
         if (
             may_block_them
@@ -181,9 +191,9 @@ class Checkpointer:
     ) -> bool:
         """Like `checkpoint`, for a caller that already holds the writer connection.
 
-        If the disk has no room for the file to grow, the reserve is released during the copy. If
-        that is still not enough, nothing is copied, because a failed attempt would use up the
-        remaining space.
+        If the disk has no room for the database file to grow, the reserved disk space is freed
+        during the copy. If that is still not enough, nothing is copied, because a failed attempt
+        would use up the remaining space.
         """
         growth_bytes = self.pending_growth_bytes()
         reserve_released = growth_bytes > self._reserve.growable_bytes and self._reserve.release()
@@ -231,8 +241,8 @@ class Checkpointer:
             raise_if_database_failure(error)
             raise
         finally:
-            self._committer.release_write_lock()
-            self._committer.rollback()
+            self._committer.release_write_lock()  # first, because it cannot be interrupted
+            self._committer.rollback()  # does the remaining cleanup
         self._file_monitor.inspect_files()
         if was_busy or copied_frames != total_frames:
             return False
@@ -263,7 +273,7 @@ class Checkpointer:
 
     def _record_complete_checkpoint(self, commit_count: int) -> None:
         self._wal.commit_count_at_checkpoint = commit_count
-        self._reserve.measure_disk(0)  # no growth of the file is pending any more
+        self._reserve.measure_disk(pending_growth_bytes=0)
 
 
 def checkpoint_without_write_lock(
@@ -272,9 +282,10 @@ def checkpoint_without_write_lock(
     """Checkpoints while other connections write. Returns how many frames the WAL has, and how many
     of them are copied; both are -1 if another checkpoint is running. Raises sqlite3.Error.
 
-    `guard_connection` holds a read transaction meanwhile, which avoids SQLite's bug. If that read
-    began with part of the WAL uncopied, it prevents a reset. If it began with all of it copied, it
-    prevents the checkpoint from copying anything.
+    `guard_connection` keeps a read open meanwhile, so that a reset and copying cannot overlap:
+
+    - If part of the WAL was uncopied when the read began, SQLite cannot reset the WAL.
+    - If all of it was copied, a reset is possible, but the checkpoint cannot copy anything.
     """
     try:
         guard_connection.execute("BEGIN")

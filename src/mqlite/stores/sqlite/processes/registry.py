@@ -1,11 +1,14 @@
-"""Tracks which processes have a database open, and which have died while holding leases.
+"""Tracks which processes have a SQLite database open, and which have died while holding leases.
 
-Each process holds a shared lock on the state file, `<database>-state`. It also takes a free number,
-its *slot*, by locking the file `<database>-p<slot>` exclusively.
+It relies on file locks, which the operating system releases when a process ends:
 
-A process that leases messages writes a random *holder id* into its slot file and its lease tokens.
-The system unlocks the file when the process ends, so an id in an unlocked file is that of a dead
-process, whose leases the others can end.
+- Each process holds a shared lock on the state file, `<database>-state`. A process that gets this
+  lock exclusively keeps new ones out. The file's content is the processes' shared memory.
+- Each process takes a free number, its *slot*, by locking the file `<database>-p<slot>`
+  exclusively.
+- A process that leases messages writes a random *holder id* into its slot file and its lease
+  tokens. So an id in an unlocked slot file belongs to a dead process, and the other processes can
+  end the leases that have this id.
 """
 
 from __future__ import annotations
@@ -128,13 +131,16 @@ class ProcessRegistration:
         self.is_first_process = self._has_exclusive_lock and not any_slot_in_use
         if self._has_exclusive_lock or any_slot_in_use:
             return True
-        # Another process shares the lock but has no slot yet, so it is starting too. Retry for a
-        # while, or neither might become the first process and migrate the database.
+        # Another process shares the lock but has no slot yet, so it is starting too. If both went
+        # on, neither would be the first process, which migrates the database. So retry for a while.
         return waited_s > _REGISTRATION_STEP_TIMEOUT_S
 
     def register(self, now_ms: int, *, is_only_process: bool) -> None:
-        """Takes a slot. If no other process has the database open, this first removes what earlier
-        processes left behind. Raises OSError."""
+        """Takes a slot. Raises OSError.
+
+        `is_only_process` means that no other process has the database open. This method then first
+        removes what earlier processes left behind.
+        """
         if is_only_process:
             self._remove_slot_files()
         self._attach_shared_memory(now_ms, is_only_process=is_only_process)
@@ -195,8 +201,8 @@ class ProcessRegistration:
     def iter_dead_lease_holders(self, *, read_slot_files: bool) -> Iterator[str]:
         """Yields the holder ids of processes that have ended.
 
-        The caller must end a holder's leases before it asks for the next id, because the previous
-        id is then erased.
+        The caller must end a holder's leases before it continues the iteration. Continuing erases
+        that id from its slot file.
         """
         for slot in self._lease_holder_slots(read_slot_files=read_slot_files):
             if slot == self.slot:
@@ -220,7 +226,8 @@ class ProcessRegistration:
         this trusts the flags in shared memory where it can."""
         start = LEASE_HOLDER_FLAGS_START
         flags = self._shared_state.numbers[start : start + MAX_PROCESS_SLOTS]
-        # Only the first `MAX_PROCESS_SLOTS` slots have flags.
+        # Only the first `MAX_PROCESS_SLOTS` slots have flags. Higher ones are likely to be in use
+        # if this process has one, or if the last flag is set.
         higher_slots_are_likely = self.slot >= MAX_PROCESS_SLOTS or flags[-1]
         if read_slot_files or higher_slots_are_likely:
             return [slot for slot, file in iter_slot_files(self._database) if _read_holder_id(file)]
@@ -257,7 +264,7 @@ class ProcessRegistration:
                 self._state_file.try_lock() and self._state_file.is_still_at_path
             )
         if self._has_exclusive_lock:
-            # The lock counts only if no other process has a slot.
+            # Even with that lock, this is the last process only if no other slot file is locked.
             others = (file for slot, file in iter_slot_files(self._database) if slot != self.slot)
             self._has_exclusive_lock = all(file.try_lock(shared=True) for file in others)
         return self._has_exclusive_lock

@@ -1,8 +1,14 @@
 """Runs and commits operations on a SQLite store's only writing connection.
 
-An operation collects *effects*, such as wake-ups for receivers, which are published only after its
-commit. A signal handler's exception, such as KeyboardInterrupt, can arrive at almost any point,
-even between the commit and the publishing. So the `Committer` records how far each attempt got, and
+An operation is one unit of database work, such as a send. One *attempt* at it has three stages:
+
+1. Run its statements, normally inside `BEGIN IMMEDIATE`, which takes SQLite's write lock. An
+operation that may only read, or write with one statement, is first tried without a transaction.
+2. Commit.
+3. Publish the *effects* that the operation has collected, such as wake-ups for receivers.
+
+A signal handler's exception, such as KeyboardInterrupt, can arrive at almost any point, even
+between stages 2 and 3. So the `Committer` records how far each attempt got, and
 `finish_interrupted_attempt` then either publishes or rolls back.
 """
 
@@ -91,7 +97,8 @@ class Committer:
         self._shared_state = coordinator.shared_state
         self._file_monitor = file_monitor
         self._reserve = reserve
-        """Disk space that is set aside for consumers. It refuses sends that would need it."""
+        """Keeps disk space free so that consumers can still write on a nearly full disk. Each send
+        is charged against the remaining space, and is refused if it does not fit."""
         self._clock = clock
 
         def earliest_due_time(kind: str) -> int:
@@ -122,6 +129,7 @@ class Committer:
         self.is_write_lock_contended = False
         """Set when a wait for the lock exceeds `BUSY_TIMEOUT_S`, until the lock is acquired."""
         self.on_retry: Callable[[], None] = lambda: None
+        """Called for each retry, to count it in the metrics."""
         self.release_write_lock = connection.rollback
         """Rolls back a transaction that an exception left open, which would block other processes.
         It is a single C call, so it cannot be interrupted. The next `finish_interrupted_attempt`
@@ -131,14 +139,15 @@ class Committer:
         self._attempt_in_progress = False
         """True from the start of an attempt until it is rolled back or published."""
         self._commit_started = False
-        """Set just before COMMIT. If the transaction has ended since, it was committed."""
+        """Set just before COMMIT. If it is set and no transaction is open, the commit succeeded."""
         self._changes_before_autocommit: int | None = None
         """The connection's `total_changes` before a statement that may autocommit."""
         self.has_partial_operation = False
         """Whether the transaction might hold half an operation, whose undo was interrupted."""
         self._has_savepoint = False
         self._cache_version_at_start = name_cache.version
-        """If the version differs at a rollback, the cache may hold uncommitted changes."""
+        """The name cache's version when the attempt started. If the version differs at a rollback,
+        the cache may hold uncommitted changes."""
         self._publish_failures_in_a_row = 0
 
     @property
@@ -213,7 +222,7 @@ class Committer:
         if (
             operation.try_without_write_lock
             and not needs_space_check
-            # A receive that finds messages needs a transaction to lease them.
+            # A receive (it has a `claim_queue_name`) needs a transaction if it finds messages.
             and not (operation.claim_queue_name and self._consume_messages_expected_hint(operation))
         ):
             result = self._run_without_transaction(operation)
@@ -232,7 +241,8 @@ class Committer:
         self._name_cache.ready_queue_ids.add(queue_id)
 
     def _consume_messages_expected_hint(self, receive: Operation[Any]) -> bool:
-        """Returns whether the receive's queue is expected to have messages, and clears the hint."""
+        """Returns whether the receive's queue is expected to have messages. That expectation comes
+        from `expect_messages` or from newly ready messages, and this call clears it."""
         queue = self._name_cache.get_by_name(receive.claim_queue_name)
         if isinstance(queue, Queue) and queue.id in self._name_cache.ready_queue_ids:
             self._name_cache.ready_queue_ids.discard(queue.id)
@@ -241,7 +251,12 @@ class Committer:
 
     def _run_without_transaction(self, operation: Operation[T]) -> T:
         """Runs the operation in autocommit mode. Returns its result, `BUSY` or `NEEDS_TRANSACTION`.
-        If the name cache turns out to be stale, this clears it and runs the operation again."""
+
+        The operation relies on the name cache, so the cache must be validated against the database.
+        That normally takes a query before the operation. A send saves this query, because its
+        INSERT writes nothing if the cache is stale. If the cache turns out to be stale, this method
+        clears it and runs the operation again.
+        """
         is_send = operation.estimated_bytes != 0
         # A send's INSERT takes the write lock, so give way to a process that has waited longer.
         priority_requested = is_send and self._shared_state.numbers[WRITER_PRIORITY_UNTIL]
@@ -252,7 +267,6 @@ class Committer:
             changes_before = self._connection.total_changes
             self._autocommit_runner.is_send = is_send
             try:
-                # A send normally skips this query, because its INSERT validates the cache.
                 if not is_send or self._name_cache.needs_verification:
                     self.external_commits.validate_name_cache()
                 self._changes_before_autocommit = changes_before
@@ -302,7 +316,8 @@ class Committer:
             raise
 
     def run_in_open_transaction(self, operation: Operation[T]) -> T:
-        """Runs one of the open transaction's operations, and undoes only that one if it fails.
+        """Runs an operation in a transaction that it may share with others. If the operation fails,
+        only its own writes are undone.
 
         Several writes need a savepoint for that; a single statement is atomic by itself. Raises
         TransactionLost if the whole transaction must be rolled back.
@@ -354,8 +369,8 @@ class Committer:
             raise
 
     def finish_interrupted_attempt(self) -> None:
-        """Publishes a committed transaction, and rolls back any other. Call it after an exception,
-        even one in the thread that used the connection before."""
+        """Publishes the last attempt's effects if it has committed, and otherwise rolls it back.
+        Call it after an exception, even one in the thread that used the connection before."""
         changes_before = self._changes_before_autocommit
         # If rows have changed outside a transaction, the statement has autocommitted.
         if changes_before is not None and self._connection.total_changes != changes_before:
@@ -439,6 +454,7 @@ class Committer:
 
     def _try_begin(self) -> Any:
         """Opens a write transaction and refreshes the name cache, or returns `BUSY`."""
+        # Give way to a process that has waited longer for the write lock.
         priority_requested = self._shared_state.numbers[WRITER_PRIORITY_UNTIL]
         if priority_requested and self.lock_wait.other_writer_has_priority():
             return BUSY
@@ -485,6 +501,8 @@ class Committer:
             self.lock_wait.end_wait()
 
     def _commit(self, write_units: int = 1) -> None:
+        """Commits the open transaction. `write_units` estimates how much it adds to the write-ahead
+        log: one unit, plus one for each `BYTES_PER_WRITE_UNIT`."""
         if self._file_monitor.problem:
             self._file_monitor.raise_if_lost()
         self._space_guard.check_growth_before_commit()
@@ -502,3 +520,4 @@ def _no_steps() -> OperationSteps[None]:
 
 
 _EMPTY_OPERATION: Final = Operation("refresh", _no_steps, try_without_write_lock=True)
+"""Does nothing. Running it validates the name cache, which detects other connections' commits."""

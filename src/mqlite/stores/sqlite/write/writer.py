@@ -1,8 +1,9 @@
 """Gives a SQLite store's only writing connection to one thread at a time.
 
 The thread that holds `Writer.mutex` owns the connection. If the mutex is free, a caller runs its
-operation itself. Otherwise it queues a `Ticket`, which holds the request and later the outcome, in
-the `Backlog`. The writer thread, which starts on first use, commits queued operations in groups.
+operation (one unit of database work) itself. Otherwise it puts a `Ticket`, which holds the
+operation and later its outcome, into a queue, the `Backlog`. The writer thread, which starts on
+first use, takes a *group* of tickets from there and commits them in one transaction.
 
 A signal handler's exception, such as KeyboardInterrupt, can arrive almost anywhere, and the mutex
 must still be released. That explains the unusual ways in which it is acquired and released here.
@@ -203,8 +204,8 @@ class Writer:
             self._enqueue_and_wait(SyncTicket(None, deadline, lock_handle=lock_handle))
 
     def _wait_for_mutex(self, lock_handle: LockHandle, deadline: float) -> None:
-        """Acquires the mutex without the writer thread. It polls before it blocks,
-        because waking a waiter after every operation would halve the throughput of busy threads."""
+        """Acquires the mutex without the writer thread. It polls before it blocks, because waking a
+        waiter after every operation would halve the throughput of busy threads."""
         for pause in _POLL_PAUSES_S:
             if not self._next_in_line_lock.locked() and lock_handle.try_acquire():
                 return
@@ -237,8 +238,9 @@ class Writer:
         self._backlog.close()
         deadline = monotonic() + timeout
         if self._thread is None:
-            # Do what the writer thread does last. On the closed, empty backlog this returns at
-            # once, and makes the backlog refuse even the tickets of `run_without_waiting`.
+            # A closed backlog still accepts the tickets of `run_without_waiting`, until
+            # `wait_for_tickets` finds it empty. No writer thread exists to make that call, so make
+            # it here. It returns at once.
             self._backlog.wait_for_tickets()
         if self._thread is not None:  # not `else`, because the thread may have started meanwhile
             self._thread.join(timeout)
@@ -263,7 +265,8 @@ class Writer:
     def _writer_loop(self) -> None:
         while self._backlog.wait_for_tickets():
             self.mutex.acquire()
-            # If the next caller wants the connection for itself, hand the mutex over to it.
+            # If the next caller wants the connection for itself, hand the mutex over: it stays
+            # locked, and that caller releases it.
             ticket = self._backlog.take_lock_request()
             if ticket is not None:
                 assert ticket.lock_handle is not None
@@ -282,6 +285,8 @@ class Writer:
                 time.sleep(_PAUSE_BETWEEN_GROUPS_S)
 
     def _commit_group(self, taken: list[Ticket]) -> None:
+        """Commits the next group of tickets, and appends them to `taken`. Each holds its outcome
+        afterwards."""
         try:
             self._committer.run_group(self._backlog, taken)
         except BaseException as error:
