@@ -1,10 +1,11 @@
-"""The tables in which `dispatch.py` looks up the engine code for a request.
+"""Maps each type of request to the engine code that serves it. `dispatch.py` uses these tables.
 
-A request becomes either an operation, which is one transaction, or a plan. A plan is a generator
-that yields operations, and slow functions (`BlockingCall`) to run outside any transaction.
+Most requests become an *operation*, which is one transaction; see `operation_builders`. The others
+become a *plan*; see `build_plan`. A plan is a generator that yields operations, and slow functions
+(`BlockingCall`) to run outside any transaction.
 
-Out-of-range limits are clamped here, because existing broker clients rely on that. The Python API
-has already refused such values in `mqlite.requests`.
+A request's `limit` that is out of range is clamped here, because existing broker clients rely on
+that. The Python API refuses such a value earlier, in `mqlite.requests`.
 """
 
 from __future__ import annotations
@@ -175,10 +176,11 @@ _OPERATION_BUILDERS: Final[_OperationBuilders] = {
 
 @cache
 def operation_builders(merges_operations: bool, max_result_bytes: int) -> _OperationBuilders:
-    """Returns the table of all requests that are one transaction.
+    """Returns the table of the requests that become a single operation.
 
-    The entries for completions depend on the database: on the size limit for a job's result, and on
-    `merges_operations`, which says whether the store can batch concurrent operations.
+    This adds the two requests that complete messages to `_OPERATION_BUILDERS`. They depend on the
+    database: `max_result_bytes` limits the size of a job's result, and `merges_operations` says
+    whether the store can run concurrent completions as one batch.
     """
 
     def complete(request: settling.Complete) -> Operation[Any]:
@@ -232,8 +234,9 @@ _SINGLE_STEP_PLANS: Final[
     maintenance.Repair: lambda database, r: BlockingCall(database.store.repair),
     maintenance.Maintain: lambda database, r: BlockingCall(database.store.maintain),
 }
-"""For each type of request, the function that returns the only step of its plan. The operations are
-here, and not in `_OPERATION_BUILDERS`, because they need the database's size limit."""
+"""The requests whose plan consists of one operation or one `BlockingCall`, each with the function
+that builds it. These operations need the database's size limit, which the functions in
+`_OPERATION_BUILDERS` do not receive."""
 
 _PLANS: Final[dict[type[Request[Any]], Callable[[OpenDatabase, Any], TransactionPlan[Any]]]] = {
     topics.Subscribe: plans.subscribe,

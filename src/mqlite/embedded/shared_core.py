@@ -1,8 +1,9 @@
-"""`SharedCore` holds the `OpenDatabase` of one `mqlite.open` call, and reopens it when necessary.
+"""`SharedCore` holds the `OpenDatabase` of one `mqlite.open` call, and reopens it in two cases:
 
-That is necessary in a forked child, which must not use its parent's connections and threads. It is
-also necessary after gevent's monkey patching, because older locks would block all greenlets. gevent
-replaces `threading.Lock`, so a change of that attribute reveals the patching.
+- In a forked child, which must not use its parent's connections and threads.
+- After gevent's monkey patching, because a lock that was created before the patching would block
+  all greenlets. gevent replaces `threading.Lock`, so a change of that attribute reveals the
+  patching.
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ from mqlite.runtime.locks import new_lock
 from mqlite.stores.urls import url_object_to_text
 
 _unclosed_shared_cores: Final[set[SharedCore]] = set()
-"""The references are strong, because messages and brokers may still use a database after the
-application has dropped its handle."""
+"""Every `SharedCore` that has not been closed. The references are strong, because messages and
+brokers may still use a database after the application has dropped its handle."""
 _inherited_databases: Final[list[OpenDatabase]] = []
 """The databases that the parent process opened. This list keeps them from being garbage collected,
 because a child must not close its parent's resources."""

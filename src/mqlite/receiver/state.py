@@ -1,8 +1,13 @@
 """The objects in which a receiver tracks its work in progress.
 
-They nest: a `Claim` is one leased message, a `Batch` has the claims for one handler call, a
-`QueueLane` tracks one queue's batches, and a `LaneGroup` has the lanes of one process. The
-dispatcher creates claims and batches as it receives messages, and an `Executor` runs their
+From the smallest to the largest:
+
+- A `Claim` is one leased message.
+- A `Batch` has the claims for one handler call.
+- A `QueueLane` has the settings and counters of one queue in one process.
+- A `LaneGroup` has the lanes of one process.
+
+The dispatcher creates claims and batches as it receives messages, and an `Executor` runs their
 handlers. The dispatcher then *settles* each message: it sends the handler's outcome, such as
 complete or abandon, to the database.
 """
@@ -63,8 +68,8 @@ TRANSITIONS: Final = {
 class BlockedSettlement(NamedTuple):
     """A settlement that the handler requested, and that failed because the database was locked.
 
-    If the handler then fails with this same `error`, only the settlement has failed, and not the
-    handler's work. The dispatcher therefore settles the message with the requested `outcome`.
+    If the handler lets this `error` propagate, its own work has not failed. The dispatcher
+    therefore still settles the message with the `outcome` that the handler requested.
     """
 
     error: Unavailable
@@ -88,7 +93,8 @@ class Claim:
     # The state of the lease.
     state = ClaimState.HELD
     taken_from_handler = False
-    """Whether the handler may no longer settle the message, as after a timeout."""
+    """Whether the dispatcher has withdrawn the handler's right to settle the message, as it does
+    after a timeout."""
     canceled = False
     """Whether the message's job was canceled."""
     renewal_refused = False
@@ -123,7 +129,8 @@ class Claim:
         self.deadline = int(message.lease_deadline * 1000)
         """When the lease ends."""
         self.renew_at = self.deadline
-        """When to renew the lease. It is not renewed unless this is moved before `deadline`."""
+        """When to renew the lease. The initial value, `deadline`, means that no renewal is
+        planned."""
         self._clock = clock
         self._lock = new_lock()
 
@@ -132,8 +139,12 @@ class Claim:
 
     @property
     def lost(self) -> bool:
-        """Whether the handler has lost the message: the lease has ended, even if `state` does not
-        show that yet, or the message was taken from the handler."""
+        """Whether the handler has lost the message. That is so in three cases:
+
+        - `state` is `LOST`.
+        - The deadline has passed while `state` is still `HELD`.
+        - The message was taken from the handler.
+        """
         return self.is_lost_at(self.now())
 
     @property
@@ -236,8 +247,8 @@ class Claim:
         return not self.settled or isinstance(self.outcome, Complete)
 
     def after_settling(self, callback: Callable[[], object]) -> bool:
-        """Calls `callback` when the settlement in progress ends. Returns False if none is in
-        progress."""
+        """Arranges for `callback` to be called when the settlement in progress ends. Returns False,
+        and does nothing, if no settlement is in progress."""
         with self._lock:
             if self.state is not ClaimState.SETTLING:
                 return False
@@ -245,10 +256,10 @@ class Claim:
             return True
 
     def mark_lost(self) -> bool:
-        """Records that the lease is lost, and returns whether that changed the state.
+        """Changes the state from `HELD` to `LOST`, and returns whether it did.
 
-        The state does not change if the message is already lost or settled. Nor does it change
-        during a settlement, because the settlement will detect the loss itself.
+        A claim that is being settled stays as it is, because the settlement will detect the loss
+        itself.
         """
         if not self._transition("mark_lost"):
             return False
@@ -292,8 +303,8 @@ class Claim:
             raise LockLost(f"{self} {self._loss_reason()}")
 
     def record_renewal(self, requested_at: int, result: RenewResult) -> None:
-        """Extends the deadline after a renewal that was requested at the time `requested_at`. If
-        the result reports no deadline (0), the lease is counted from that time."""
+        """Extends the deadline after a successful renewal. If the result has no deadline (0), the
+        new lease is counted from `requested_at`, the time at which the renewal was requested."""
         reported_deadline = int(result.lease_deadline * 1000)
         self.deadline = max(self.deadline, reported_deadline or requested_at + self.lease_ms)
 
@@ -356,19 +367,22 @@ class Batch:
 
 
 class WorkerStamp(msgspec.Struct, array_like=True):
-    """What a report of a handler call needs to know about the worker."""
+    """The worker's id and clock offset, which are needed to report its handler calls."""
 
     id: str = ""
     epoch_ms: int = 0
-    """The offset that converts a time of `Clock.elapsed` to the database's time."""
+    """Add this to a time of `Clock.elapsed` to get the database's time."""
 
 
 class QueueLane:
     """One queue's settings and counters in one process.
 
-    The counters decide when the dispatcher receives more messages, and it changes them only under
-    its lock. Capacity is counted in slots, one for each batch. If handlers are quick, the lane gets
-    more slots than handlers, so it prefetches: it receives messages before a handler is free.
+    The counters decide when the dispatcher receives more messages. The dispatcher changes them only
+    under its lock.
+
+    A *slot* is room for one batch, and a lane normally has one slot for each handler that may run
+    at once. If handlers are quick, the lane gets extra slots. It then *prefetches*: it receives
+    messages before a handler is free.
     """
 
     group: LaneGroup
@@ -399,16 +413,21 @@ class QueueLane:
         """Whether the last receive returned a message that had been delivered before. The lane then
         does not prefetch."""
         self.rank = 0.0
-        """Decides which lane receives next: of those with messages and free slots, the one with the
-        lowest rank. With `strict_order`, the rank is the lane's index in its group. Otherwise each
-        received batch adds `1 / weight`, so a higher weight gets more turns."""
+        """Decides which lane receives next. Among the lanes that have messages and free slots, the
+        lowest rank wins.
+
+        With `strict_order`, the rank is fixed: it is the lane's index in its group. Otherwise the
+        rank grows by `1 / weight` for each received batch, so a lane of weight 2 gets twice as many
+        turns as a lane of weight 1.
+        """
         self.partial_batch: Batch | None = None
         """A batch that is not full yet, and waits for more messages."""
         self.batch_blocking_receive: Batch | None = None
         """A batch that must start before the lane receives again.
 
-        This protects a message that may be on its last allowed delivery. If the handler of a newer
-        message crashed the process first, that message would be dead-lettered without having run.
+        The batch has a message that may be on its last allowed delivery. Suppose that a newer
+        message started first and crashed the process. The waiting message would then lose its last
+        delivery, and be dead-lettered without having run.
         """
 
 
@@ -432,9 +451,12 @@ class LaneGroup:
         self.slots_in_use = 0
         """The sum of the lanes' `slots_in_use`."""
         self.last_chosen_rank = 0.0
-        """The rank of the lane that was last chosen to receive. When an empty queue gets messages,
-        its lane's rank is raised to at least this, so that it gains no priority from having been
-        empty."""
+        """The rank of the lane that was last chosen to receive.
+
+        A lane's rank does not grow while its queue is empty, so the lane would later win every turn
+        until it had caught up. To prevent that, its rank is raised to at least this value when its
+        queue gets messages again.
+        """
         self.paused = False
         """Whether receiving is paused, because the executor cannot start handlers."""
         self.unavailable_reason = ""

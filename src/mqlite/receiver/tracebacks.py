@@ -33,14 +33,16 @@ class ExceptionDetails(NamedTuple):
 def describe_failure(result: HandlerResult, *, with_traceback: bool) -> ExceptionDetails | None:
     """Returns the details of a handler's failure, or None if there is nothing to describe.
 
-    `result` is an exception or an `Outcome`, which is itself an exception class that handlers
-    return or raise. Of the outcomes, only `Abandon` and `Reject` are failures; for these, the
-    exception that they were raised from is described.
+    An ordinary exception is described as it is. `result` may also be an `Outcome`, an exception
+    that handlers return or raise to say what should happen to the message. Only `Abandon` and
+    `Reject` are failures. If a handler raised one of these while handling another exception, that
+    other exception is described.
 
     The traceback has source lines, but no local variables.
     """
     error: BaseException = result
     if isinstance(result, Outcome):
+        # `InvalidPayload` is a `Reject` that mqlite raises itself, not the handler.
         if not isinstance(result, Abandon | Reject) or isinstance(result, InvalidPayload):
             return None
         # Follow two causes, because `mqlite.tasks` replaces an `Abandon` that a task raised with a
@@ -111,7 +113,9 @@ def location_of(error: BaseException) -> str:
     frame, line = app_frames[-1]
     # Shorten the path to the part that matches the module's name, such as "shop/tasks.py".
     parts = frame.f_code.co_filename.replace(os.sep, "/").split("/")
-    depth = str(frame.f_globals.get("__name__", "")).count(".") + 1 + (parts[-1] == "__init__.py")
+    module_name = str(frame.f_globals.get("__name__", ""))
+    is_package = parts[-1] == "__init__.py"  # its path has one more part than its name
+    depth = module_name.count(".") + 1 + is_package
     return f"{'/'.join(parts[-depth:])}:{line} in {frame.f_code.co_name}"
 
 
@@ -133,8 +137,8 @@ def _format_traceback(error: BaseException) -> str:
     )
     data = text.encode(errors="replace")
     if len(data) > MAX_TRACEBACK_BYTES:
-        tail = MAX_TRACEBACK_BYTES - _HEAD_BYTES - len(_TRUNCATION_MARK)
-        data = data[:_HEAD_BYTES] + _TRUNCATION_MARK.encode() + data[-tail:]
+        tail_bytes = MAX_TRACEBACK_BYTES - _HEAD_BYTES - len(_TRUNCATION_MARK)
+        data = data[:_HEAD_BYTES] + _TRUNCATION_MARK.encode() + data[-tail_bytes:]
     return data.decode(errors="ignore")
 
 

@@ -38,12 +38,12 @@ class SaveCheckpoint(Request[bool]):
     name: str = ""
     value: Any = None
     fatal: bool = False
-    """Whether this record is the reason why the job's attempt failed. Retrying the job then resets
-    a "wait" or "gather", and a new signal may replace a "signal"."""
+    """Whether this record is the reason why the job's attempt failed. A retry of the job starts a
+    fatal "wait" or "gather" afresh. A fatal "signal" may be replaced by a new signal."""
 
 
 class Park(Release):
-    """Releases a job until the wait with this `name` is over.
+    """Gives up the job's lease, and pauses the job until the wait with this `name` is over.
 
     `after_ms`, which is inherited from `Release`, is the time from the start of the wait to its
     deadline. For a signal, 0 means no deadline.
@@ -56,8 +56,8 @@ class Park(Release):
 
 
 class Gather(Release):
-    """Releases a job until the group of child jobs with this `name` has ended. The first request
-    for that name enqueues the children, which are `jobs`."""
+    """Gives up the job's lease, and pauses the job until the group of child jobs with this `name`
+    has ended. The first request for that name enqueues the children, which are `jobs`."""
 
     name: str = ""
     jobs: list[OutJob] = []

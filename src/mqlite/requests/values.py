@@ -57,7 +57,7 @@ def set_value(
     VersionConflict, MessageTooLarge."""
     return SetValue(
         key=checks.validate_text(key, "key"),
-        data=_data(data),
+        data=_data_to_bytes(data),
         ttl_ms=checks.to_positive_ms(ttl, "ttl"),
         if_version=None
         if if_version is None
@@ -71,7 +71,7 @@ def get_values(
     """Return the values of up to 1000 keys, by key. Keys without a value are left out, and so are
     those that still have their `known` version. If that leaves none, it waits for one, for at most
     `wait` (up to 20 s)."""
-    remaining_keys, wait_ms = _keys(keys), checks.to_wait_ms(wait)
+    remaining_keys, wait_ms = _validate_keys(keys), checks.to_wait_ms(wait)
     known = known or {}
     versions = {
         key: checks.validate_non_negative(known[key], "known")
@@ -92,7 +92,7 @@ def get_values(
 
 def delete_values(keys: Iterable[str]) -> Request[None]:
     """Delete up to 1000 keys with their values and lists. Missing keys are ignored."""
-    return DeleteValues(keys=_keys(keys))
+    return DeleteValues(keys=_validate_keys(keys))
 
 
 def append_item(key: str, data: Body, *, id: str = "", ttl: Duration | None = None) -> Request[int]:
@@ -101,7 +101,7 @@ def append_item(key: str, data: Body, *, id: str = "", ttl: Duration | None = No
     position is returned. Raises MessageTooLarge."""
     return AppendItem(
         key=checks.validate_text(key, "key"),
-        data=_data(data),
+        data=_data_to_bytes(data),
         # The item always gets an id, so that a retry of this request cannot append it twice.
         id=checks.validate_text(id, "id") or str(uuid4()),
         ttl_ms=checks.to_positive_ms(ttl, "ttl"),
@@ -120,14 +120,14 @@ def list_items(key: str) -> RequestGenerator[list[bytes]]:
             return items
 
 
-def _keys(keys: Iterable[str]) -> list[str]:
+def _validate_keys(keys: Iterable[str]) -> list[str]:
     return [
         checks.validate_text(key, "key")
         for key in checks.validate_collection(keys, "keys", MAX_KEYS)
     ]
 
 
-def _data(data: Body) -> bytes:
+def _data_to_bytes(data: Body) -> bytes:
     if isinstance(data, str):
         return checks.validate_text(data, "data").encode()
     if not isinstance(data, bytes | bytearray | memoryview):

@@ -1,7 +1,8 @@
 """Decodes JSON payloads and results to the types that programs declare.
 
-msgspec decodes most types. It calls a class that it cannot decode *custom*, such as a path or a
-pydantic model. Those are decoded by a hook in this module, or by pydantic.
+msgspec decodes most types. Its term for a class that it cannot decode, such as a path or a pydantic
+model, is *custom*. A type that contains custom classes is decoded either by pydantic, or by msgspec
+with the hook `_decode_custom`.
 """
 
 from __future__ import annotations
@@ -62,8 +63,14 @@ def _without_quoted_value(message: str) -> str:
 
 
 def make_decoder(annotation: Any) -> Callable[[bytes], Any]:
-    """Returns a function that decodes JSON to this type. Raises InvalidArgument if the type is
-    unsupported."""
+    """Returns a function that decodes JSON to this type. It uses the first of these that can:
+
+    1. msgspec alone.
+    2. pydantic, if the program has imported it.
+    3. msgspec with the hook for paths and pydantic classes.
+
+    Raises InvalidArgument if none of them supports the type.
+    """
     support = _msgspec_support(annotation)
     if support.is_complete:
         return msgspec.json.Decoder(annotation).decode
@@ -71,7 +78,6 @@ def make_decoder(annotation: Any) -> Callable[[bytes], Any]:
         f"{annotation!r}; use a msgspec.Struct, a dataclass, a TypedDict, a pydantic model, or"
         " builtin types of these"
     )
-    # Prefer pydantic if the program has imported it.
     if pydantic := sys.modules.get("pydantic"):
         try:
             return _pydantic_decoder(annotation)
@@ -100,8 +106,8 @@ def make_annotation_decoder(annotation: Any) -> Callable[[bytes], Any]:
         if not is_union:
             raise
         support = _MsgspecSupport(is_complete=False)
-    # Unlike `make_decoder`, prefer msgspec, so that the result does not depend on whether this
-    # process has imported pydantic.
+    # Unlike `make_decoder`, try msgspec with the hook before pydantic, so that the result does not
+    # depend on whether this process has imported pydantic.
     classes = support.custom_classes
     if classes and all(_is_path(each) or _is_pydantic_model(each) for each in classes):
         return msgspec.json.Decoder(annotation, dec_hook=_decode_custom).decode

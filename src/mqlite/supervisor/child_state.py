@@ -1,5 +1,7 @@
-"""The state machine that a worker's supervisor keeps for each child process that runs handlers. It
-decides when the supervisor tells the child to exit, or kills it.
+"""Decides when a worker's supervisor tells a child process to exit, and when it kills the child.
+
+The children run the handlers. A child normally goes through the states STARTING, READY, RETIRED and
+EXITING. It is KILLED if it is still alive at the time that was scheduled for its kill.
 
 This module reads no clock and touches no process. The caller passes in the time and what it has
 observed, and carries out the result of `next_action`.
@@ -135,10 +137,12 @@ class ChildLifecycle:
         self.schedule_kill(at=0, reason=reason)
 
     def note_overdue(self, is_overdue: bool, *, may_cancel_kill: bool) -> None:
-        """Updates `has_overdue_handler`.
+        """Records whether the child has a handler that was asked to stop, and is past its grace
+        period.
 
         The caller schedules a kill when a handler becomes overdue. If the handler stops after all,
-        this method cancels the kill, so that the child's other jobs can finish.
+        this method cancels the kill, so that the child's other jobs can finish. `may_cancel_kill`
+        is False while the supervisor is killing all busy children.
         """
         stopped_after_all = self.has_overdue_handler and not is_overdue
         if stopped_after_all and may_cancel_kill and not self.is_exiting_or_killed:
@@ -148,9 +152,11 @@ class ChildLifecycle:
     def schedule_kill_if_over_memory(
         self, now: int, used_bytes: int, bytes_in_new_child: int, limit_bytes: int, grace_ms: int
     ) -> None:
-        """Schedules a kill if the running jobs would exceed the memory limit even in a new child.
+        """Schedules a kill if the running jobs alone need more memory than the limit.
 
-        The jobs get `grace_ms` to finish, unless they would use at least twice the limit.
+        `used_bytes` is what the child uses now, which includes what earlier jobs left behind.
+        `bytes_in_new_child` estimates what the running jobs would use in a fresh process. The jobs
+        get `grace_ms` to finish, or no time at all if that estimate is at least twice the limit.
         """
         if bytes_in_new_child > limit_bytes:
             self.jobs_may_have_caused_kill = self.exceeded_memory_limit = True

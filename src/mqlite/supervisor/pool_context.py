@@ -1,7 +1,9 @@
-"""The collaborators of a `ChildPool`, which runs one of a worker's `--processes`.
+"""The objects that a `ChildPool` works with.
 
-A worker's supervisor process receives messages, and its pools pass them to child processes that run
-the handlers. All pools use one `SharedByPools`, and each has its own `ChildControl`.
+A worker's supervisor process receives messages, and has child processes run the handlers. With
+`--processes 4`, the supervisor has four pools. Each pool sends new work to one main child, and may
+also have others, such as a replaced child that is finishing its jobs. All pools use one
+`SharedByPools`, and each has its own `ChildControl`.
 """
 
 from __future__ import annotations
@@ -23,7 +25,8 @@ class SharedByPools(NamedTuple):
     """The objects that all pools of a supervisor share."""
 
     messages_to_isolate: OrderedMessageSet
-    """The messages that have caused a child's end, and now run in a process of their own."""
+    """The messages that have crashed a child or got it killed. Each now runs in a process of its
+    own."""
     stop_worker: Callable[[bool], object]
     """Called when a handler calls `workers.stop()` (with False) or `workers.abandon()` (True)."""
     selector: ChildSelector
@@ -54,10 +57,11 @@ class ChildControl(Protocol):
 
     @property
     def wake(self) -> Callable[[], None]:
-        """Calling this has the children checked now."""
+        """A function that makes the monitor check the children now."""
 
     def send(self, child: ChildHandle, frame: ToChild) -> None:
-        """Sends a frame without blocking."""
+        """Sends a frame (one message of the supervisor's protocol) to the child, without
+        blocking."""
 
     def retire(self, child: ChildHandle, reason: str, *, keep_work: bool = False) -> None:
         """Stops sending work to a child, so that it exits after its running jobs. Unless
@@ -70,4 +74,4 @@ class ChildControl(Protocol):
         """Polls the main child for finished jobs while it has a backlog, and stops afterwards."""
 
     def kill_busy_children(self) -> None:
-        """Has the children that still have work killed at the next check."""
+        """Marks the children that still have work, so that the next check kills them."""

@@ -30,8 +30,11 @@ def mqlite_app() -> App:
 
 @pytest.fixture
 def task_queue(request: pytest.FixtureRequest, mqlite_app: App, mq: Embedded) -> Iterator[Embedded]:
-    """Connects `mqlite_app` to an empty queue, where a task that raises fails the test. The marker
-    `mqlite` takes other options of `open_app`; the closest one wins."""
+    """Connects `mqlite_app` to an empty database. A task that raises fails the test.
+
+    Use `@pytest.mark.mqlite(...)` to pass other options to `open_app`. A marker on the test
+    overrides one on its class or module.
+    """
     options = {"raise_errors": True, "empty": True}
     for marker in reversed([*request.node.iter_markers("mqlite")]):
         options |= marker.kwargs
@@ -41,7 +44,7 @@ def task_queue(request: pytest.FixtureRequest, mqlite_app: App, mq: Embedded) ->
 
 @pytest.fixture
 def mq() -> Iterator[Embedded]:
-    """A new in-memory queue for each test, with a stopped clock."""
+    """A new in-memory database for each test, with a stopped clock."""
     with open_memory() as opened:
         yield opened
 
@@ -54,14 +57,14 @@ def mq_path(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def file_mq(mq_path: Path) -> Iterator[Embedded]:
-    """A queue in a file, new for each test, which `mqlite.outbox` can send to."""
+    """A database in a file, new for each test, which `mqlite.outbox` can send to."""
     with open_file(mq_path) as opened:
         yield opened
 
 
 @pytest.fixture
 def async_mq(mq: Embedded) -> AsyncEmbedded:
-    """The queue of `mq`, for async callers on any event loop."""
+    """The database of `mq`, for async callers on any event loop."""
     return AsyncEmbedded(mq.opened)
 
 

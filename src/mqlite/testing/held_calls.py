@@ -1,7 +1,7 @@
-"""The calls that a test has made to mqlite inside an application's transaction, until it ends.
+"""Stores the mqlite calls that a test makes inside an application's transaction.
 
-`mqlite.testing.sessions` holds such calls back, and sends them when the transaction commits. The
-classes here store them, grouped by savepoint, so that a partial rollback drops only its own calls.
+`mqlite.testing.sessions` holds such calls back, and sends them when the transaction commits. They
+are grouped by savepoint here, so that rolling back a savepoint drops only the calls made in it.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from mqlite.types.jobs import Job, OutJob
 
 
 class HeldCall:
-    """Either the `jobs` of one enqueue call, or a `request` that signals a job or stores a job
-    step."""
+    """One call that was held back. An enqueue call has `jobs`. A call that signals a job, or saves
+    a job's progress, has a `request` instead."""
 
     def __init__(self, jobs: list[OutJob], request: Request[Any] | None = None) -> None:
         self.jobs = jobs
@@ -55,7 +55,11 @@ class HeldCallStack:
         self._levels.append([])
 
     def pop_level(self, *, committed: bool) -> list[HeldCall]:
-        """Ends the innermost savepoint or transaction. Returns the calls whose fate is decided."""
+        """Ends the innermost savepoint, or the transaction if there is no savepoint.
+
+        Returns the calls that the caller must now send (after a commit) or undo (after a rollback).
+        A committed savepoint returns none, because its calls move to the enclosing level.
+        """
         calls = self._levels.pop()
         was_savepoint = bool(self._levels)
         if not was_savepoint:

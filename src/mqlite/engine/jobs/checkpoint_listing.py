@@ -1,11 +1,12 @@
 """Lists the steps that a job has saved, and the child jobs that it has waited for.
 
-A step here is any row of `mqlite_checkpoints`: a saved result or value, a signal, or a wait (for a
-time, a signal or child jobs). Values can be large, so each listing first reads only ids and sizes,
-and then loads the rows that fit on a page.
+A job's *step* is any of its rows in `mqlite_checkpoints`: a saved result or value, a signal, or a
+wait. A job can wait for a time, for a signal, or for child jobs; the last kind is a *gather*.
+Values can be large, so each listing first reads only ids and sizes, and then loads the rows that
+fit on a page.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
+`engine/steps.py`. The `OperationSteps` of that module are unrelated to a job's steps.
 """
 
 from __future__ import annotations
@@ -39,8 +40,12 @@ SELECT_WAIT_AND_ANY_CHECKPOINT: Final = Sql.no_lock("""
            (SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = j.job_id LIMIT 1)
       FROM mqlite_jobs AS j WHERE job_id = ?
 """)
-"""Selects the id of the wait that a job last paused in, and the id of any one of its steps. The
-first is 0 if the job has finished, which a nonzero `forget_at` shows."""
+"""Selects two ids for a job:
+
+- The wait that the job last paused in (`parked_in`). It is 0 for a finished job, which is one with
+  a nonzero `forget_at`.
+- Any one of the job's steps, or NULL if it has none.
+"""
 _SELECT_SIZES_TEMPLATE: Final = """
     SELECT id, coalesce(length(value), 0) FROM mqlite_checkpoints
      WHERE job_id = ? {} AND id + 0 > ? ORDER BY id + 0 LIMIT ?
@@ -55,9 +60,12 @@ SELECT_STEPS: Final = Sql.no_lock(f"""
            c.saved_at, c.due_at, c.children, c.fatal, c.value
       FROM mqlite_checkpoints AS c WHERE c.id IN (SELECT value FROM json_each(?))
 """)
+"""Selects steps by id. A wait is reported as 'completed' once its signal has arrived or its
+children have ended, even if its row does not say so yet."""
 SELECT_GATHER: Final = Sql.no_lock(
     "SELECT id, children FROM mqlite_checkpoints WHERE job_id = ? AND name = ? AND kind = 'gather'"
 )
+"""Selects the id of a job's gather, and its number of children."""
 SELECT_CHILD_SIZES: Final = Sql.no_lock("""
     SELECT a.seq, coalesce(length(a.result), 0), d.place
       FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
@@ -130,8 +138,8 @@ def _step_from_row(row: Row, last_wait_id: int, now: int) -> JobStep:
 
 @operation(read_only=True)
 def list_children(job_id: str, name: str, offset: int, limit: int) -> OperationSteps[ChildPage]:
-    """Returns a page of the children of a gather, which is a job's wait for child jobs. `name` is
-    the gather's name. Deleted children are left out. Raises InvalidArgument, NotFound."""
+    """Returns a page of the child jobs of the gather called `name`. Deleted children are left out.
+    Raises InvalidArgument, NotFound."""
     check_name(job_id, "id")
     check_name(name)
     check_range("offset", offset, 0, MAX_JOBS_PER_ENQUEUE)

@@ -1,8 +1,12 @@
-"""Lets a store on a database server merge concurrent completions, or claims, into one operation.
+"""Lets a store merge concurrent requests into one transaction, to save round trips to its server.
 
-Each public function returns an operation with a `MergeSpec`. The store collects the waiting
-operations whose `key` is equal, and passes their `item` values to `build_operation`. It runs the
-resulting operation instead, and gives each caller its own entry of the result.
+For example, if ten threads each complete one message of a queue, the store can complete all ten at
+once. The same works for claims, which each lease the next message of a queue.
+
+Each public function returns an operation (one transaction's work) with a `MergeSpec`. The store
+collects the waiting operations whose `key` is equal, and passes their `item` values to
+`build_operation`. It runs the resulting operation instead, and gives each caller its own entry of
+the result.
 
 `create_steps()` runs another operation within the current transaction; see `engine/steps.py`.
 """
@@ -23,12 +27,12 @@ def mergeable_complete(queue_name: str, seq: int, token: str) -> Operation[None]
     """Like `settle.complete`, but can be merged. Even alone it runs as a batch of one, which
     usually needs fewer round trips."""
     lease = (seq, token)
-    single = _complete_one(queue_name, lease)
-    single.name = "complete"
-    single.merge_spec = MergeSpec(
+    unmerged = _complete_one(queue_name, lease)
+    unmerged.name = "complete"
+    unmerged.merge_spec = MergeSpec(
         key=("complete", queue_name), item=(queue_name, lease), build_operation=_merge_completions
     )
-    return single
+    return unmerged
 
 
 def _merge_completions(items: Sequence[tuple[str, Lease]]) -> Operation[list[LockLost | None]]:
@@ -55,13 +59,13 @@ def mergeable_claim_one(
 ) -> Operation[ClaimedMessages]:
     """Like `receive.claim` for one message, but can be merged. `remote` means that the receiver is
     an HTTP client."""
-    single = receive.claim(queue_name, limit=1, remote=remote, on_claimed=on_claimed)
-    single.merge_spec = MergeSpec(
+    unmerged = receive.claim(queue_name, limit=1, remote=remote, on_claimed=on_claimed)
+    unmerged.merge_spec = MergeSpec(
         key=("claim", queue_name, remote),
         item=(queue_name, remote, on_claimed),
         build_operation=_merge_claims,
     )
-    return single
+    return unmerged
 
 
 def _merge_claims(
@@ -83,7 +87,8 @@ class MergedClaimResults(list[ClaimedMessages]):
 def _claim(
     queue_name: str, remote: bool, callbacks: Sequence[ClaimCallback | None]
 ) -> OperationSteps[MergedClaimResults]:
-    """Claims up to one message for each merged claim. `callbacks` has the `on_claimed` of each."""
+    """Runs several one-message claims as one claim, and splits up the result. `callbacks` has the
+    `on_claimed` of each."""
     claim_count = len(callbacks)
     claimed = yield from receive.claim(queue_name, claim_count, remote=remote).create_steps()
     results = MergedClaimResults(_result_at(claimed, index) for index in range(claim_count))

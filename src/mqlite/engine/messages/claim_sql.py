@@ -1,10 +1,14 @@
-"""The SQL with which a claim takes the next ready messages of a queue; `receive.py` runs it.
+"""The SQL that takes the next ready messages of a queue for a receiver; `receive.py` runs it.
 
-A message is ready if it is active, has not expired, and does not wait behind another message of its
-FIFO group. A claim either leases a message, which gives it the state 'locked', or deletes it.
+Taking messages is called a *claim*. A claim either leases them, which gives them the state
+'locked', or deletes them. A message is *ready* if it is active, has not expired, and does not wait
+behind another message of its FIFO group.
 
-A claim takes nothing if one of its candidates has `standby = 1`. That marks a job which shares a
-concurrency or rate limit with jobs in other queues, so the engine must first decide which may run.
+Some jobs share a concurrency or rate limit with jobs in other queues, and the engine must decide
+which of them may run. Such a job's message has `standby = 1`. If a claim finds one among its
+candidates, it takes nothing, so that the engine can decide first.
+
+The file defines fragments for SQLite, then fragments for PostgreSQL, and then the statements.
 """
 
 from __future__ import annotations
@@ -32,12 +36,13 @@ _PRIORITY_INDEX: Final = MessageData.__struct_fields__.index("priority")
 _SORT_AT_INDEX: Final = columns.MESSAGE_COLUMN_COUNT
 VISIBLE_AT_INDEX: Final = columns.MESSAGE_COLUMN_COUNT + 1
 MORE_READY_INDEX: Final = -1
-"""The last column of `LEASE_ONE`, `LEASE_BATCH` and `DELETE_BATCH`. The queue has further ready
-messages only if this column is true in every returned row."""
+"""The last column of `LEASE_ONE`, `LEASE_BATCH` and `DELETE_BATCH`, which says whether more
+messages are ready. If it is false in any returned row, the claim has left none; see
+`_MORE_READY`."""
 
 TOKEN_SUFFIX_CHARS: Final = 8
-"""In a batch, each lock token is a shared random prefix followed by this many hex digits of the
-message's sequence number. So only a client that holds a token of the same batch can guess one."""
+"""The lock tokens of a batch share a random prefix. Each ends with this many hex digits of its
+message's sequence number. To guess a token, a client would need another one of the same batch."""
 
 
 def sort_in_claim_order(rows: list[Row]) -> None:
@@ -74,9 +79,13 @@ _BATCH_TEMPLATE: Final = f"""(
         ) AS summed
      WHERE before < ? AND obstructed = 0) AS fit
 """
-"""The next ready messages that fit into one response, including the one that crosses the byte
-limit. `before` is the total size of the candidates ahead of a message, and `obstructed` is 1 if any
-candidate has `standby = 1`.
+"""A subquery for the messages of the next batch. From the inside out:
+
+1. `ready` lists the candidates: the next ready messages, up to the message limit.
+2. `summed` adds two columns. `before` is the total size of the candidates ahead of this one, and
+   `obstructed` is 1 if any candidate has `standby = 1`.
+3. `fit` keeps the candidates up to and including the one that reaches the byte limit. It is empty
+   if `obstructed` is 1.
 
 Parameters: the queue id, the current time, the message limit and the byte limit.
 """
@@ -125,8 +134,9 @@ _PG_FIT_TABLE: Final = """
               FROM next) AS summed
          WHERE before < {budget} AND NOT EXISTS (SELECT FROM next WHERE standby = 1))
 """
-"""Defines `fit` as the candidates that fit into `budget` bytes. Its only column, `place`, is the
-sequence number."""
+"""Defines the table `fit` as the candidates up to and including the one that reaches `budget`
+bytes. It is empty if any candidate has `standby = 1`. Its only column, `place`, is the sequence
+number."""
 
 _PG_IN_FIT_TABLE: Final = "seq = ANY (ARRAY(SELECT place FROM fit))"
 """Whether a message is in `fit`. A join might scan all messages, because the planner cannot know
@@ -144,6 +154,7 @@ use the index."""
 # The statements.
 
 ANY_READY: Final = Sql.no_lock(f"SELECT 1 FROM mqlite_messages WHERE {_READY_IN_ORDER} LIMIT 1")
+"""Selects a row if any message is ready. Parameters: the queue id and the current time."""
 
 LEASE_ONE: Final = Sql.write(
     f"""

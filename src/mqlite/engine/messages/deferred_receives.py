@@ -39,8 +39,11 @@ SELECT_DEFERRED: Final = Sql.for_update(f"""
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'deferred'
        AND coalesce({job_phases.JOB_PHASE_SQL}, 'open') = 'open'
 """)
-"""Locks the rows of deferred messages, and selects their sizes. The engine also defers the messages
-of jobs that are blocked or wait for a limit. The last condition leaves those out."""
+"""Locks the rows of deferred messages, and selects their sizes.
+
+The engine itself also defers messages: those of jobs that are blocked or wait for a limit. The
+phase of such a job is not 'open', so the last condition leaves its message out.
+"""
 
 
 @operation()

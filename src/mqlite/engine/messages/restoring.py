@@ -1,8 +1,8 @@
-"""Saves what is needed of the messages that a receive-and-delete removes, and restores them.
+"""Makes a receive-and-delete reversible, in case its response never reaches the receiver.
 
-Each removed row becomes a `DeletedMessage`. If the response never reaches the receiver, `restore`
-inserts the row again. A message with an idempotency key also leaves a record in `mqlite_finished`,
-so that a repeated publish is still recognized.
+Such a receive deletes messages as it returns them. Each deleted row becomes a `DeletedMessage`,
+from which `restore` can insert the row again. A message with an idempotency key also leaves a
+record in `mqlite_finished`, so that a repeated publish is still recognized.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -33,12 +33,13 @@ class DeletedMessage(msgspec.Struct, array_like=True):
 
     message: MessageData
     sort_at: int
+    """The time by which the message is ordered among those of the same priority."""
     visible_at: int
     ttl_ms: int
     expires_at: int
     terms: str = ""
-    """The options that the message was published with, as a JSON array whose first item is the
-    idempotency key. Empty if it was given neither a key nor a delivery time."""
+    """The message's publish options, as a JSON array whose first item is the idempotency key. Empty
+    if the message was published with neither a key nor a delivery time."""
 
 
 _INTERNAL_COLUMNS: Final = ("sort_at", "visible_at", "ttl_ms", "expires_at")
@@ -73,10 +74,11 @@ def deleted_message_from_row(row: Row) -> DeletedMessage:
 def retain_idempotency_keys(
     queue: Queue, messages: Sequence[DeletedMessage], refs: Sequence[MessageRef], now: int
 ) -> OperationSteps[None]:
-    """Records the messages that have an idempotency key as finished.
+    """Writes a record to `mqlite_finished` for each message that has an idempotency key.
 
-    The key is stored with the body in a separate payload row, whose id is in the message's `refs`
-    entry. The record keeps that row in use, so call this before unused payloads are deleted.
+    The key itself is stored with the body, in a separate *payload* row. `refs` has the id of that
+    row for each message. A payload row is deleted once nothing refers to it, so call this before
+    unused payloads are deleted.
     """
     rows = []
     for deleted, ref in zip(messages, refs, strict=True):
@@ -103,9 +105,11 @@ def retain_idempotency_keys(
 
 
 def restore(queue: Queue, messages: Sequence[DeletedMessage]) -> OperationSteps[int]:
-    """Reinserts deleted messages as if they had not been delivered, and returns how many. They keep
-    their sequence numbers and sort positions. A later message of the same FIFO group may already be
-    in flight."""
+    """Reinserts deleted messages as if they had not been delivered, and returns how many.
+
+    They keep their sequence numbers and sort positions. FIFO order is not guaranteed, because a
+    later message of the same group may have been delivered in the meantime.
+    """
     contents = yield from _restore_contents(messages)
     fifo_groups = [queue.fifo_group_of(deleted.message.group_id) for deleted in messages]
     rows = [
@@ -143,6 +147,8 @@ def restore(queue: Queue, messages: Sequence[DeletedMessage]) -> OperationSteps[
 
 def _restore_contents(messages: Sequence[DeletedMessage]) -> OperationSteps[list[ContentColumns]]:
     """Stores the messages' bodies and properties again, and returns their content columns."""
+    # The messages without publish options (`terms`) are stored together. The loop stores the others
+    # one by one, and merges both kinds in the original order.
     stored = yield from content.store_contents(
         [deleted.message for deleted in messages if not deleted.terms]
     )

@@ -1,9 +1,11 @@
-"""Undoes claims whose messages never reached their receiver, because the receiver disconnected or
-was interrupted.
+"""Returns messages to their queue if they were claimed (taken for a receiver) but never reached it.
 
-Leased messages are released, and the messages of a receive-and-delete are inserted again. A receive
-may have an *attempt id*, which the client chooses. A retry with the same id *replays* the first
-batch, and the receiver may then have got the messages after all.
+That happens when the receiver disconnects or is interrupted. Leased messages are released, and the
+messages of a receive-and-delete are inserted again.
+
+A client may give its receive an *attempt id*. If it retries with the same id, the engine *replays*
+the first batch: it returns the same messages again. A replayed batch is not undone automatically,
+because one of the two responses may have arrived.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -91,7 +93,7 @@ def put_back(
     if (yield from receipts.exists(first_seq, request_digest, now)):
         return 0
     seqs = json.dumps([each.message.seq_number for each in messages])
-    # If a message still exists, the claim was interrupted before its commit.
+    # Skip any message that still exists, as it does if the claim was interrupted before its commit.
     rows = yield Statement(SELECT_EXISTING, (seqs,))
     existing_seqs = {seq for (seq,) in rows}
     missing = [each for each in messages if each.message.seq_number not in existing_seqs]
@@ -103,7 +105,7 @@ def put_back(
 @operation(is_settlement=True)
 def undo_attempt(queue_id: int, attempt_id: str, batch_id: bytes) -> OperationSteps[int]:
     """Undoes a claim that was recorded under an attempt id, and returns the number of messages
-    affected."""
+    affected. `batch_id` tells the claim apart from other batches with the same attempt id."""
     queue: Queue | None = yield GetQueueById(queue_id)
     if queue is None:
         return 0

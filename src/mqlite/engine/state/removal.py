@@ -1,12 +1,16 @@
-"""Removes messages from the live queue, by dead-lettering or deleting them.
+"""Removes messages from their queue, by dead-lettering or deleting them.
 
-Removing a message has up to three consequences. Its job ends, the next message of its FIFO group
-becomes claimable, and its dependent rows (failure history and separately stored body) are deleted.
-`dead_letter`, `finish_messages` and `purge_messages_of_deleted_queue` do all that applies; the
-other functions do parts of it.
+Removing a message can have three consequences:
 
-The generators here yield SQL for the store to run; see `engine/steps.py`. `seq` is a message's
-sequence number.
+- Its job ends.
+- The next message of its FIFO group can be delivered.
+- Its dependent rows (failure history and separately stored body) are deleted.
+
+`dead_letter`, `finish_messages` and `purge_messages_of_deleted_queue` each perform a complete
+removal. The other functions are building blocks.
+
+The generators here yield SQL for the store to run; see `engine/steps.py`. They take each message as
+a `MessageRef`, which has its sequence number (`seq`), job id, FIFO group and payload id.
 """
 
 from __future__ import annotations
@@ -41,9 +45,9 @@ DEAD_LETTER: Final = Sql.write(
     """,
     stores_error_text=True,
 )
-"""`line = NULL, head = 1` takes the message out of its FIFO group. Parameters: the number of
-failures to add, the reason, the description (NULL keeps the old one), the time and the sequence
-number."""
+"""Dead-letters a message. `line = NULL, head = 1` takes it out of its FIFO group. Parameters: the
+number of failures to add, the reason, the description (NULL keeps the old one), the time and the
+sequence number."""
 DELETE: Final = Sql.write("DELETE FROM mqlite_messages WHERE seq = ?")
 DELETE_SEVERAL: Final = Sql.write("""
     DELETE FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
@@ -59,11 +63,12 @@ def dead_letter(
     added_failures: int = 0,
     at_ms: int = 0,
 ) -> OperationSteps[None]:
-    """Dead-letters live messages of one queue, fails their jobs, and adds `added_failures` to their
+    """Dead-letters messages of one queue, fails their jobs, and adds `added_failures` to their
     failure counts.
 
-    `at_ms` is the time to record; 0 means now. After recording a rejection, pass the rejection's
-    time: `failure_causes` matches the two by their times.
+    `at_ms` is the time of the dead-lettering; 0 means now. A caller that has just recorded a
+    rejection in the failure history must pass that record's time. The module `failure_causes` links
+    the record to the dead letter by their equal times.
     """
     now: int = at_ms or (yield GET_TIME)
     yield ExecuteMany(

@@ -1,9 +1,13 @@
-"""The executables that decide whether, and how often, their operands are evaluated: conditionals,
-`??`, optional chains such as `a?.b`, and loops.
+"""Evaluates the control flow of filter expressions: conditionals, `??`, optional chains such as
+`a?.b`, and loops.
 
-Each is implemented twice, with the same behaviour. `build_closure` is the fast, normal way, and
-`evaluate_as_generator` is for expressions that are too deep for Python's stack. In all of them,
-`pos` is the source offset at which an error is reported.
+Each class is an `Executable`, the compiled form of one syntax node. These nodes decide whether, and
+how often, their operands are evaluated.
+
+Each class has two implementations with the same behaviour. `build_closure` is the fast, normal one,
+and `evaluate_as_generator` is for expressions that are too deep for Python's stack. Throughout,
+`pos` is the source offset at which an error is reported. `budget` limits the work of an evaluation,
+and also holds its local variables.
 """
 
 from __future__ import annotations

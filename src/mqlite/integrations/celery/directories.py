@@ -19,16 +19,16 @@ from mqlite.stores.relative_paths import current_directory, using_base_directory
 
 
 def app_directory(app: Any) -> str:
-    """Returns the directory in which the app was created. If the app is older than the patch,
-    returns the directory in which Celery was imported."""
+    """Returns the directory in which the app was created. For an app that was created before the
+    patch was applied, returns the directory in which Celery was imported."""
     return str(vars(app).get("_mqlite_directory", celery_plugin.start_directory))
 
 
 def default_directory() -> str:
     """Returns the directory for a URL that the patch has not resolved.
 
-    Such a URL comes from an app that is older than the patch, or from a program that uses kombu
-    without Celery.
+    Such a URL comes from an app that was created before the patch was applied, or from a program
+    that uses kombu (Celery's messaging library) without Celery.
     """
     has_unpatched_app = any("_mqlite_directory" not in vars(app) for app in [*_get_active_apps()])
     return celery_plugin.start_directory if has_unpatched_app else current_directory()

@@ -107,7 +107,8 @@ class QueueAdmin:
             self.delete(name)
 
     def _has_direct_tasks(self, name: str) -> bool:
-        """Returns whether the queue holds tasks, and is not a queue for broadcasts."""
+        """Returns whether the queue holds tasks that were sent directly to it, and not
+        broadcast."""
         for binding in self._routing.bindings():
             if binding.queue == name and binding.exchange_type == "fanout":
                 return False

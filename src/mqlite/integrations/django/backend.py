@@ -179,7 +179,8 @@ class MqliteBackend(BaseTaskBackend):
         return bool(self._outdated_queues(existing_queues))
 
     def _outdated_queues(self, existing_queues: list[QueueInfo]) -> list[str]:
-        """The names in QUEUES that are missing, or have other settings."""
+        """Returns the names in QUEUES whose queue is missing, or lacks one of the wanted
+        settings."""
         current_settings = {
             each.name: msgspec.structs.asdict(each.config) for each in existing_queues
         }
@@ -201,8 +202,8 @@ class MqliteBackend(BaseTaskBackend):
         return self._rules_by_function[task.func]
 
     def _route_for(self, message: BaseMessage) -> Route:
-        """Returns the `Route` that tells a worker how to run the message's task. The task is
-        imported at its first message."""
+        """Returns the `Route` that tells a worker how to run the message's task: its handler,
+        timeout and retry policy. A task is imported when its first message arrives."""
         path = message.subject
         if path not in self._routes_by_path:
             try:
@@ -215,8 +216,10 @@ class MqliteBackend(BaseTaskBackend):
         return self._routes_by_path[path]
 
     def _build_route(self, rules: TaskRules) -> Route:
+        """Returns the `Route` for a task with these rules."""
         retry = rules.retry_policy
-        # A task may have extra attempts that only crashes can use. Let timeouts use them too.
+        # A task may be granted extra attempts for when its worker crashes. If it is, a timeout
+        # counts as a crash, so that it can use those attempts too.
         has_extra_attempts = retry.max_attempts_with_crashes > retry.max_attempts
         on_timeout_or_crash = partial(retry.outcome_of_failure, counts_as_crash=has_extra_attempts)
         return build_task_route(
@@ -255,8 +258,8 @@ def all_backends() -> list[MqliteBackend]:
 def backends_stored_in(connection: Any) -> list[MqliteBackend]:
     """Returns the backends that store their tasks in this connection's database.
 
-    An unsupported database, such as one in memory, has none, so tests that enqueue nothing need no
-    file.
+    The list is empty for a database that mqlite does not support, such as one in memory. So a
+    project's tests can use such a database, as long as they enqueue nothing.
     """
     backends = [each for each in all_backends() if each.config.database == connection.alias]
     return backends if backends and database.is_supported_database(connection) else []

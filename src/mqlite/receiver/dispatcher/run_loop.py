@@ -1,16 +1,21 @@
 """The dispatcher, which receives messages, has their handlers run, and stores the outcomes.
 
-This module connects the dispatcher's parts. They run as timers on three threads:
+A message passes through the dispatcher like this:
 
-- The *loop* thread receives messages, passes them to the executors that run the handlers, settles
-  them (stores their outcomes), and sends heartbeats.
+1. The `Claimer` leases it from its queue. A `Claim` object now stands for the message.
+2. An executor runs the handler on a `Batch`, which holds the claims for one handler call.
+3. The executor reports the outcome, such as "complete", to `Dispatcher.submit_outcomes`.
+4. The `Settler` *settles* the message, which means that it stores the outcome in the database.
+
+This module connects those parts. They run as timers on three threads:
+
+- The *loop* thread receives messages, starts their handlers, settles them, and sends heartbeats.
 - The *watchdog* thread detects handler timeouts and expired leases, and drives the shutdown. It
   sends no requests, so a slow database cannot delay it.
 - The *renewer* thread renews leases, even while the loop waits for a database lock.
 
 With a database server or a broker, receiving and heartbeats move to two more threads, so that their
-round trips overlap. A `Claim` is one leased message, and a `Batch` holds the claims for one handler
-call.
+round trips overlap.
 """
 
 from __future__ import annotations
@@ -71,9 +76,11 @@ class Dispatcher:
         self.error: BaseException | None = None
         """The first error that stopped the dispatcher."""
         self.groups = groups
-        """For each process that runs handlers, its executor and its state for each queue."""
+        """One group for each process that runs handlers. A group has the process's executor, and a
+        *lane* for each queue, which holds that queue's settings and counters."""
         self.lanes = lanes = groups[0].lanes
-        """The settings and error reporter of each queue, by queue name."""
+        """The first group's lanes, by queue name. They supply each queue's settings and error
+        reporter."""
         self._wait_for_queues = wait_for_queues
         self._clock = clock = mq.clock
         self._left_messages_unsettled = False
@@ -83,6 +90,7 @@ class Dispatcher:
         self._inflight = inflight = InFlight(
             groups, clock, on_change_while_stopped=self.watchdog.wake_event.set
         )
+        """Tracks the batches and claims from their receipt until they are settled."""
         self._drain = HandlerDrain(
             inflight,
             self.watchdog,
@@ -90,6 +98,7 @@ class Dispatcher:
             release_unstarted=self._release_unstarted,
             release_batches=self.release_batches,
         )
+        """Waits for the running handlers during a shutdown."""
         if mq._needs_round_trips:
             self._claim_scheduler = TimerScheduler(clock, self._on_dispatcher_error)
             self._heartbeat_scheduler = TimerScheduler(clock, self._on_dispatcher_error)
@@ -114,6 +123,7 @@ class Dispatcher:
         inflight.on_claim_possible = self._claimer.timer.wake
         self._settler = Settler(mq, inflight, loop, self.stop_with_error)
         self._skipped_runs = SkippedRunLogger(mq, inflight.held_claims, self._heartbeat_scheduler)
+        """Logs a warning when a schedule skips a run while its function is running here."""
         self._heartbeats = Heartbeats(mq, self, self._heartbeat_scheduler, login_refusals)
         self._deadlines = DeadlineWatch(
             inflight, self.watchdog, self._report_lost, self._release_unstarted
@@ -250,23 +260,23 @@ class Dispatcher:
         self._settler.schedule_settlement(to_settle)
 
     def submit_outcomes(self, batch: Batch, outcomes: Iterable[tuple[Claim, Outcome]]) -> None:
-        """Schedules each message to be settled with its handler's outcome."""
+        """Schedules each message to be settled with its handler's outcome. If the handler has
+        already settled a message itself, that settlement stands and the outcome is ignored."""
         to_settle = []
         for claim, outcome in outcomes:
-            if claim.settled:  # by the handler itself, whose settlement overrides `outcome`
+            if claim.settled:  # by the handler itself
                 self._heartbeats.record_attempt(batch, claim)
-            # This fails if the message is lost, settled, or being settled by another thread.
-            if claim.try_begin_settlement():
+            if claim.try_begin_settlement():  # the normal case
                 claim.outcome = outcome
                 self._heartbeats.record_attempt(batch, claim)
                 to_settle.append(claim)
-            elif not claim.settled:
+            elif not claim.settled:  # The lease is lost, or another thread is settling the message.
                 self._resubmit_or_drop(batch, claim, outcome)
             elif claim.reply is not None or (claim.is_dead_lettered and claim.message.reply_to):
-                # The sender still waits for the reply or the failure, which the settler sends.
-                # Settling the message a second time has no effect.
+                # The message is settled, but its sender still waits for the reply or the failure.
+                # The settler sends that. Settling the message a second time has no effect.
                 to_settle.append(claim)
-            else:
+            else:  # The message is settled, and nothing remains to be sent.
                 batch.lane.reporter.increment_count(claim.outcome.counted_as)
                 self._inflight.forget_claims([claim])
         self._settler.schedule_settlement(to_settle)
@@ -275,7 +285,7 @@ class Dispatcher:
         """Handles an outcome whose message cannot be settled now.
 
         If another thread or task of the handler is settling the message, the outcome is submitted
-        again when that has ended. Otherwise the lease is lost.
+        again when that settlement has ended. If the lease is lost, the outcome is dropped.
         """
         resubmit = partial(self.submit_outcomes, batch, [(claim, outcome)])
         is_being_settled = claim.after_settling(resubmit)
@@ -291,11 +301,12 @@ class Dispatcher:
         self, batches: Sequence[Batch], release_outcome: Outcome = RELEASE_AT_SHUTDOWN
     ) -> None:
         """Returns messages to their queues, because their handlers have not started or will not end
-        in time."""
+        in time. A job that has started and must never run twice is rejected instead."""
         for batch in self._inflight.end_batches(batches):
             must_not_run_again = batch.at_most_once and batch.began_at is not None
             outcome = _REJECT_AS_INTERRUPTED if must_not_run_again else release_outcome
-            # A claim cannot be taken if it is lost, settled or being settled.
+            # Take over the right to settle each message from its handler. That fails if the lease
+            # is lost, or if the handler has settled the message or is settling it now.
             taken_claims = [claim for claim in batch.claims if claim.take_from_handler(outcome)]
             for claim in batch.claims:
                 if claim in taken_claims:
@@ -305,7 +316,7 @@ class Dispatcher:
             self._settler.schedule_settlement(taken_claims)
 
     def _report_lost(self, claims: Sequence[Claim], how: str) -> None:
-        """Marks the claims as lost, and reports them.
+        """Marks the claims as lost, and reports them. `how` ends the sentence "the lease on X ...".
 
         All are marked before any is reported, because the application's `on_error` may be slow.
         """
@@ -324,8 +335,9 @@ class Dispatcher:
         if not claims or self.stopping:
             return
         now = self._clock.elapsed()
-        # `deadline` assumes that the lease began when the request was sent, so after a long poll it
-        # can be close. Renew a lease in its last quarter now, even without `auto_renew`.
+        # `deadline` is counted from when the receive request was sent. If the request waited long
+        # for a message, little time seems to remain. So renew a lease at once if less than a
+        # quarter of it is left, even without `auto_renew`.
         expiring_soon = [claim for claim in claims if claim.deadline - now < claim.lease_ms // 4]
         if expiring_soon:
             self.renewer.renew(expiring_soon)
@@ -334,7 +346,7 @@ class Dispatcher:
         else:
             for claim in expiring_soon:
                 claim.renew_at = claim.deadline  # no further renewal
-        self._hints.on_claimed(claims)
+        self._hints.on_claimed(claims)  # watches for the cancellation of their jobs
         self._skipped_runs.watch_schedules_of(claims)
         self._deadlines.lease_timer.schedule_by(min([claim.deadline for claim in claims]))
 

@@ -187,9 +187,8 @@ class Workers:
         when the workers start. Each run is handled once, however many processes run the workers.
         Its messages use a dedicated queue, `cron.<name>`. Raises InvalidArgument.
         """
-        Cron.parse(
-            cron, settings.get("timezone", "UTC")
-        )  # raises for an invalid expression or time zone
+        # Raises now if the expression or the time zone is invalid.
+        Cron.parse(cron, settings.get("timezone", "UTC"))
 
         def declare(handler: HandlerT) -> HandlerT:
             config = build_schedule_config(name or getattr(handler, "__name__", ""), cron, settings)
@@ -281,8 +280,9 @@ class Workers:
 
     def establish(self, mq: BaseMQ | AsyncBaseMQ) -> base.RequestGenerator[None]:
         """Yield the requests that create or update the declared schedules."""
-        # If no schedule is declared, reconciling only warns of stored ones that have no function.
-        # Skip that on a broker, where reading schedules requires an extra permission.
+        # Even with no declared schedules, this call is useful: it warns of stored schedules whose
+        # function is gone. But a broker requires an extra permission for reading schedules, so
+        # there we do without the warning.
         if self._schedules or not mq.remote:
             yield from reconcile_cron_schedules(self._schedules)
 
@@ -307,8 +307,8 @@ class Workers:
         queue_handlers = [
             QueueHandler(
                 QueueLane(validate_receiver_options(worker.queue, worker.options), self.pool),
-                # A `Worker` is a `partial` of the handler. If it binds no arguments, the handler
-                # can be called directly.
+                # `Worker` subclasses `functools.partial`, and `func` is the handler that it wraps.
+                # Call the handler directly unless the wrapper has arguments to add.
                 worker if worker.args or worker.keywords else worker.func,
                 routed=worker.routed,
                 around_job_hooks=self.hooks.around,

@@ -1,7 +1,8 @@
-"""The store on a remote libSQL database, which any number of processes share.
+"""Stores queues in a remote libSQL database, which any number of processes can share.
 
-Thread pools run each operation through a `LibsqlRunner`, and retry it after transient errors. A
-`Watcher` polls the server for what other processes have done.
+The engine's work arrives as *operations*, each of which is one transaction. Thread pools run them
+through a `LibsqlRunner`, and retry them after transient errors. A `Watcher` polls the server for
+what other processes have done.
 """
 
 from __future__ import annotations
@@ -56,8 +57,9 @@ _BATCH_WAIT_FRACTION: Final = 0.1
 round trip."""
 _MAX_BATCH_WAIT_S: Final = 0.005
 _MIN_PASS_PERIOD_MS: Final = 60_000
-"""The shortest interval of a maintenance pass. It can be this long because the `Watcher` polls for
-due work, and a pass also runs as soon as its work is due."""
+"""The shortest regular interval of a maintenance pass, which is a periodic task such as expiring
+leases. The interval can be this long because the `Watcher` polls for due work, and a pass also runs
+as soon as its work is due."""
 _END_LEASES_TIMEOUT_S: Final = 1.0
 """The timeout for ending one chunk of this store's leases when it closes."""
 _SELECT_SIZE: Final = Query(
@@ -131,7 +133,9 @@ class LibsqlStore(RemoteStore):
         return applied
 
     def _sync_clock(self, deadline: float) -> None:
-        """Measures the server's time, if it is not known or this machine's clock has jumped."""
+        """Measures the server's time, if it is not known or this machine's clock has jumped. Does
+        nothing if the store was given its own `clock`, in which case `_auto_maintenance` is
+        False."""
         if self._auto_maintenance and self._server_clock.needs_measurement:
             self._server_clock.measure_offset(self.server, deadline)
 
@@ -155,16 +159,16 @@ class LibsqlStore(RemoteStore):
         def run() -> T:
             self._sync_clock(deadline)
             if operation.read_only:
-                return self._run_and_publish(operation, deadline)
+                return self._run_and_commit(operation, deadline)
             with self._write_lock.shared(deadline):
-                return self._run_and_publish(operation, deadline)
+                return self._run_and_commit(operation, deadline)
 
         try:
             return call_with_retries(run, deadline, self._storage_meter.record_retry, retry_delay_s)
         except Exception as error:
             raise_translated(error)
 
-    def _run_and_publish(
+    def _run_and_commit(
         self,
         operation: Operation[T],
         deadline: float,
@@ -172,11 +176,14 @@ class LibsqlStore(RemoteStore):
         use_catalog_cache: bool = True,
         row_limit: int = 0,
     ) -> T:
-        """Runs and commits the operation, and publishes its effects, such as wake-ups.
+        """Runs and commits the operation, and then carries out its effects, such as waking
+        receivers.
 
-        It starts again without the cache of queues and topics if that was outdated. If the
-        operation exceeded a size limit of the server, it starts again with a smaller `row_limit`:
-        the most rows to claim or read at a time, or 0 for no limit.
+        Two errors make the operation start again:
+
+        - The cache of queues and topics was outdated. The next try does not use the cache.
+        - The operation exceeded a size limit of the server. The next try has a smaller `row_limit`,
+          which is the most rows to lease or read at a time; 0 means no limit.
         """
         runner = LibsqlRunner(
             self.server,
@@ -195,14 +202,14 @@ class LibsqlStore(RemoteStore):
             runner.abort()
             if isinstance(error, OutdatedCatalogCache):
                 self.name_cache.clear()
-                return self._run_and_publish(
+                return self._run_and_commit(
                     operation, deadline, use_catalog_cache=False, row_limit=row_limit
                 )
             if isinstance(error, OutcomeUnknown):
                 self._wake_after_unknown_outcome(operation)
             smaller_limit = runner.row_limiter.limit_for_retry(error)
             if smaller_limit:
-                return self._run_and_publish(
+                return self._run_and_commit(
                     operation,
                     deadline,
                     use_catalog_cache=use_catalog_cache,
@@ -215,8 +222,9 @@ class LibsqlStore(RemoteStore):
         return result if check_leases is None else check_leases(self.clock.now())
 
     def _wake_after_unknown_outcome(self, operation: Operation[Any]) -> None:
-        """Makes maintenance and all waiters check the database. The commit may have succeeded, and
-        made messages ready or scheduled them, but no wake-up was published."""
+        """Makes maintenance and all waiting calls check the database, after a commit with an
+        unknown outcome. If the commit succeeded, it may have added work, and nobody has been woken
+        for it."""
         adds_data = bool(operation.estimated_bytes)
         if adds_data or operation.is_settlement:
             self.due_times.invalidate(self.clock.now())

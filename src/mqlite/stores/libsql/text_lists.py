@@ -4,7 +4,8 @@ The engine passes a list as one JSON parameter, which SQL reads with `json_each(
 problems:
 
 - Turso's `json_each` does not decode escapes, and inside an IN it takes texts such as "12" for
-  numbers. So each text gets the prefix "/" and percent escapes, which SQL removes again.
+  numbers. So each text gets the prefix "/" and percent escapes, which SQL removes again. For
+  example, `12` is sent as `/12`, and `a"b` as `/a%22b`.
 - sqld, the self-hosted server, refuses a parameter over 5 MB, and a statement with more than 32,766
   parameters. So a long list is split into a few parameters.
 """
@@ -22,7 +23,7 @@ _MISREAD_TEXT: Final = re.compile(r'\\|"[-+.\deE ]+"')
 """Matches a JSON escape, or a text that looks like a number."""
 _NEEDS_ESCAPE: Final = re.compile(r'[\x00-\x1f"\\%]')
 _MAX_PARAMETER_CHARS: Final = 1_000_000
-"""The most characters in one parameter. A character takes up to four bytes."""
+"""The most characters in one parameter. At up to four bytes each, they stay below sqld's limit."""
 _MAX_NESTED_CALLS: Final = 12
 """The most nested calls of `replace`, because the stack of SQLite's parser is small."""
 
@@ -34,7 +35,7 @@ def rewrite_list_parameters(sql: str, params: Sequence[Any]) -> tuple[str, Seque
     rewritten = False
     # Go backwards, so that a replacement does not move the matches that remain.
     for match in reversed([*_LIST_PARAMETER.finditer(sql)]):
-        index = sql.count("?", 0, match.start())
+        index = sql.count("?", 0, match.start())  # the list's position in `params`
         json_list = params[index]
         is_text_list = json_list.startswith('["')
         is_too_long = len(json_list) > _MAX_PARAMETER_CHARS
@@ -71,6 +72,8 @@ def _select_texts(texts: Sequence[str]) -> tuple[str, list[str]]:
     subquery, list_parameters = _select_items("substr(value, 2)", items)
     # Decode the percent sign last, or it could form a new escape with the following characters.
     decoding_order = sorted(escaped_codes, key=lambda code: code == ord("%"))
+    # Each escape that occurs needs one `replace` call. Wrap the query in a further SELECT for each
+    # group of calls.
     for start in range(0, len(decoding_order), _MAX_NESTED_CALLS):
         value = "value"
         for code in decoding_order[start : start + _MAX_NESTED_CALLS]:

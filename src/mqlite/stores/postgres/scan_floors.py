@@ -1,13 +1,19 @@
-"""Keeps claims fast while a long transaction stops the server from removing finished messages.
+"""Keeps receiving fast while a long transaction stops PostgreSQL from removing finished messages.
 
-A claim takes the first ready messages of a queue, by scanning an index. PostgreSQL keeps the index
-entries of finished messages for as long as any transaction's snapshot may need them. These dead
-entries pile up at the front of the index, and every claim would visit them all.
+A *claim* is the statement that takes the first ready messages of a queue, by scanning an index.
+PostgreSQL keeps the index entries of finished messages for as long as any transaction's snapshot
+may need them. These dead entries pile up at the front of the index, and every claim would visit
+them all. This module skips them:
 
-So after a slow claim, a probe query counts the dead entries. If there are many, later claims skip
-them by starting at a *floor*, which is a position in the index. A retry or a late commit can put a
-message below the floor, so probes keep moving the floor until the dead entries are gone. That delay
-cannot reorder a FIFO group, because only the group's first message is ever ready (`head = 1`).
+1. After a slow claim, a *probe* query counts the dead entries, and finds the first ready message of
+   each priority.
+2. If there are many dead entries, that message's position becomes the priority's *floor*. Later
+   claims start their scan at the floor.
+3. Probes repeat and move the floors. Once the dead entries are gone, the floors are dropped.
+
+A retry or a late commit can put a message below a floor, where claims miss it until the next probe.
+This delay cannot reorder a FIFO group, because only the group's first message is ever ready (`head
+= 1`).
 """
 
 from __future__ import annotations
@@ -49,11 +55,10 @@ _MIN_PAUSE_S: Final = 0.1
 _PROBE_PAUSE_FACTOR: Final = 20
 """The pause between probes while there are floors, in multiples of a probe's duration."""
 _PROBE_PAUSE_FACTOR_IF_EMPTY: Final = 4
-"""Replaces `_PROBE_PAUSE_FACTOR` after a claim that found nothing. It is smaller, because that claim may
-have missed a message below a floor."""
+"""Replaces `_PROBE_PAUSE_FACTOR` after a claim that found nothing. It is smaller, because that
+claim may have missed a message below a floor."""
 _MAX_PRIORITIES: Final = 32
-"""The most priorities for which a probe finds the first message, or the last claim is
-remembered."""
+"""Limits how many priorities a probe examines, and how many `ScanFloors` remembers a claim for."""
 
 # The indexes of three columns in a claimed row.
 _SEQ_COLUMN: Final = 0
@@ -68,6 +73,7 @@ _SELECT_FIRST_READY: Final = """
      WHERE queue_id = $1 AND state = 'active' AND head = 1 {}
      ORDER BY priority DESC, sort_at, seq LIMIT 1
 """
+"""Selects the first ready message of the queue `$1`. `{}` takes a further condition."""
 _PROBE_SQL: Final = f"""
     SELECT {_ENTRIES_VISITED}, ARRAY(
         WITH RECURSIVE firsts AS (
@@ -76,8 +82,9 @@ _PROBE_SQL: Final = f"""
             SELECT next.* FROM firsts, LATERAL ({_SELECT_FIRST_READY.format("AND priority < firsts.priority")}) AS next)
         SELECT ARRAY[priority, sort_at, seq] FROM firsts LIMIT {_MAX_PRIORITIES}), {_ENTRIES_VISITED}
 """
-"""Selects the first ready message of each priority. The counter of visited index entries is read
-before and after, which shows how many dead entries the scan passed."""
+"""Selects the first ready message of each priority, by repeatedly looking for the first message of
+a lower priority. The counter of visited index entries is read before and after, which shows how
+many dead entries the scan passed."""
 _READY_SCAN: Final = re.compile(
     r"FROM \S+\.mqlite_messages(?: AS this)?\s+"
     r"WHERE\s+(?P<conditions>queue_id = \$\d AND state = 'active' AND head = 1.*?)"
@@ -95,8 +102,12 @@ _RunQuery = Callable[[str, Sequence[Any]], list[Row]]
 
 
 class ScanRanges(NamedTuple):
-    """The ranges of priorities that a claim scans, each from its own floor. Every field is an array
-    literal with one element for each range."""
+    """The ranges of priorities that a claim scans, each from its own floor. Every field is a
+    PostgreSQL array literal with one element for each range.
+
+    For example, if only priority 0 has a floor, there are three ranges: all priorities above 0,
+    priority 0 from its floor on, and all priorities below 0.
+    """
 
     highest_priorities: str
     lowest_priorities: str
@@ -149,6 +160,8 @@ class ScanFloors:
         self._probe_duration_s = 0.0
 
     def is_probe_due(self, *, after_empty_claim: bool = False) -> bool:
+        """Whether to probe now. Without floors, only a slow claim causes a probe. With floors,
+        probes are regular, and come sooner after a claim that found nothing."""
         since_probe_s = monotonic() - self._probed_at
         if self.ranges is None:
             return self._last_claim_was_slow and since_probe_s >= _IDLE_PAUSE_S
@@ -180,6 +193,7 @@ class ScanFloors:
         self._probe_duration_s = self._probed_at - started
 
     def record_claim(self, claimed_rows: Sequence[Row], duration_s: float) -> None:
+        """Remembers whether a claim was slow, and the position of its last message."""
         self._last_claim_was_slow = duration_s >= SLOW_CLAIM_SECONDS
         if claimed_rows:
             if len(self._last_claimed) >= _MAX_PRIORITIES:
@@ -195,7 +209,8 @@ class ScanFloorsByQueue(dict[int, ScanFloors]):
         return self.setdefault(queue_id, ScanFloors())
 
     def on_commit(self, effects: Sequence[Effect]) -> None:
-        """Updates the counts of expected messages from committed effects."""
+        """Updates each queue's `expected_message_count`. `effects` describes what a committed
+        transaction has done."""
         for effect in effects:
             if type(effect) is MessagesReady and (floors := self.get(effect.queue_id)):
                 floors.expected_message_count += effect.count

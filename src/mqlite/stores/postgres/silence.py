@@ -1,8 +1,8 @@
-"""Fails a call on a connection that has stopped responding, such as one to a proxy whose server is
-gone.
+"""Detects a PostgreSQL connection that has stopped responding, and fails the call that waits on it.
 
-A plain timeout would also cut off long statements. So after a period without a response, the call
-opens a new connection, and checks whether the server is still running its statement.
+That happens, for example, if the connection leads to a proxy whose server is gone. A plain timeout
+would also cut off long statements. So after a period of silence we *check* the server: we open a
+second connection, and ask whether the statement is still running. If it is, we keep waiting.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ _IS_OUR_USERS_SESSION: Final = (
     "usename = session_user AND datname = current_database() AND pid <> pg_backend_pid()"
 )
 _SECONDS_AGO: Final = "clock_timestamp() - make_interval(secs => $1)"
+"""SQL for the time that was `$1` seconds ago."""
 _SELECT_SESSION_IS_WORKING: Final = f"""
     SELECT {_IS_WORKING} OR state_change > {_SECONDS_AGO} FROM pg_stat_activity WHERE {_IS_OUR_USERS_SESSION} AND pid = $2
 """
@@ -72,8 +73,8 @@ class _Finding(Enum):
 
 
 class WatchedConnection(psycopg.Connection[Row]):
-    """A connection that closes itself and raises OperationalError if the server has lost its
-    call."""
+    """A connection that does not wait forever. If a call gets no response and the server does not
+    seem to be working on it, the connection closes itself and raises OperationalError."""
 
     open_check_connection: Callable[[WatchedConnection, float], WatchedConnection] | None = None
     """Opens a second connection to the same server, with a timeout, to check on this one. It is
@@ -85,8 +86,11 @@ class WatchedConnection(psycopg.Connection[Row]):
         return super().wait(self._watched(gen), *args, **kwargs)
 
     def _watched(self, gen: Generator[Any, Any, T]) -> Generator[Any, Any, T]:
-        """Wraps psycopg's I/O generator. The driver resumes it several times a second with the
-        socket's readiness, which is empty if nothing has happened."""
+        """Wraps psycopg's I/O generator, to notice silence.
+
+        psycopg resumes the generator several times a second. It sends in what the socket is ready
+        for, which is a false value if nothing has happened.
+        """
         silence: _Silence | None = None
         try:
             wait_request = next(gen)
@@ -115,8 +119,8 @@ class _Silence:
         self._next_check_at = self._began + delay_s
         self._findings: list[_Finding] = []
         """The results of the checks since the statement was last found running."""
-        self._verdict: _Finding | None = None
-        """The finding that has made us decide to give up, or None while we keep waiting."""
+        self._reason_to_give_up: _Finding | None = None
+        """The result of the check that made us give up, or None while we keep waiting."""
 
     def on_still_silent(self) -> None:
         """Checks the server if that is due. Call it each time the driver wakes without a response.
@@ -124,8 +128,8 @@ class _Silence:
         A decision to give up takes effect only in the next call, so that a response that arrived
         during the check is still read.
         """
-        if self._verdict is not None:
-            self._give_up(self._verdict)
+        if self._reason_to_give_up is not None:
+            self._give_up(self._reason_to_give_up)
         if monotonic() < self._next_check_at:
             return
         finding = self._check_server()
@@ -135,13 +139,13 @@ class _Silence:
             or self._findings.count(_Finding.UNREACHABLE) >= _MAX_UNREACHABLE_CHECKS
             or len(self._findings) >= _MAX_INCONCLUSIVE_CHECKS
         ):
-            self._verdict = finding
+            self._reason_to_give_up = finding
         pause_s = _check_timeout_s() if finding is _Finding.UNREACHABLE else SILENCE_BEFORE_CHECK_S
         self._next_check_at = monotonic() + pause_s
 
     def _check_server(self) -> _Finding:
         connection = self._connection
-        if connection.open_check_connection is None:  # a check has itself timed out
+        if connection.open_check_connection is None:  # The silent connection is itself a check.
             return _Finding.LOST
         try:
             checker = connection.open_check_connection(connection, _check_timeout_s())
@@ -162,10 +166,10 @@ class _Silence:
         finally:
             checker.close()
 
-    def _give_up(self, verdict: _Finding) -> None:
+    def _give_up(self, reason: _Finding) -> None:
         """Closes the silent connection, and raises OperationalError."""
         connection = self._connection
-        if verdict is _Finding.LOST and connection.open_check_connection is not None:
+        if reason is _Finding.LOST and connection.open_check_connection is not None:
             # The server may still have the session, whose transaction would keep its locks. End it.
             pid = connection.info.backend_pid
             application_name = connection.info.parameter_status("application_name")
@@ -177,7 +181,7 @@ class _Silence:
         connection.went_silent = True
         connection.pgconn.finish()
         seconds = monotonic() - self._began
-        raise psycopg.OperationalError(f"no response for {seconds:.0f} s, and {verdict.value}")
+        raise psycopg.OperationalError(f"no response for {seconds:.0f} s, and {reason.value}")
 
 
 def is_direct_connection(connection: psycopg.Connection[Row]) -> bool:

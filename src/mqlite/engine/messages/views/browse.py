@@ -1,11 +1,12 @@
-"""Peeks at a queue's messages without claiming them.
+"""Peeks at a queue's messages: reads them without leasing or changing them.
 
 A plain peek returns a page of the messages in the requested states. A *search* is a peek with
 further conditions. It reads the messages in chunks, one transaction each, and keeps those that
 match.
 
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
-`peek` yields whole transactions instead, and a `BlockingCall` for slow work between them.
+`look` reads one page or chunk, by yielding SQL statements for a store to run. `peek`, the entry
+point, works one level higher. It yields each `look` as a whole transaction, and yields a
+`BlockingCall` for the slow filtering between them. See `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -112,16 +113,21 @@ class PeekCriteria(msgspec.Struct, frozen=True, kw_only=True):
         return bool(self.error or self.failure_group)
 
     def narrowest_sources(self, queue: Queue) -> dict[str, str]:
-        """Returns the narrowest index ranges that contain all matching messages, as the `sources`
-        of `find_seqs`. That maps each range's name to the value to look up in it, or to ""."""
+        """Chooses the smallest index ranges that contain all matching messages.
+
+        The result is the `sources` argument of `find_seqs`. It maps the name of each range to the
+        value to look up in that range, or to "" if the whole range is read. For example, a peek for
+        one message id gives `{"id": "order-7"}`.
+        """
         if self.message_id:
             return {"id": self.message_id}
         if self.matches_only_failed:
-            kinds = {"dead_lettered" if s == "dead_lettered" else "retrying" for s in self.states}
-            return {name: "" for name in FAILED_CONDITIONS if name in kinds}
+            # A failed message in any state other than "dead_lettered" is in the range "retrying".
+            wanted = {"dead_lettered" if s == "dead_lettered" else "retrying" for s in self.states}
+            return {name: "" for name in FAILED_CONDITIONS if name in wanted}
         state_sources = dict.fromkeys(index_ranges(self.states), "")
-        # The source "line" is the index of FIFO groups. It cannot find a group id in a strict
-        # queue, whose messages all form one FIFO group.
+        # The range "line" finds the messages of one FIFO group. That is no help in a strict FIFO
+        # queue, where all messages form a single group, whatever their group ids are.
         if not self.group_id or queue.is_strict_fifo:
             return state_sources
         group_sources = {"line": self.group_id}
@@ -196,8 +202,12 @@ def _add_matches_to_page(
     limit: int,
 ) -> bool:
     """Adds a chunk's matching messages to `page`, and moves the page's cursor past the messages
-    that it examined. Returns whether the page must end: it is full, or the budget is used up."""
-    budget = filters.build_filter_budget(chunk, 1, _FILTER_SECONDS)  # the budget of one filter
+    that it examined.
+
+    Returns True if the page must end here: either it is full, or the filter expression has used up
+    its budget of work and time.
+    """
+    budget = filters.build_filter_budget(chunk, filter_count=1, seconds=_FILTER_SECONDS)
     page_bytes = sum(map(size_with_dead_letter_text, page))
     if not chunk:
         page.next_from_seq = chunk.next_from_seq
@@ -237,8 +247,11 @@ def look(
     max_bytes: int = 0,
     reserve_memory: ReserveMemory | None = None,
 ) -> OperationSteps[PeekedMessages]:
-    """Reads the next messages for `peek`, in one transaction. It uses `criteria` only to choose
-    index ranges, so some messages might not match. A `max_bytes` of 0 means a response's limit."""
+    """Reads up to `limit` candidates for `peek`, in one transaction.
+
+    It applies no conditions beyond choosing the index ranges, so a search must still filter the
+    result. The page ends at `max_bytes`; 0 means the size limit of a response.
+    """
     check_nonempty_text(queue_name)
     find_queue = require_queue if criteria.with_diagnostics else resolve_queue
     queue = yield from find_queue(queue_name)
@@ -259,6 +272,8 @@ def look(
     if criteria.with_diagnostics:
         yield from _add_failures(messages, queue)
     messages.sort(key=attrgetter("seq_number"), reverse=newest_first)
+    # `covered_count` is how many of `seqs` this page has dealt with. If any remain, the next page
+    # starts just past the last of those.
     if covered_count < len(seqs):
         last_seq = seqs[covered_count - 1]
         messages.next_from_seq = last_seq - 1 if newest_first else last_seq + 1
@@ -271,7 +286,8 @@ def _message_from_row(row: Row, queue: Queue, now: int, with_diagnostics: bool) 
     if with_diagnostics:
         job_phase, is_head, group_head_seq, dead_lettered_at = row[columns.MESSAGE_COLUMN_COUNT :]
         message.dead_lettered_at_ms = dead_lettered_at
-        # The job waits for other jobs or a signal ("blocked"), or for its limit ("limited").
+        # `hold` says why the message is not being delivered. A "blocked" job waits for other jobs
+        # or a signal, and a "limited" one for a concurrency or rate limit.
         if job_phase in ("blocked", "limited"):
             message.hold = Hold(job_phase)
         else:
@@ -302,9 +318,11 @@ def _hold_reason(message: PeekedMessage, queue: Queue, behind_seq: int | None, n
 def _add_failures(messages: Sequence[PeekedMessage], queue: Queue) -> OperationSteps[None]:
     """Fills in the latest failure and the failure group of the messages that have failed."""
     failed_by_seq = {
-        each.seq_number: each
-        for each in messages
-        if each.failure_count or each.dead_lettered_at_ms or each.state == "dead_lettered"
+        candidate.seq_number: candidate
+        for candidate in messages
+        if candidate.failure_count
+        or candidate.dead_lettered_at_ms
+        or candidate.state == "dead_lettered"
     }
     if not failed_by_seq:
         return

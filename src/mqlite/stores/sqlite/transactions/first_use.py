@@ -1,7 +1,7 @@
-"""Lets mqlite work inside the application's transaction, on a file that it has not opened yet.
+"""Lets mqlite work inside the application's transaction, on a file that mqlite has not opened yet.
 
-Such a file may still lack mqlite's tables, so this module creates them first. The rest is as in
-`joined.py`.
+Such a file may still lack mqlite's tables, so this module creates them first. It then hands over to
+`joined.py`, which runs mqlite's operations in an application's transaction.
 """
 
 from __future__ import annotations
@@ -45,7 +45,8 @@ def join(
         if not raw_connection.in_transaction:
             open_file()
         elif not _has_tables(raw_connection):
-            # `open_file` could wait for the application's own write lock.
+            # Do not call `open_file` here. It uses another connection, which could wait for the
+            # write lock that the application's transaction holds.
             _create_tables(raw_connection, clock.now())
         joined.check_schema_and_record_path(app_connection)
         if raw_connection.in_transaction and not _has_all_migrations(raw_connection):
@@ -98,8 +99,11 @@ def _has_all_migrations(connection: sqlite3.Connection) -> bool:
 
 
 def _has_tables(connection: sqlite3.Connection) -> bool:
-    """Whether mqlite's tables exist. This only compiles a statement, because a read would start
-    a snapshot from which the transaction might be unable to write."""
+    """Whether mqlite's tables exist.
+
+    EXPLAIN compiles the query without running it. A real read would fix the transaction's snapshot,
+    and SQLite would then refuse its writes if another connection committed first.
+    """
     try:
         sqlite3.Cursor(connection).execute("EXPLAIN SELECT 1 FROM main.mqlite_ledger").fetchall()
     except sqlite3.OperationalError as error:
