@@ -77,7 +77,7 @@ class Client(BaseBrokerClient, MQ):
         undo_attempt = build_undo_attempt(call.undo_call)
 
         def undo_if_aborted() -> None:
-            # `claim_error` is None if `_claim` has already stopped waiting for this thread. The
+            # If this thread starts late, `_claim` has already left and cleared `claim_error`. The
             # error is then unknown, so undo the receive to be safe.
             if claim_error is None or was_call_aborted(claim_error):
                 self._connections.send_undo(undo_attempt)
@@ -86,9 +86,9 @@ class Client(BaseBrokerClient, MQ):
         try:
             return deliver(self._run_with_retries(call))
         except BaseException as error:
-            # The undo runs in another thread, which interrupts cannot reach. A second interrupt
-            # could strike in any call before that thread starts. So start it first, and let it
-            # check the kind of error.
+            # The undo runs in another thread, which interrupts cannot reach. Until that thread
+            # starts, a second interrupt could stop any call here. So start the thread at once, and
+            # let it decide whether this error calls for an undo.
             claim_error = error
             _thread.start_new_thread(run_in_new_thread, (undo_thread_call,))
             undo_thread_call.wait_briefly()

@@ -58,7 +58,8 @@ class MessageClaimer:
         """Returns the transaction that claims the request's messages. For `reserve_memory` and
         `remote`, see `receive_async`."""
         limit = min(max(request.max_messages, 1), MAX_RECEIVE_BATCH)
-        # A worker can limit how many of the messages are on their last allowed delivery.
+        # A worker can limit how many of the claimed messages are on their last delivery, after
+        # which a failure would make them dead letters.
         max_last_deliveries = request.max_last_deliveries
         deletes = request.receive_mode == RECEIVE_AND_DELETE
         has_special_options = (
@@ -102,8 +103,9 @@ class MessageClaimer:
         operation = self._build_claim(request, on_claimed=cleanup.record_claim)
         try:
             deadline = self._deadline(min(request.wait_time_ms, MAX_WAIT_MS))
-            # A long poll normally claims once before it registers, and so learns the queue's id. If
-            # the last long poll left this queue empty, the id is known and that claim is skipped.
+            # To register a waiter, a long poll needs the queue's id, which it normally learns from
+            # a first claim. If the previous long poll left this queue empty, the id is already
+            # known, and that first claim is skipped.
             known_queue_id = self._last_emptied_queue.pop(request.queue, 0) if deadline else 0
             skipped_first_claim = known_queue_id != 0
             if skipped_first_claim:
@@ -112,9 +114,10 @@ class MessageClaimer:
                 # If this thread is interrupted, the store passes the result to `on_abandoned`.
                 claimed = self.store.run(operation, on_abandoned=cleanup.undo_claim_once)
 
-            # Register a waiter under the queue's id. This outer loop repeats only if the queue is
-            # deleted and created again, which changes its id. After a skipped claim it runs once
-            # even if no time is left, so that there is at least one claim.
+            # Each round of the outer loop registers a waiter under the queue's id. A second round
+            # is needed only if the queue is deleted and created again, which changes its id. If the
+            # first claim was skipped, one round runs even with no time left, so that the receive
+            # claims at least once.
             while skipped_first_claim or (
                 deadline and self._remaining_ms(claimed, deadline) > 0 and not long_polls.is_stopped
             ):
@@ -257,7 +260,8 @@ class _ReceiveCleanup:
         self.finished.acquire()
         self._receiver_thread_id = threading.get_ident()
         self._unused_undo = [claimer.undo_claim]
-        """Holds the undo function until a thread pops it. `pop` is atomic, so only one can."""
+        """A list that holds the undo function until a thread takes it. `pop` is atomic, so only one
+        thread can."""
         self._claimer = claimer
 
     def record_claim(self, claimed: ClaimedMessages) -> None:

@@ -22,10 +22,10 @@ def completed_walk(value: T) -> Walk[T]:
     yield  # unreachable, but makes this function a generator
 
 
-def run(task: Walk[T]) -> T:
+def run(walk: Walk[T]) -> T:
     """Runs a walk and all walks that it yields, and returns its result. An exception aborts the
     whole walk; outer generators cannot catch it."""
-    pending: list[Generator[Any, Any, Any]] = [task]
+    pending: list[Generator[Any, Any, Any]] = [walk]
     result: Any = None
     while pending:
         try:

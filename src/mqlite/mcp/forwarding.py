@@ -20,7 +20,8 @@ async def run_tool(broker: BrokerClient, tool: Tool, arguments: ToolArguments) -
     arguments = normalize_arguments(tool.arguments, arguments)
     try:
         check_arguments(tool.arguments, arguments)
-        # The notes tell the agent what was left out of its request.
+        # A `receive_deferred` call is cut down to as many messages as fit into a result. The notes
+        # tell the agent what was left out.
         arguments, omission_notes = limit_deferred_batch(tool.name, arguments)
         # Display arguments, such as `full`, only control how the response is shortened.
         request_arguments = {

@@ -44,15 +44,18 @@ class _ExitDescriptor:
         generator = manager._enter_and_exit()
         manager._pending_generator = ref(generator)
         exit_function: Any = partial(_finish_generator, manager._pending_generator)
-        # The generator is an attribute, not an argument. An interrupt's traceback would keep the
-        # arguments alive, and the generator would not be closed.
+        # The strong reference must be an attribute of the exit function. If it were an argument, an
+        # interrupt's traceback would keep the generator alive, and so delay the cleanup.
         exit_function.generator = generator
         return exit_function  # type: ignore[no-any-return]
 
 
 class InterruptSafeContextManager(ABC, Generic[T]):
     """A context manager that a subclass writes as a generator, as with `contextlib.contextmanager`.
-    In a `with` statement, no interrupt can skip the generator's cleanup."""
+
+    In a `with` statement, no interrupt can skip the generator's cleanup. The object also works with
+    an ExitStack, or with explicit calls of `__enter__` and `__exit__`, but without that guarantee.
+    """
 
     _pending_generator: Callable[[], Generator[T] | None] | None = None
     """A weak reference to the generator of the `with` statement that is being entered."""

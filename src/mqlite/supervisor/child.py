@@ -1,8 +1,13 @@
 """The main object of a worker's child process, which runs the application's handlers.
 
-The supervisor process receives messages, and sends them here in frames (see `protocol`). The child
-calls the handler once for each batch of messages, and reports the outcomes. The supervisor then
-stores those outcomes in the database. A `Claim` is one leased message.
+A batch of messages (those of one handler call) passes through these steps:
+
+1. The supervisor process receives the messages, and sends them here over a socket, as a *frame*
+   (see `protocol`). It identifies the batch by a *slot*, a small record in shared memory.
+2. The child wraps each leased message in a `Claim`, and calls the handler.
+3. The child reports each message's outcome, such as "complete" or "retry".
+4. The supervisor *settles* the messages: it stores their outcomes in the database. A handler can
+   also settle a message itself.
 """
 
 from __future__ import annotations
@@ -57,7 +62,8 @@ class Child:
         self._workers = workers
         self._connection_settings = connection_settings
         self._handlers_by_queue = {handler.lane.queue: handler for handler in workers.prepare()}
-        """Each handler's `lane` holds the settings and counters of its queue."""
+        """The handler of each queue. A handler's `lane` holds that queue's settings and
+        counters."""
         self._batches_by_slot: dict[int, ChildBatch] = {}
         """The batches that have not been reported on yet, by their slot in shared memory."""
         self._retired = False
@@ -96,8 +102,9 @@ class Child:
         self._executor.listener = self
         self._executor.link = self._link
         self._workers.attach(self)
-        # A replacement child must not write schedules during its start. From now on it may.
-        reconciler.set_suspended(False)
+        # A child that joins a running worker starts with the writing of schedules suspended,
+        # because its code may be older than the stored schedules. Its start is over now.
+        reconciler.set_suspended(suspended=False)
         self._last_measured_memory_bytes = processes.resident_memory_bytes(os.getpid())
         descriptions = [
             protocol.HandlerDescription.from_settings(
@@ -148,6 +155,7 @@ class Child:
                     ]
                 )
             case protocol.Revoke(slot_indexes):
+                # The supervisor takes these batches back. Report the unstarted ones as skipped.
                 revoked = [batch for index in slot_indexes if (batch := batches.get(index))]
                 for unstarted in self._executor.withdraw_unstarted(revoked):
                     self.submit_outcomes(unstarted, outcomes=[])
@@ -173,6 +181,7 @@ class Child:
     def _add_batch(
         self, queue_name: str, slot_index: int, messages: list[protocol.EncodedMessage]
     ) -> ChildBatch:
+        """Builds a batch from the supervisor's messages, and remembers it under its slot."""
         lane = self._handlers_by_queue[queue_name].lane
         claims = self._executor.make_claims(lane, [*map(decode_message, messages)])
         for claim in cast("list[ChildClaim]", claims):
@@ -186,6 +195,7 @@ class Child:
         return batch
 
     def _call_on_error(self, frame: protocol.CallOnError) -> None:
+        """Calls the application's `on_error` callback for an error that the supervisor reports."""
         lane = self._handlers_by_queue[frame.queue].lane
         message = None
         if frame.message is not None:
@@ -201,12 +211,13 @@ class Child:
         blocker = self._describe_event_loop_blocker(batch)
         error = self._executor.timeout_error(batch)
         details = describe_failure(error, with_traceback=batch.lane.settings.tracebacks)
-        batch.forced_error = error
+        batch.forced_error = error  # the attempt now fails, whatever the handler returns
         self._executor.interrupt(batch)
         self._link.send(protocol.TimeoutLocation(batch.slot_index, details, blocker))
 
     def _describe_event_loop_blocker(self, batch: ChildBatch) -> str:
-        """Describes the other batch that keeps `batch` from running, or returns ""."""
+        """Describes the other batch whose handler blocks the event loop, so that `batch` cannot
+        run. Returns "" if there is none."""
         other = self._executor.batch_running_on_loop()
         if other is None or not self._shared_slots.was_event_loop_blocked(batch.slot_index):
             return ""
@@ -241,10 +252,10 @@ class Child:
         batch.ended_at = _clock.elapsed()
         timed_out = batch.forced_error is not None
         if timed_out:
-            # The timeout took the claims from the handler, which makes them count as lost. Undo
-            # that, so that the failure is reported as their outcome.
+            # At the timeout, the handler was forbidden to settle its messages, which makes them
+            # count as lost. Undo that, so that the timeout is reported as their outcome.
             for claim in batch.claims:
-                claim.set_taken_from_handler(False)
+                claim.set_taken_from_handler(taken=False)
         return True
 
     def submit_outcomes(self, batch: Batch, outcomes: Sequence[tuple[Claim, Outcome]]) -> None:
@@ -269,9 +280,10 @@ class Child:
         # will be reused for another batch.
         timed_out = batch.forced_error is not None
         for claim in batch.claims:
-            claim.set_taken_from_handler(timed_out)
+            claim.set_taken_from_handler(taken=timed_out)
             claim.hand_over_to_supervisor()
 
+        # A plain success needs no frame, if it can be recorded in the batch's slot instead.
         fits_shared_memory = type(report) is protocol.MessageCompleted and report.result is None
         reported_in_shared_memory = fits_shared_memory and self._shared_slots.try_report_completion(
             batch.slot_index, batch.ended_at

@@ -1,8 +1,7 @@
-"""Lets one thread of a worker's supervisor wait for its timers and for the sockets of all child
-processes at the same time.
+"""Lets one thread of a worker's supervisor wait for its timers and for all child processes at once.
 
 That thread runs the dispatcher's loop, which receives messages and stores their outcomes. The
-children run the handlers, and report resource outcome over their socket or through shared memory.
+children run the handlers, and report each outcome over their socket or through shared memory.
 """
 
 from __future__ import annotations
@@ -21,15 +20,13 @@ _POLL_INTERVAL_S: Final = 0.001
 
 
 class ChildSelector(ThreadWakeupEvent):
-    """The event on which the loop sleeps. While it sleeps, it also reads from the children.
-
-    `_is_set` is the event's flag, which the base class defines.
-    """
+    """The event on which the dispatcher's loop sleeps. Any thread can end the sleep with `set`,
+    which raises the inherited flag `_is_set`. Data from a child also ends it, and is then read."""
 
     def __init__(self) -> None:
         super().__init__()
         self.read_callbacks: dict[ChildHandle, Callable[[ChildHandle], object]] = {}
-        """For resource child, the function that reads what it has sent."""
+        """For each child, the function that reads what it has sent."""
         self.polled_children: set[ChildHandle] = set()
         """The children that have a backlog of jobs. They are polled at a short interval, because
         waking up for the end of each job would cost more than the job itself."""
@@ -38,7 +35,9 @@ class ChildSelector(ThreadWakeupEvent):
         self._wakeup_write_socket.setblocking(False)
         self._selector.register(self._wakeup_read_socket, selectors.EVENT_READ)
         self._registered: dict[ChildHandle, selectors.SelectorKey] = {}
-        self._needs_update = self._sleeping = False
+        self._needs_update = False
+        self._sleeping = False
+        """Whether the loop's thread is in `select`, so that `set` must wake it through a socket."""
 
     def set(self) -> None:
         self._is_set = True
@@ -67,6 +66,7 @@ class ChildSelector(ThreadWakeupEvent):
             self._update_registrations()
         children_to_read = [*self.polled_children]
         if children_to_read and timeout != 0 and not self._is_set:
+            # Sleep without watching the sockets, and afterwards only check which are ready.
             time.sleep(_POLL_INTERVAL_S)
             timeout = 0
         self._sleeping = True
@@ -82,8 +82,11 @@ class ChildSelector(ThreadWakeupEvent):
                 read(child)
 
     def _update_registrations(self) -> None:
-        """Unregisters outdated sockets, and then registers new ones. The order matters, because a
-        new socket may reuse a descriptor."""
+        """Makes the selector watch each connected child's socket: for reading, and also for writing
+        if bytes are waiting to be sent.
+
+        Outdated sockets are unregistered first, because a new socket may reuse a descriptor.
+        """
         events_by_child = {
             child: selectors.EVENT_READ | (selectors.EVENT_WRITE if child.unsent_bytes else 0)
             for child in [*self.read_callbacks]

@@ -1,9 +1,14 @@
 """The checks that a worker's supervisor makes periodically on each live child process.
 
-They find handlers that do not stop, excess memory, and work that the child fails to start. A child
-with such a problem is first retired, which means that it gets no new work. It exits after its last
-job, or is killed at a deadline. An `Assignment` is the messages of one handler call that were sent
-to the child.
+An `Assignment` is the messages of one handler call that were sent to the child. The checks look for
+three problems:
+
+- An *overdue* handler: it was asked to stop, and is still running after a grace period.
+- A child that uses too much memory.
+- An assignment that the child does not start in time. Its messages return to their queue.
+
+For the first two, the child is *retired*, which means that it gets no new work. It then exits after
+its last job, or is killed at a deadline.
 """
 
 from __future__ import annotations
@@ -30,6 +35,7 @@ _MIN_AGE_TO_CHECK_MS: Final = 25
 _START_TIMEOUT_MS: Final = 1000
 """An assignment that the child has not started within this time returns to its queue."""
 _ABOUT_TO_TIME_OUT_MS: Final = 1000
+"""A handler this close to its timeout does not count as harmed when its process is killed."""
 _ISOLATED_IDLE_TIMEOUT_MS: Final = 1000
 """An isolated child runs jobs that might crash it, one at a time. It is retired after this long
 without work."""
@@ -41,6 +47,7 @@ class ChildHealthChecker:
     def __init__(self, pool: ChildPool, monitor: ChildControl, max_memory_bytes: int) -> None:
         self._pool = pool
         self._monitor = monitor
+        """The object that starts, retires and stops the pool's children."""
         self._max_memory_bytes = max_memory_bytes
 
     def check(self, child: ChildHandle, now: int) -> None:
@@ -52,7 +59,9 @@ class ChildHealthChecker:
             )
         ]
         self._sync_starts_and_leases(child, old_assignments, now)
-        running = child.running_assignments() if old_assignments or not child.available else []
+        # An available child (one that may get new work) with only young assignments is fine.
+        needs_handler_checks = old_assignments or not child.available
+        running = child.running_assignments() if needs_handler_checks else []
         self._check_overdue_handlers(child, running, now)
         if self._max_memory_bytes and running:
             self._check_memory(child, running, now)
@@ -64,8 +73,9 @@ class ChildHealthChecker:
     def _sync_starts_and_leases(
         self, child: ChildHandle, assignments: list[Assignment], now: int
     ) -> None:
-        """Learns which handlers have started, and lets the child see renewed leases. Starts the
-        grace period of a handler whose job was canceled or whose lease has expired."""
+        """Exchanges news with the child through shared memory: which handlers have started, and
+        until when their leases last. If a job was canceled or its lease has expired, this also
+        starts the grace period in which its handler must stop."""
         for assignment in assignments:
             batch = assignment.batch
             self._pool.record_start_if_started(assignment)
@@ -76,7 +86,8 @@ class ChildHealthChecker:
     def _check_overdue_handlers(
         self, child: ChildHandle, running: list[Assignment], now: int
     ) -> None:
-        """A handler is overdue if it was asked to stop, and still runs after its grace period."""
+        """Schedules the end of a child that has overdue handlers. If they stop after all, the kill
+        is called off."""
         overdue = [assignment for assignment in running if assignment.is_overdue(now)]
         if overdue:
             other_running = [assignment for assignment in running if assignment not in overdue]
@@ -108,21 +119,27 @@ class ChildHealthChecker:
         drain_ms = max(
             (assignment.batch.lane.settings.drain_ms for assignment in other_running), default=0
         )
-        # Without other running jobs the kill is immediate. Postpone it while the child has any
-        # further assignment, such as a request to decide the outcome of a failed attempt.
+        # If no other job is running, `drain_ms` is 0 and the kill is immediate. But the child may
+        # still have an assignment that is not running, such as a request to decide the outcome of a
+        # failed attempt. In that case, leave the kill to a later check.
         has_only_overdue = len(child.assignments) == len(overdue)
         if other_running or has_only_overdue:
             child.schedule_kill(now + drain_ms, reason)
 
     def _kill_if_database_locked(self, child: ChildHandle, reason: str) -> None:
-        """The overdue job might hang in a transaction. It then blocks every writer of the file,
-        including the other jobs in its process, so waiting for those jobs would be useless."""
+        """Kills a child with an overdue handler at once if the database is locked.
+
+        That handler might hang in a transaction, which blocks every writer of the file. The child's
+        other jobs then cannot finish either, so waiting for them would be useless.
+        """
         if _is_database_write_locked(self._pool.mq):
             with self._pool.lock:
                 if child.has_overdue_handler:
                     child.schedule_immediate_kill(f"{reason}, and the database is locked")
 
     def _check_memory(self, child: ChildHandle, running: list[Assignment], now: int) -> None:
+        """Retires a child that uses too much memory. If its running jobs would exceed the limit
+        even in a new child, this also schedules a kill."""
         used_bytes = child.process.resident_memory_bytes()
         if used_bytes <= self._max_memory_bytes:
             return

@@ -58,7 +58,7 @@ class TaskDefaults(TypedDict, total=False):
 
 
 class TaskBehavior(TaskDefaults, total=False):
-    """The options that tasks of an app and of Django share."""
+    """The options that both `App` tasks and Django tasks accept."""
 
     limit: int | Limit | Callable[..., Limit | None] | None
     unique: bool | str | Callable[..., object]

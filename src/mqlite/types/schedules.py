@@ -37,16 +37,22 @@ class RunJob(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fi
 
 
 class ScheduleConfig(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """What a schedule sends, and when.
+    """What a schedule sends, and when. `cron` has five fields and is evaluated in `timezone`.
 
-    `cron` has five fields and is evaluated in `timezone`. `misfire_policy` handles missed times:
-    one run for all of them (`fire_once`), no run (`skip`), or one run if the latest is `within` the
-    grace time. `overlap_policy` applies while the previous run's message is unfinished: the new run
-    is skipped (`skip`), starts anyway (`allow`), or waits (`queue`).
+    `misfire_policy` says what happens when run times were missed:
 
-    `clock_change` handles times that a daylight saving change skips or repeats: they are due as
-    often as they occur on the clock (`literal`), or exactly `once`. With `job`, each run is a job,
-    whose id is the run's `message_id`.
+    - `fire_once`: one run makes up for all of them.
+    - `skip`: there is no run.
+    - `within`: there is one run, if the latest missed time is within `misfire_grace_ms`.
+
+    `overlap_policy` says what a new run does while the previous run's message is unfinished. It is
+    skipped (`skip`), starts anyway (`allow`), or waits (`queue`).
+
+    `clock_change` handles times that a daylight saving change skips or repeats. With `literal`,
+    such a time is due as often as the clock shows it: never, or twice. With `once`, it is due
+    exactly once.
+
+    With `job`, each run is a job, whose id is the run's `message_id`.
     """
 
     name: str = ""

@@ -91,8 +91,11 @@ def should_wait_for_commit(query: str) -> bool:
 
 
 def to_receipt(published: Published) -> outputs.PublishReceipt:
-    # `duplicate` is None while the message is only buffered, because a duplicate is detected only
-    # when the message is written to the database.
+    """Converts the result of a publish to its `/v1` form.
+
+    A message is first buffered ("admitted"), and then committed ("persisted"). Duplicates are
+    detected only when the message is written, so `duplicate` is None while it is only buffered.
+    """
     return outputs.PublishReceipt(
         message_id=published.message_id,
         state="admitted" if published.duplicate is None else "persisted",
@@ -188,7 +191,7 @@ async def get_message(request: RestRequest) -> RestReply:
 
 
 def _to_message_delivery(delivery: DeliveryStatus, published_at: int) -> outputs.MessageDelivery:
-    """Converts the status of one delivery to its `/v1` form."""
+    """Converts the status of a delivery (one subscriber's copy of a message) to its `/v1` form."""
     finished_at = format_optional_time(delivery.finished_at_ms)
     return outputs.MessageDelivery(
         subscriber_id=_subscriber_uuid(delivery),
@@ -196,7 +199,7 @@ def _to_message_delivery(delivery: DeliveryStatus, published_at: int) -> outputs
         status=DELIVERY_STATE_BY_ENGINE_STATE[delivery.state],
         delivery_count=delivery.delivery_count,
         failure_count=delivery.failure_count,
-        # `visible_at_ms` is 0 for a redriven message, so its publication time is shown instead.
+        # A redriven dead letter can have a `visible_at_ms` of 0. Show its publication time then.
         visible_at=format_rfc3339(delivery.visible_at_ms or published_at),
         processed_at=finished_at,
         cancelled_at=finished_at if delivery.state == "canceled" else "",

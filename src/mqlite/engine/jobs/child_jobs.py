@@ -1,7 +1,8 @@
-"""Enqueues the child jobs of a gather, in which a running job waits until they have all ended.
+"""Enqueues the child jobs of a *gather*.
 
-`parking` calls this when a job first reaches the gather. It refuses children that could never end
-while their parent waits.
+In a gather, a running job (the parent) starts other jobs, and pauses until they have all ended.
+`parking.py` does the pausing, and calls this module when the parent first reaches the gather. A
+child that could never end while its parent waits is refused.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -30,8 +31,8 @@ MARK_CHILDREN_AWAITED: Final = Sql.write("""
        SET awaited = max(awaited, 1), parent_id = CASE WHEN parent_id = '' THEN ? ELSE parent_id END
      WHERE job_id IN (SELECT value FROM json_each(?))
 """)
-"""Sets the children's `awaited` to at least 1, so that their end wakes the jobs that wait for them.
-It also sets `parent_id` where that is empty."""
+"""Marks jobs as awaited (`awaited` above 0), so that their end wakes the jobs that wait for them.
+It also sets `parent_id` where that is empty. Parameters: the parent's id and the children's ids."""
 SELECT_ANCESTOR: Final = Sql.no_lock("""
     SELECT j.parent_id, m.queue_id, m.line
       FROM mqlite_jobs AS j CROSS JOIN mqlite_messages AS m ON m.seq = j.seq WHERE j.job_id = ?
@@ -52,7 +53,8 @@ def enqueue_children(
     # A duplicate is an existing job that this parent did not create, so it gets no `parent_id`.
     if existing_ids := [child.id for child in children if child.duplicate]:
         yield ExecuteMany(MARK_CHILDREN_AWAITED, [("", json.dumps(existing_ids))])
-    # Each gather has its own range of `place` values among the parent's dependencies.
+    # Record each child as a dependency of the parent. `place` numbers the dependencies, and each
+    # gather of the parent has its own range of numbers.
     first_place = waits.first_child_place(gather_id)
     rows = [(parent_id, place, child.id) for place, child in enumerate(children, first_place)]
     yield ExecuteMany(job_predecessors.INSERT_DEPENDENCY, rows)

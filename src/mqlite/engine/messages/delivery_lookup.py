@@ -76,14 +76,14 @@ def require_delivery(
 ) -> OperationSteps[FoundDelivery]:
     """Finds the delivery with this `api_message_id`, and locks it if it is queued. Raises NotFound.
 
-    A plain send, unlike a publish, can give several messages the same id. Among those, this prefers
-    the one that has the lock token `token`, and otherwise takes the latest.
+    Several messages can have the same id if they were sent with `send`, and not published. Among
+    those, this prefers the one whose lease has the lock token `token`, and otherwise the latest.
     """
     encoded_seq = decode_row_uuid("message", message_id)  # 0 if the id encodes no sequence number
     if encoded_seq:
         delivery = yield from find_delivery_by_seq(queue, encoded_seq)
     else:
-        delivery = yield from _find_by_own_id(queue, message_id, token)
+        delivery = yield from _find_by_stored_id(queue, message_id, token)
     if delivery is None:
         raise NotFound(f"queue {queue.name!r} has no delivery of message {message_id!r}")
     return delivery
@@ -98,11 +98,11 @@ def find_delivery_by_seq(queue: Queue, seq: int) -> OperationSteps[FoundDelivery
     return _finished_from_rows(rows)
 
 
-def _find_by_own_id(
+def _find_by_stored_id(
     queue: Queue, message_id: str, token: str
 ) -> OperationSteps[FoundDelivery | None]:
-    """Returns the queued or finished delivery that has the token. If the token is empty or neither
-    has it, returns the queued one, or else the finished one."""
+    """Finds a delivery by its `message_id` column. A delivery that has the lock token `token` is
+    preferred. Apart from that, a queued delivery is preferred to a finished one."""
     rows = yield Statement(LOCK_QUEUED_BY_ID, (message_id, queue.id, token))
     queued = _queued_from_rows(rows)
     if queued and (not token or queued.token == token):

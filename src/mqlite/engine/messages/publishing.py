@@ -38,7 +38,7 @@ from mqlite.types.messages import Publication, Published
 
 
 class PublishResults(list[Published]):
-    """The result for each message."""
+    """The result for each message of a publish, in the order of the messages."""
 
     conflicts: Mapping[int, DedupConflict] = MappingProxyType({})
     """The error of each message that has a conflict, by its index."""
@@ -56,9 +56,10 @@ def publish(
     """Publishes to a topic in one transaction.
 
     - `routes`: the subscriptions that each message matches, if they were computed in advance.
-    - `all_or_none`: a conflict fails the whole call, and not only its own message.
-    - `caller_waits`: if false, the publisher does not wait for the result, and so cannot be told of
-      a conflict. Without `all_or_none`, the conflict is then counted on the earlier message.
+    - `all_or_none`: if true, a conflict fails the whole call. If false, only the conflicting
+      message fails, and the result lists it in `conflicts`.
+    - `caller_waits`: false if the publisher does not wait for the result, and so never sees that
+      list. A counter on the earlier message then records the conflict, for status queries.
 
     Raises InvalidArgument, MessageTooLarge, NotFound, NoSubscription, GroupRequired, DedupConflict.
     """
@@ -136,7 +137,9 @@ def _publish(
             yield from insert_messages(queue, messages, contents, times)
         return results
 
-    new_indexes = yield from _check_idempotency_keys(messages, results, all_or_none, caller_waits)
+    new_indexes = yield from _check_idempotency_keys(
+        messages, results, all_or_none=all_or_none, caller_waits=caller_waits
+    )
     if new_indexes:
         if routes is None or routes.topic != topic:  # the topic may have changed since the routing
             routes = compute_routes(topic, messages, now, visible_times)
@@ -145,8 +148,9 @@ def _publish(
 
 
 def _fast_path_queues(topic: Topic, messages: Sequence[Publication]) -> OperationSteps[list[Queue]]:
-    """Returns the subscriptions' queues if each simply gets every message now. Returns an empty
-    list if a filter, idempotency key, requested time or deduplication window is involved."""
+    """Returns the subscriptions' queues in the simple case that each gets every message at once.
+    Returns an empty list if a filter, an idempotency key, a delay or scheduled time, or a
+    deduplication window is involved."""
     if topic.has_filters or set(map(publish_options_of, messages)) != {NO_PUBLISH_OPTIONS}:
         return []
     queues: list[Queue] = []
@@ -160,7 +164,11 @@ def _fast_path_queues(topic: Topic, messages: Sequence[Publication]) -> Operatio
 
 
 def _check_idempotency_keys(
-    messages: Sequence[Publication], results: PublishResults, all_or_none: bool, caller_waits: bool
+    messages: Sequence[Publication],
+    results: PublishResults,
+    *,
+    all_or_none: bool,
+    caller_waits: bool,
 ) -> OperationSteps[list[int]]:
     """Returns the indexes of the new messages, and records duplicates and conflicts in `results`.
 

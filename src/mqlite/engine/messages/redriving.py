@@ -1,8 +1,8 @@
-"""Makes dead letters active again within one transaction, in their own queue or in another.
+"""*Redrives* dead letters: makes them active again, in their own queue or in another.
 
-`deadletters.py` splits a large redrive into such transactions. A dead letter's job is reopened too,
-unless it is *superseded*: a later job with the same debounce key has taken its place. A superseded
-job is canceled instead.
+Each function here works within one transaction; `deadletters.py` splits a large redrive into
+several. If a dead letter belongs to a failed job, that job is reopened. The exception is a
+*superseded* job, whose place a later job with the same debounce key has taken. It is canceled.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -29,9 +29,10 @@ LOCK_CHOSEN_DEAD: Final = Sql.for_update(f"""
 """Locks those of the given messages that are dead letters of the queue, and selects the fields of
 `LockedDeadLetter`."""
 
-# Both statements below put messages back into their FIFO groups. The column `line` names the group.
-# It is '' in a strict queue, whose messages all form one group. Only a message with `head = 1` can
-# be claimed, so a grouped message gets 0 until `_make_claimable` marks the first of each group.
+# Both statements below put messages back into their FIFO groups, using two columns:
+# - `line` names the group. In a strict FIFO queue, all messages form one group, named ''.
+# - `head` is 1 if receivers may claim (take) the message. A message in a group gets 0 here, and
+#   `_make_claimable` then sets it to 1 for the first message of each group.
 
 REDRIVE_IN_PLACE: Final = Sql.write("""
     UPDATE mqlite_messages
@@ -92,12 +93,12 @@ def redrive_in_place(
     """Makes dead letters active in their own queue. Returns the ids of the superseded jobs."""
     now: int = yield GET_TIME
     refs = [letter.ref for letter in letters]
-    sort_at = queue.sort_time_for(now)  # orders the messages of equal priority
+    sort_at = queue.sort_time_for(now)  # `now`, or 0 if the queue's order ignores due times
     parameters = (
         queue.is_strict_fifo,  # decides `line`
         queue.is_strict_fifo,  # decides `head`
         sort_at,  # `visible_at`
-        sort_at,
+        sort_at,  # `sort_at`
         now,  # tests whether the time to live has run out
         now,  # starts the new time to live
         json.dumps([ref.seq for ref in refs]),

@@ -1,6 +1,8 @@
 """Runs *follow-ups*: work that a transaction recorded to be done after its commit.
 
-Each follow-up has a `kind`, which `follow_ups` lists, and the `name` of the FIFO group, the
+A transaction records a follow-up when it must not lock, or wait for, the rows that the work needs.
+An example is "make the first message of this FIFO group available to receivers". Each follow-up has
+a `kind`, which `follow_ups.py` lists and explains. Its `name` is that of the FIFO group, the
 concurrency or rate limit, or the job that it concerns.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`.
@@ -61,10 +63,11 @@ class _PendingFollowUp(NamedTuple):
 def run_due(
     limit: int = MAX_FOLLOW_UPS_PER_TRANSACTION, *, wait_for_lock: bool = False
 ) -> OperationSteps[int]:
-    """Runs up to `limit` due follow-ups, and returns how many.
+    """Runs up to `limit` due follow-ups, and returns how many. It also tells the store when the
+    next one is due.
 
-    If another process is already running follow-ups, this returns 0. With `wait_for_lock`, it waits
-    for that process instead.
+    If another process is already running follow-ups, this returns 0. With `wait_for_lock`, it goes
+    ahead, and `LOCK_AND_DELETE` waits for that process where both have the same follow-ups.
     """
     now: int = yield GET_TIME
     rows = yield Statement(SELECT_EARLIEST, (limit,))
@@ -84,7 +87,7 @@ def run_due(
 
 
 def _run_follow_ups(rows: Sequence[Row]) -> OperationSteps[None]:
-    """Does the work of these follow-ups, one kind at a time."""
+    """Does the work of these follow-ups, one kind at a time. `rows` come from `LOCK_AND_DELETE`."""
     groups_by_queue: dict[int, set[str]] = defaultdict(set)
     names_by_kind: dict[str, set[str]] = defaultdict(set)
     for kind, queue_id, name in rows:
@@ -95,7 +98,8 @@ def _run_follow_ups(rows: Sequence[Row]) -> OperationSteps[None]:
 
     yield from superseded.cancel_after_enqueue(names_by_kind[follow_ups.CANCEL_IF_SUPERSEDED])
 
-    # These two calls can cancel jobs, and leave it to the caller to delete their messages.
+    # Link new jobs to the jobs that they run after. Then unblock or cancel the jobs that run after
+    # others. Both calls can cancel jobs, whose messages must then be deleted here.
     new_job_ids = names_by_kind[follow_ups.LINK_TO_PREDECESSORS]
     canceled = yield from workflows.link_to_predecessors(new_job_ids)
     yield from removal.delete_canceled_job_messages(canceled)
@@ -105,14 +109,20 @@ def _run_follow_ups(rows: Sequence[Row]) -> OperationSteps[None]:
     yield from removal.delete_canceled_job_messages(canceled)
 
     yield from _check_waits(names_by_kind[follow_ups.CHECK_WAITS])
+
+    # Let receivers take the first message of each FIFO group, and the jobs that limits now allow.
     for queue_id, groups in groups_by_queue.items():
         yield from fifo.make_group_heads_claimable(queue_id, groups)
     yield from admission.assign_slots(names_by_kind[follow_ups.ASSIGN_SLOTS])
 
 
 def _check_waits(job_ids: set[str]) -> OperationSteps[None]:
-    """Handles jobs that can pause to wait for a signal or for child jobs. The follow-up does not
-    say what has happened to a job, so each call below picks out the jobs to which it applies."""
+    """Handles changes to jobs that pause ("park") to wait for a signal or for child jobs.
+
+    It cancels the children of canceled jobs, resumes the jobs and parents whose wait is over, and
+    deletes saved progress that belongs to no job any more. A follow-up does not say what has
+    happened to its job, so each call below picks out the jobs to which it applies.
+    """
     canceled = yield from job_propagation.cancel_children(job_ids)
     yield from removal.delete_canceled_job_messages(canceled)
     parent_ids = yield from waits.select_parent_ids(job_ids)

@@ -1,7 +1,8 @@
 """Cancels *superseded* jobs: those for which a later job with the same debounce key exists.
 
-Debouncing merges an enqueue into the unstarted job with the same key. If it cannot, it creates a
-new job, the older job's *successor*. The older job must then not be retried, because it could
+With debouncing, an enqueue normally updates the waiting job that has the same key. If that is not
+possible, for example because the job is running, the enqueue creates a new job: the older job's
+*successor*. The older job must then not be retried. Otherwise it could run after its successor, and
 overwrite the successor's work using old arguments.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
@@ -37,7 +38,8 @@ SELECT_UNFINISHED: Final = Sql.no_lock("""
     SELECT seq, job_id FROM mqlite_jobs
      WHERE job_id IN (SELECT value FROM json_each(?)) AND forget_at + 0 = 0
 """)
-"""`forget_at` is 0 until a job ends. The `+ 0` keeps the planner from choosing a worse index."""
+"""Selects those of the given jobs that have not ended, for which `forget_at` is still 0. The `+ 0`
+keeps the planner from choosing a worse index."""
 _HAS_RUN: Final = f"delivery_count > 0 OR {waits.HAS_CHECKPOINTS_SQL}"
 """SQL for whether a message's job has been delivered, or has saved progress in an earlier run."""
 LOCK_MESSAGES: Final = Sql.skip_locked(f"""
@@ -70,7 +72,7 @@ def cancel_after_enqueue(older_job_ids: Collection[str]) -> OperationSteps[None]
         return
     if (yield IN_APP_TRANSACTION):
         # The application's transaction can stay open for long, and so must not lock the messages.
-        # Call this function again after the commit.
+        # Record a follow-up, which calls this function again after the commit.
         yield from follow_ups.record(follow_ups.CANCEL_IF_SUPERSEDED, older_job_ids)
         return
     rows = yield Statement(SELECT_UNFINISHED, (json.dumps([*older_job_ids]),))
@@ -84,13 +86,15 @@ def cancel_superseded_jobs(
     """Cancels the jobs whose ids are the keys of the mapping. Jobs that have never started are
     canceled only if `include_unstarted` is set.
 
-    A running job is not canceled, but this transaction locks its message's row. The transaction
-    that ends its attempt needs that lock too, and so sees the successor.
+    A running job is not canceled here, but when its attempt ends. To make sure of that, this
+    transaction locks the row of the job's message. The transaction that ends the attempt must wait
+    for the same lock, and so cannot miss the successor.
     """
     if not successor_by_job_id:
         return
     unfinished = yield Statement(SELECT_UNFINISHED, (json.dumps([*successor_by_job_id]),))
     unhandled_id_by_seq = dict(unfinished)
+    # This statement skips the messages that another transaction has locked.
     locked_rows = yield Statement(LOCK_MESSAGES, (json.dumps([*unhandled_id_by_seq]),))
     for queue_id, state, has_run, *ref_columns in locked_rows:
         ref = MessageRef(*ref_columns)

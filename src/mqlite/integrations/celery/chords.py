@@ -4,9 +4,9 @@ A Celery chord is a group of tasks (the *header*; each task is a *part*) and a c
 their results. In mqlite's key-value store, a key has both a value and a list. The value of a
 chord's key is the number of parts, and its list holds the results of the finished parts.
 
-The part whose result gets the last position in the list sends the callback. If a part runs again,
-its result keeps the same position. So a rerun cannot send the callback early, but a rerun of the
-last part does send it if the first run died before doing so.
+In a chord of three parts, the part whose result becomes the third item sends the callback. A part
+that runs again adds no item, and gets the same position as before. So a rerun cannot send the
+callback early. And if the third part dies before sending the callback, its rerun sends it.
 """
 
 from __future__ import annotations
@@ -61,6 +61,8 @@ class _FinishedPart(NamedTuple):
 
 
 class ChordCounter:
+    """Keeps the state of a result backend's chords. `group_id` is the id of a chord's header."""
+
     def __init__(self, backend: ChordBackend) -> None:
         self._backend = backend
 
@@ -90,6 +92,7 @@ class ChordCounter:
             self._backend.call_with_retries(lambda mq: mq.set_value(key, data, ttl=self._ttl))
 
     def set_size(self, group_id: str, size: int) -> None:
+        """Stores the number of parts in the header."""
         chord_key = self._chord_key(group_id)
         self._backend.call_with_retries(
             lambda mq: mq.set_value(chord_key, str(size), ttl=self._ttl)

@@ -2,6 +2,9 @@
 
 To claim a message is to receive it from its queue, under a lease. The channel's `PrefetchWindow`
 buffers the claimed messages until Celery takes them, and says how many more the fetcher may claim.
+
+Normally that number follows from Celery's prefetch limit. While tasks finish quickly, the fetcher
+also *claims ahead*: it claims beyond that limit, because large batches cost less per message.
 """
 
 from __future__ import annotations
@@ -105,20 +108,20 @@ class Fetcher:
         while True:
             window.capacity_changed.clear()
             window.update_claim_ahead()
-            # Ask for a wake-up before reading the capacity. Otherwise the wait below could miss
-            # room that Celery frees, by settling a message, just after the read.
+            # Celery frees room when it settles (acknowledges or rejects) a message. Ask for a
+            # wake-up before reading the capacity, so that a settlement just after the read is not
+            # missed.
             window.wake_on_next_settlement = True
             capacity = window.free_capacity
-            # A busy channel *claims ahead*: it claims messages beyond its prefetch limit.
             is_claiming_ahead = window.claim_ahead_count > 0
-            # Keep the request only if the wait below has no timeout.
+            # Of the three waits below, only the last has no timeout and needs that wake-up.
             window.wake_on_next_settlement = capacity <= 0 and not is_claiming_ahead
             if self._stopped.is_set():
                 return 0
             if capacity > 0 and (waited_for_full_batch or capacity >= window.preferred_claim_size):
                 return min(capacity, MAX_RECEIVE_BATCH)
             if capacity < 0 and not is_claiming_ahead:
-                self._release_surplus(-capacity)
+                self._release_surplus(-capacity)  # the window holds too many messages
             waited_for_full_batch = capacity > 0
             if is_claiming_ahead:
                 # Wake up in time for `update_claim_ahead` to notice if the tasks have become slow.
@@ -129,14 +132,15 @@ class Fetcher:
                 window.capacity_changed.wait()
 
     def _release_surplus(self, count: int) -> None:
-        """Returns buffered messages to their queues, for other workers. A surplus typically arises
-        when the channel has claimed ahead, and the tasks have since become slow."""
+        """Returns `count` buffered messages to their queues, for other workers. Such a surplus
+        typically arises when the fetcher has claimed ahead, and the tasks have since become
+        slow."""
         self._leases.settle_soon("release", self._window.remove_undelivered(count))
 
     def _claim(self, count: int) -> list[Message]:
         """Claims up to `count` messages from one queue. The ready queues take turns; with
         `strict_order`, the first ready queue is always chosen."""
-        # While claiming ahead, poll briefly, so that `update_claim_ahead` runs in every period.
+        # While claiming ahead, wait only briefly, so that `update_claim_ahead` keeps running.
         wait = SAMPLE_PERIOD_S if self._window.claim_ahead_count else _LONG_POLL_S
         if len(self._queues) == 1:
             [name] = self._queues

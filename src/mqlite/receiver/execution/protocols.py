@@ -1,8 +1,11 @@
-"""The callbacks through which the code that runs handlers reports back.
+"""The callbacks through which the code that runs a worker's handlers reports back.
 
-An attempt is one call of a handler, and a `Batch` holds the leased messages for that call. The
-thread pool and the task runner report to the executor that owns them, and the executor reports to
-its listener.
+An *attempt* is one call of a handler. A `Batch` holds the leased messages for that call, each as a
+`Claim`. Reports travel upward in two steps:
+
+1. A thread pool (for sync handlers) or the task runner (for async ones) calls the handler. It
+   reports to the executor that owns it, through `OwningExecutor`.
+2. The executor turns the handler's results into outcomes, and reports to its `AttemptListener`.
 """
 
 from __future__ import annotations
@@ -20,7 +23,8 @@ from mqlite.receiver.state import Batch, Claim
 class AttemptListener(Protocol):
     """Receives an executor's events. Any thread can call these methods.
 
-    The listener is the dispatcher or, in a child process, the object that reports to the parent.
+    The listener is usually the dispatcher, which receives messages and stores their outcomes. In a
+    child process, it is the object that reports to the parent.
     """
 
     def begin_attempt(self, batch: Batch) -> bool:

@@ -71,7 +71,7 @@ class LibsqlCopyDatabase(SqliteCopyDatabase):
             self._transaction_stream = None
 
     def stream_rows(self, table: CopiedTable, after: Row = ()) -> Rows:
-        """Streams the rows in pages, which are sized so that even the widest rows fit into a
+        """Reads the rows in pages, which are sized so that even the widest rows fit into a
         response."""
         sized_columns = (name for name, type_ in table.columns.items() if type_ in ("TEXT", "BLOB"))
         # Estimate a row's size as its texts and blobs, plus 64 bytes for everything else.

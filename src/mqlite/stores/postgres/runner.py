@@ -1,11 +1,18 @@
 """Runs the engine's operations over one connection to PostgreSQL.
 
-An operation is a generator that yields steps, such as SQL statements. `Driver` passes each step to
-a handler, and this module has the handlers that talk to the server. The operation also yields
-effects, such as wake-ups, which the store publishes after the commit.
+An operation is a generator that yields steps, such as SQL statements. The base class `Driver`
+passes each step to a handler, and this module has the handlers that talk to the server. An
+operation also yields *effects*, such as waking a receiver, which the store carries out
+("publishes") after the commit.
 
-Operations look up queues and topics in a cache. The database counts the changes to those in the
-catalog version. If that differs from the version of the cache, the operation is restarted.
+Operations look up queues and topics (the *catalog*) in a cache, which another process can make
+stale. So the database has a *catalog version*, which increases with every change to the catalog.
+The runner compares it with the cache's version, and restarts the operation if they differ:
+
+- An operation with a transaction gets the version when the transaction begins.
+- An autocommitted insert checks the version itself, in the same statement.
+- If an operation ran no statement, or its autocommitted statement found no rows, the runner queries
+  the version afterwards.
 """
 
 from __future__ import annotations
@@ -81,8 +88,8 @@ class PostgresRunner(Driver):
         encoding: str,
         floors_by_queue: ScanFloorsByQueue | None = None,
     ) -> None:
-        """`synchronous` says which commits wait for the disk: none with "OFF", all but those that
-        only change leases with "NORMAL", and otherwise all."""
+        """`synchronous` says which commits wait for the disk. With "OFF", none does. With "NORMAL",
+        all do, except for those that only change leases. With any other value, all do."""
         self.busy_s_since_plan_reset = 0.0
         """The time spent in operations since the connection's query plans were last discarded."""
         self.publish_autocommitted_effects: Callable[[Sequence[Effect]], object] = lambda _: None
@@ -99,8 +106,9 @@ class PostgresRunner(Driver):
         """Runs statements, and speeds up those that scan for messages to claim."""
         self._locker = TransactionLocker(self.execute)
         self._may_autocommit = True
-        """False once the session's default isolation level, at which autocommitted statements run,
-        has turned out to be above READ COMMITTED."""
+        """Whether statements may run without a transaction. They then use the session's default
+        isolation level, so this becomes False if that level turns out to be above READ
+        COMMITTED."""
         self._autocommit_guard = CHECK_VERSION
         """The query that must find a row for an autocommitted insert to write anything."""
         if synchronous == "OFF":
@@ -122,14 +130,21 @@ class PostgresRunner(Driver):
         block_catalog_changes: bool = False,
         allow_autocommit_send: bool = False,
     ) -> None:
-        """Prepares for one `operation`. If that is None, it prepares for an application's
-        transaction, which can hold many operations. This sends nothing to the server."""
+        """Prepares for one `operation`, without sending anything to the server. If `operation` is
+        None, it prepares for an application's transaction, which can hold many operations.
+
+        The transaction will begin by taking `initial_locks`. With `exclude_other_writers`, it also
+        keeps out all other writers, and with `block_catalog_changes`, all other changes to the
+        catalog.
+        """
         self.effects.clear()
         self.is_outside_transaction = allow_autocommit_send and self._may_autocommit
+        """Tells the operation that it may try to send its message without a transaction."""
         self.in_application_transaction = operation is None
         self.is_safe_to_retry = operation is not None and operation.is_safe_to_retry
         self._read_only = operation is not None and operation.read_only
         self._async_lease_commit = operation is not None and not self._leases_wait_for_disk
+        """Whether a commit that only changes leases may return before it is on the disk."""
         self._exclude_other_writers = exclude_other_writers
         self._block_catalog_changes = block_catalog_changes
         self._lock_timeout_ms = math.ceil(lock_timeout_s * 1000)
@@ -151,6 +166,7 @@ class PostgresRunner(Driver):
         self._has_unverified_empty_result = False
         """Whether an autocommitted statement found no rows, perhaps because the cache is stale."""
         self._has_unpublished_autocommit = False
+        """Whether a write has autocommitted, and its effects have not been published yet."""
 
     def run(self, operation: Operation[T]) -> T:
         """Returns the operation's result. Raises RestartOperation if the cache was stale."""
@@ -202,7 +218,9 @@ class PostgresRunner(Driver):
     # Keeping the cache of queues and topics valid.
 
     def _verify_cache_if_unchecked(self) -> None:
-        """Verifies the cache if the operation's result or error may rest on it alone."""
+        """Verifies the cache if the operation has used it, and nothing from the server has
+        confirmed it. A stale cache could otherwise cause a wrong NotFound, or a wrong empty
+        result."""
         is_unchecked = self._has_unverified_empty_result or not self._has_contacted_server
         if self._has_used_cache and is_unchecked:
             self._verify_cache()
@@ -231,7 +249,8 @@ class PostgresRunner(Driver):
                 self._incremented_version != self._base_cache.catalog_version + 1
             )
             if had_concurrent_change and not self.in_application_transaction:
-                # The two transactions might have created a queue or topic with the same name.
+                # Another transaction has changed the catalog too, and might have created a queue or
+                # topic with the same name.
                 raise RestartOperation
 
     def invalidate_cache_after_commit(self) -> None:
@@ -288,9 +307,8 @@ class PostgresRunner(Driver):
     def _handle_catalog_change(self, step: CatalogChanged) -> None:
         if not self.has_changed_catalog:
             self.has_changed_catalog = True
-            self._name_cache = (
-                CatalogCache()
-            )  # a private cache, since the change is not committed yet
+            # Switch to a private cache, since the change is not committed yet.
+            self._name_cache = CatalogCache()
         super()._handle_catalog_change(step)
 
     def _execute_statement(self, step: Statement) -> list[Row]:
@@ -338,7 +356,7 @@ class PostgresRunner(Driver):
             if len(final.rows) > _MAX_INSERT_ROWS:
                 return self._insert(final)
             ids = self._insert_rows(final, final.rows, autocommit=True)
-            if not ids:  # the statement's check of the catalog version has failed
+            if not ids:  # the statement's guard (`_autocommit_guard`) has prevented the insert
                 self._verify_cache()
                 raise RestartOperation
             return ids
@@ -359,7 +377,7 @@ class PostgresRunner(Driver):
     def _insert_single_message(self, step: InsertSingleMessage) -> int:
         """Inserts a message in one autocommitted statement, and returns its sequence number. Raises
         NeedsTransaction if one statement is not enough, as for a message in a FIFO group."""
-        queue_id = step.row[0]
+        queue_id = step.row[0]  # the first column of the message's row
         queue = self._name_cache.get_queue_by_id(queue_id)
         if step.fifo_group is not None or queue is None or self.in_transaction:
             raise NeedsTransaction
@@ -399,8 +417,9 @@ class PostgresRunner(Driver):
             self.execute(sql + insert.after_values, parameters)
 
     def _delete_with_receipts(self, step: DeleteWithReceipts) -> int:
-        """Deletes settled messages, and returns their number. The same statement writes a receipt
-        for each, by which a retry is recognized. It autocommits if possible."""
+        """Deletes messages that a receiver has finished with, and returns their number. The same
+        statement writes a *receipt* for each, a row by which a retry of the request is recognized.
+        It autocommits if possible."""
         sql = render(self._schema, step.sql).sql
         parameters = self._adapt_to_encoding(step.sql, step.params)
         if self.in_transaction or not self._may_autocommit:

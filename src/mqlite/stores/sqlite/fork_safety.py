@@ -35,10 +35,12 @@ _WRITER_SLEEP_WAIT_S: Final = 0.01
 _MAX_FORK_DELAY_S: Final = 30.0
 """The longest time that a fork waits for each running `delay_forks` block."""
 _fork_lock = new_rlock()
+"""Held during a fork, so that no new `delay_forks` block begins."""
 _delay_end_events: Final[set[threading.Event]] = set()
 """An event for each running `delay_forks` block, which is set when the block ends."""
 _guards: Final[WeakSet[ForkGuard]] = WeakSet()
 _unusable_files: Final[set[Path]] = set()
+"""In a forked child: the files whose connections were in use at the fork."""
 _leaked_guards: Final[list[ForkGuard]] = []
 """The guards whose connections were in use at the fork. This list keeps them from being freed:
 closing a connection would run SQLite's cleanup in the child, on files that the parent is still
@@ -82,9 +84,10 @@ class ForkGuard:
         deadline = monotonic() + _LOCK_WAIT_S
         for lock in self._all_locks:
             if not try_acquire(lock, max(deadline - monotonic(), 0)):
-                # A writer that is waiting for another process keeps its lock, and retries between
-                # short sleeps. Try to fork during such a sleep. The writer then stays asleep until
-                # the fork, unless a later fork hook releases the GIL.
+                # The lock's holder may be a writer that is waiting for another process. Such a
+                # writer keeps its lock and retries, with short sleeps in between. A fork during one
+                # of those sleeps is safe, so wait for one. The writer cannot wake up before the
+                # fork, unless a later fork hook releases the GIL.
                 while (
                     not self._writer_is_waiting()
                     and lock.locked()

@@ -17,7 +17,7 @@ from mqlite.errors import InvalidArgument
 from mqlite.runtime.text_input import QUOTES, is_unexpanded_variable, strip_quotes_and_whitespace
 from mqlite.stores.relative_paths import base_directory, using_base_directory
 
-# At least two characters, because a single one is a drive letter.
+# A URL scheme of at least two characters, because a single one is a Windows drive letter.
 _SCHEME_PATTERN: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):")
 _WINDOWS_DRIVE_PATTERN: Final = re.compile(r"/[A-Za-z]:")
 _IN_MEMORY_NAMES: Final = (":memory:", "file::memory:", "sqlite://", "sqlite:///:memory:")
@@ -86,9 +86,13 @@ def parse_location(database: str | os.PathLike[str]) -> SqliteLocation:
         )
     name = os.fspath(database)
     may_be_url = isinstance(database, str)
+    # Read the name in two ways: exactly as written, and cleaned up. An existing file with the exact
+    # name wins, unless the cleaned name is another existing file.
     exact_file = _find_file_named_exactly(name, may_be_url=may_be_url)
     try:
-        cleaned = _parse(strip_quotes_and_whitespace(name), may_be_url, _clean_and_resolve_path)
+        cleaned = _parse(
+            strip_quotes_and_whitespace(name), _clean_and_resolve_path, may_be_url=may_be_url
+        )
     except InvalidArgument:
         if exact_file is None:
             raise
@@ -106,7 +110,7 @@ def parse_location(database: str | os.PathLike[str]) -> SqliteLocation:
 def _find_file_named_exactly(name: str, *, may_be_url: bool) -> SqliteLocation | None:
     """Returns the file that has this name without any cleanup, or None if it does not exist."""
     with suppress(InvalidArgument):
-        location = _parse(name, may_be_url, _resolve_path)
+        location = _parse(name, _resolve_path, may_be_url=may_be_url)
         if location.path is not None and location.path.exists():
             return location
     return None
@@ -136,7 +140,7 @@ def resolve_in_directory(
 
 
 def _parse(
-    text: str, may_be_url: bool, resolve_path: Callable[[str], SqliteLocation]
+    text: str, resolve_path: Callable[[str], SqliteLocation], *, may_be_url: bool
 ) -> SqliteLocation:
     """Parses one spelling of the name. `may_be_url` is false if the name was given as a path
     object. `resolve_path` is applied to the file path that the name contains."""

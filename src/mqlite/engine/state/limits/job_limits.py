@@ -1,12 +1,14 @@
-"""Frees the slots of concurrency and rate limits; `admission` gives them out.
+"""Frees the slots of concurrency and rate limits; `admission.py` gives them out.
 
-Each attempt of a limited job needs a *slot* of its limit key, which is a row of `mqlite_slots`. A
-slot is in one of three states:
+Jobs with the same *limit key* share a limit, such as "5 at a time" or "5 per minute". That limit
+has 5 *slots*, and each attempt of such a job needs one. A slot that is not free is a row of
+`mqlite_slots`, in one of three states:
 
 - In use: `seq` is the job's sequence number, and `free_at` is NULL.
-- Vacated: `seq` is NULL. The slot counts toward a rate limit until it expires at `free_at`.
-- On hold: both are set. The job was canceled while running, and keeps the slot until its worker has
-  stopped it.
+- Vacated: the attempt has ended, and `seq` is NULL. The slot expires, and so becomes free, at
+  `free_at`. For a rate limit, that is one period (`per_ms`; here a minute) later.
+- On hold: both columns are set. The job was canceled while running, and keeps the slot until its
+  worker has stopped it.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. In SQL, `+ 0` keeps the
 planner from choosing a worse index.
@@ -39,10 +41,11 @@ VACATE_SLOTS: Final = Sql.write("""
 """)
 """Vacates the slots of jobs. Parameters: the current time and the sequence numbers.
 
-A slot expires one rate period (`per_ms`) after its attempt has ended. If the period began when the
-slot was given out, jobs would collect slots while no worker was running, and then all start at
-once. The slot of an attempt that never started expires immediately; the message's delivery count
-then still equals the slot's `attempts`.
+The period is counted from the end of the attempt, and not from when the job got its slot. Otherwise
+jobs would keep getting slots while no worker was running, and would later all start at once.
+
+If the attempt never started, the slot expires immediately. The statement detects this case by the
+message's delivery count, which then still equals the count that the slot recorded in `attempts`.
 """
 _SLOT_OF_LISTED_JOB: Final = "seq IN (SELECT value FROM json_each(?)) AND seq IS NOT NULL"
 PUT_SLOTS_ON_HOLD: Final = Sql.write(f"""
@@ -58,6 +61,8 @@ lease ends, plus one period for a rate limit."""
 EXTEND_HOLD: Final = Sql.write(
     f"UPDATE mqlite_slots SET free_at = ? + per_ms WHERE {_SLOT_OF_LISTED_JOB} AND free_at + 0 > 0"
 )
+"""Moves the expiry of slots that are on hold. Parameters: the hold's new end and the sequence
+numbers."""
 SELECT_ON_HOLD: Final = Sql.no_lock(
     f"SELECT seq, limit_key FROM mqlite_slots WHERE {_SLOT_OF_LISTED_JOB} AND free_at + 0 > 0"
 )
@@ -68,6 +73,7 @@ SELECT_ANY_LIMITED: Final = Sql.no_lock("""
     SELECT j.job_id FROM mqlite_jobs AS j CROSS JOIN mqlite_messages AS m ON m.seq = j.seq
      WHERE j.queue_name = ? AND m.queue_id = ? AND j.limit_key <> '' LIMIT 1
 """)
+"""Selects one job of a queue that has a limit, if there is any."""
 
 
 def vacate_slots(limit_key_by_seq: Mapping[int, str]) -> OperationSteps[None]:
@@ -112,7 +118,7 @@ def vacate_slots_on_hold(seqs: Sequence[int]) -> OperationSteps[None]:
 
 @operation()
 def free_slots(max_slots: int = CHUNK_ROWS) -> OperationSteps[int]:
-    """Gives expired slots to waiting jobs, and returns how many had expired."""
+    """Frees up to `max_slots` expired slots for waiting jobs, and returns how many had expired."""
     now: int = yield GET_TIME
     rows = yield Statement(SELECT_NEXT_TO_EXPIRE, (max_slots,))
     expired_slot_keys = [limit_key for limit_key, free_at in rows if free_at <= now]

@@ -1,8 +1,12 @@
 """Returns the space that a database no longer needs to the disk, and recovers from a full disk.
 
-Space comes from the free pages in the database file, and from truncating the write-ahead log (WAL).
-There is also the *reserve*, a placeholder file that is deleted ("released") so that consumers can
-still write on a full disk. Sends are then refused until the reserve is restored.
+A commit only appends to the write-ahead log (WAL). A *checkpoint* later copies the WAL into the
+database file, which may then grow; that amount is the *pending growth*. Space has three sources:
+
+- the free pages in the database file;
+- the WAL, which can be truncated after a checkpoint;
+- the *reserve*, a placeholder file. It is deleted ("released") so that consumers can still write on
+  a full disk. Sends are then refused until the reserve is restored.
 
 Long tasks are generators (`TransactionPlan`). Each `Pause(0)` lets the caller stop them.
 """
@@ -58,10 +62,14 @@ class DiskSpaceManager:
     # Methods for a caller that already has sole use of the writer connection.
 
     def free_disk_space(self, *, for_send: bool) -> bool:
-        """Frees space on a full disk by a checkpoint. An operation other than a send also gets the
-        reserve. Returns whether a retry is worthwhile, which is never the case for a send."""
+        """Tries to make room after a write has found the disk full. Returns whether to retry it.
+
+        Any write can trigger a checkpoint. But the space is meant for consumers, so a send
+        (`for_send`) does not get the reserve, and is never retried.
+        """
         should_retry = not for_send and self._reserve.release()
         has_uncopied_commits = self._wal.commit_count != self._wal.commit_count_at_checkpoint
+        # A send does not repeat a checkpoint that was incomplete a moment ago.
         if has_uncopied_commits and not (for_send and self._checkpointer.is_backing_off()):
             with suppress(Unavailable):
                 if self._checkpointer.checkpoint_holding_connection():
@@ -69,7 +77,7 @@ class DiskSpaceManager:
                     # Restore the reserve immediately, before another program takes the space.
                     self._reserve.restore()
         self._reserve.measure_disk(self._checkpointer.pending_growth_bytes())
-        self._reserve.reserve_pending_growth()
+        self._reserve.reserve_pending_growth()  # keep space for the next checkpoint
         return should_retry
 
     def report_pending_growth(self) -> None:
@@ -89,8 +97,8 @@ class DiskSpaceManager:
         return True
 
     def checkpoint_and_truncate_wal(self) -> bool:
-        """Returns False if a reader or a full disk prevented this. No data is lost then, and the
-        call can be retried."""
+        """Copies the WAL into the database file, and empties the WAL. Returns False if a reader or
+        a full disk prevented this. No data is lost then, and the call can be retried."""
         if not self._file_monitor.has_original_wal_files:  # another file has replaced the WAL
             return True
         if self._file_monitor.overwritten_suffix is not None:
@@ -116,12 +124,13 @@ class DiskSpaceManager:
     # Methods that take the writer connection themselves.
 
     def restore_reserve(self) -> TransactionPlan[None]:
-        """Restores the reserve. If the disk is too full for that, it first reclaims the file's free
-        pages and truncates the WAL."""
+        """Restores as much of the reserve as fits on the disk. Before that, it reclaims the file's
+        free pages and the WAL's space, if they are enough for sends to be accepted again."""
         if self._file_monitor.problem:  # the database was moved, deleted or overwritten
             return
         # The space that is needed to accept sends again, and to fit the largest refused send.
         lacking_bytes = self._reserve.shortfall_bytes + self._reserve.largest_refused_send_bytes
+        # The WAL's space counts only if the whole reserve no longer fits on the disk.
         wal_bytes = self._checkpointer.wal_bytes() if self._reserve.is_depleted else 0
         try:
             reclaiming_helps = 0 < lacking_bytes <= self._free_page_bytes() + wal_bytes

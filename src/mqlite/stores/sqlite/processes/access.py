@@ -2,10 +2,15 @@
 
 A process takes three locks:
 
-- `<database>.lock` is shared or exclusive, as the caller requests. Earlier versions of mqlite
-  always lock it exclusively, so this version never migrates a database that they have open.
-- The process registry (`registry.py`) tells a process whether it is the first or the last.
-- A lock on the database's inode keeps others from opening it under another name, as by a hard link.
+- It locks `<database>.lock` in shared or exclusive mode, as the caller requests. Earlier versions
+  of mqlite always lock it exclusively, so this version never migrates a database that they use.
+- It joins the process registry (`registry.py`). That tells it whether it is the first process to
+  open the database, and later whether it is the last to close it.
+- It locks the database's inode, so that nobody opens the file under another name, such as a hard
+  link.
+
+In addition, the *owner file* next to the database describes a process that has it open. Earlier
+versions and other machines read that file.
 """
 
 from __future__ import annotations
@@ -57,8 +62,9 @@ class FileAccess:
         self._is_last: bool | None = None
         """Whether this is the last process to close the database, or None until closing starts."""
         self.is_only_process = False
-        """Whether no other process, registered or not, had the database open. This process may then
-        migrate it and end all leases, while others wait for `registry.admit_others`."""
+        """Whether no other process had the database open, according to the registry and the inode
+        lock. This process may then migrate the database and end all leases. Other processes wait
+        until it calls `registry.admit_others`."""
         self.inode_lock: InodeLock | None = None
         """The lock on the database file itself, or None if the system has no such lock."""
         with ExitStack() as cleanup:
@@ -84,7 +90,7 @@ class FileAccess:
         cleanup.callback(self._unregister)
         self._inode_number = database.stat().st_ino % 2**63  # to fit a signed 64-bit integer
         if not self.registry.is_first_process and self._shared_state.attach(database):
-            self._check_same_file_as_other_processes(delete_if_not=was_created)
+            self._check_same_file_as_other_processes(was_created=was_created)
 
         try:
             self.inode_lock = _lock_inode(database, share=self._share)
@@ -99,12 +105,12 @@ class FileAccess:
         owner_file.check_not_open_on_other_machine(database, is_locked=not self.is_only_process)
         _record_opened_path(database)
 
-    def _check_same_file_as_other_processes(self, *, delete_if_not: bool) -> None:
-        """Raises Unavailable if the file has replaced the one that other processes have open.
-        SQLite would apply the old file's write-ahead log to it."""
+    def _check_same_file_as_other_processes(self, *, was_created: bool) -> None:
+        """Raises Unavailable if other processes still have an earlier file of this name open.
+        SQLite would apply that file's write-ahead log to the new one."""
         their_inode_number = self._shared_state.numbers[DATABASE_INODE]  # 0 if not recorded
         if their_inode_number not in (0, self._inode_number):
-            if delete_if_not:
+            if was_created:  # do not leave our empty file behind
                 self._database.unlink()
             raise Unavailable(
                 f"{self._database} was deleted or replaced while other processes have it open: stop "
@@ -113,11 +119,8 @@ class FileAccess:
             )
 
     def register_process(self, now: int) -> None:
-        """Registers this process, at `now` (epoch milliseconds). Raises Unavailable.
-
-        If it is the only one, it also writes the owner file, from which earlier versions and other
-        machines learn that the database is open.
-        """
+        """Adds this process to the registry, at `now` (epoch milliseconds). If it is the only
+        process, it also writes the owner file. Raises Unavailable."""
         try:
             self.registry.register(now, is_only_process=self.is_only_process)
         except OSError as error:
@@ -158,8 +161,8 @@ class FileAccess:
     def _unregister(self) -> None:
         if self._is_last:
             remove_companion(self._database, owner_file.OWNER_FILE_SUFFIX)
-        # If opening has failed, closing never started. This process is then the last one if it was
-        # also the first.
+        # `_is_last` is still None if this is the cleanup after a failed open. A process that was
+        # the first to open the database is then also the last.
         is_last = self.registry.is_first_process if self._is_last is None else self._is_last
         self.registry.unregister(is_last_process=is_last)
 
@@ -212,13 +215,19 @@ def _remove_unreadable_lock_file(database: Path) -> bool:
 def _raise_unless_worth_waiting(
     database: Path, lock_file: CompanionFile, *, share: bool, timed_out: bool
 ) -> None:
-    """Raises DatabaseLocked after a failed attempt to lock `lock_file`, unless the caller should
-    retry. A request for exclusive access does not wait for a process of this version."""
+    """Decides what follows a failed attempt to lock `lock_file`: returns if the caller should
+    retry, and otherwise raises DatabaseLocked.
+
+    The caller normally retries until it has `timed_out`. But a request for exclusive access fails
+    at once if the holder runs this version of mqlite.
+    """
     wants_exclusive = not share
     # Only this version of mqlite takes the lock in shared mode, or registers its processes.
+    # If a shared lock succeeds where an exclusive one has failed, the holder's lock is shared.
     is_held_shared = wants_exclusive and lock_file.try_lock(shared=True)
     held_by_this_version = is_held_shared or _has_registered_process(database)
-    if timed_out or (held_by_this_version and wants_exclusive):
+    must_fail_at_once = held_by_this_version and wants_exclusive
+    if timed_out or must_fail_at_once:
         if held_by_this_version:
             error = _in_use_error(database, share=share)
         else:
@@ -248,7 +257,8 @@ def _in_use_error(database: Path, *, share: bool) -> DatabaseLocked:
 
 def _older_version_error(database: Path) -> DatabaseLocked:
     owner = owner_file.read(database)
-    # This version always sets `alone`, so a record with that flag may not be the older process's.
+    # Only name the owner if its record is certainly from an older version. This version sets
+    # `alone` in every record that it writes.
     where = f", in {owner}" if owner and not owner.alone else ""
     return DatabaseLocked(
         f"an older version of mqlite has {database} open{where}: stop all of its processes before "
