@@ -4,7 +4,7 @@ is sent to the job), and for child jobs.
 A task does not block while it waits. Instead:
 
 1. `run.park` raises an exception that ends the current run of the task's function. The job is then
-*parked*: it has no worker, and the database has a *record* of what it waits for.
+   *parked*: it has no worker, and the database has a *record* of what it waits for.
 2. When the wait is over, a worker runs the function again from the top.
 3. That run reaches the same wait, learns from the record how it ended, and continues.
 

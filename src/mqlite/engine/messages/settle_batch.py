@@ -5,7 +5,7 @@ recognized and succeeds again. A message is completed in one of three ways:
 
 1. A fast path for jobs that need no cleanup of other rows, in `plain_jobs`.
 2. A fast path for *simple* messages, which have no FIFO group, separately stored body, failure
-history or job. One DELETE completes them.
+   history or job. One DELETE completes them.
 3. The general path, for all the rest.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.

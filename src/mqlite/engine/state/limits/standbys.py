@@ -4,11 +4,11 @@ Jobs with the same limit key share a number of *slots*, and a job needs one to r
 a job by *claiming* (receiving) its message. Suppose that there is only one slot:
 
 1. A job in queue A has the slot, but has not started. A job in queue B waits for the slot, although
-B has an idle worker.
+   B has an idle worker.
 2. `admission` makes B's job a *standby*: claims can see it although it has no slot. It sets the
-`standby` flag on the messages of both jobs.
+   `standby` flag on the messages of both jobs.
 3. B's worker claims first. It finds the flag and calls `reassign_slots`, which moves the slot from
-A's job to B's job. Had A's worker claimed first, A's job would have kept the slot.
+   A's job to B's job. Had A's worker claimed first, A's job would have kept the slot.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
 sequence number of its message.

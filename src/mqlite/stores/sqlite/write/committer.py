@@ -3,7 +3,7 @@
 An operation is one unit of database work, such as a send. One *attempt* at it has three stages:
 
 1. Run its statements, normally inside `BEGIN IMMEDIATE`, which takes SQLite's write lock. An
-operation that may only read, or write with one statement, is first tried without a transaction.
+   operation that may only read, or write with one statement, is first tried without a transaction.
 2. Commit.
 3. Publish the *effects* that the operation has collected, such as wake-ups for receivers.
 
