@@ -1,8 +1,10 @@
 """Authenticates requests, and determines their permissions.
 
-A request carries a bearer token. That is either a configured token of an administrator or a
-monitor, which `Authenticator` checks in memory, or the token of an access key, which
-`AccessKeyVerifier` looks up in the database.
+A request carries a bearer token, which is one of two kinds:
+
+- A configured token of an administrator, or of a monitor (a client that only observes).
+  `Authenticator` checks it in memory.
+- The token of an access key. `AccessKeyVerifier` looks it up in the database.
 """
 
 from __future__ import annotations
@@ -31,7 +33,11 @@ if TYPE_CHECKING:
 Tokens = Sequence[str] | Literal["off"]
 GrantedPermissions = frozenset[RequiredPermission]
 """Everything that a client may do. An operation is allowed if its required permission is in this
-set. So the set also lists the alternatives that the client satisfies, such as "send or listen"."""
+set.
+
+Some operations accept either of two permissions, and so require a value such as "send or listen". A
+client that may send therefore has both "send" and "send or listen" in its set.
+"""
 
 ADMINISTRATOR_PERMISSIONS: Final[GrantedPermissions] = frozenset(get_args(RequiredPermission))
 MONITOR_PERMISSIONS: Final[GrantedPermissions] = frozenset({"observe", "listen or observe"})

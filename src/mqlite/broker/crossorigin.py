@@ -84,8 +84,8 @@ def parse_cors_setting(value: str | None, *, auth: bool) -> str | None:
 
 
 class CrossOriginProtection:
-    """Allows requests from programs, from pages of the broker's own origin, and from origins that
-    CORS allows.
+    """Allows requests from programs other than browsers, from pages of the broker's own origin, and
+    from origins that CORS allows.
 
     The Host header must be an IP address, `localhost` or one of the allowed hosts. Programs, unlike
     pages, may also use a private name such as `queue.local`.
@@ -119,15 +119,16 @@ class CrossOriginProtection:
             elif name in (b"content-length", b"transfer-encoding", b"sec-fetch-mode"):
                 has_body_or_fetch_mode = True
         if host:
-            # A page's request normally has Origin or Sec-Fetch-Site. The exception is a GET to the
-            # page's own origin without TLS, which only Accept-Language gives away. Programs such as
-            # Node.js send Accept-Language too, but along with a body or Sec-Fetch-Mode.
+            # Pages get a stricter check of the host, so find out whether a page sent the request.
+            # A browser normally adds Origin or Sec-Fetch-Site. It adds neither to a GET for the
+            # page's own origin without TLS, but such a GET still has Accept-Language. Programs such
+            # as Node.js send Accept-Language too, but they also send a body or Sec-Fetch-Mode.
             looks_like_page_get = has_accept_language and not has_body_or_fetch_mode
             is_from_page = bool(origin or fetch_site) or looks_like_page_get
             _check_host(host, self._allowed_hosts, is_from_page)
         if self._cors.allows(origin, has_cookie=has_cookie):
             return
-        # CORS does not allow the origin, so a page must have the broker's own.
+        # CORS does not allow the origin, so a page is accepted only from the broker's own origin.
         if origin and not self._is_same_origin(origin, host, fetch_site):
             raise _cross_site_error("Origin", origin)
         if fetch_site not in _ALLOWED_FETCH_SITES:
@@ -154,8 +155,11 @@ def _host_name(authority: bytes) -> str | None:
 
 @lru_cache(maxsize=256)
 def _check_host(host: bytes, allowed_hosts: frozenset[str], is_from_page: bool) -> None:
-    """Raises PermissionDenied for an unknown host. The cache stays small, because it does not keep
-    calls that raise, and `_AUTHORITY` limits the length of an accepted host."""
+    """Raises PermissionDenied for a host that is not trusted.
+
+    A client cannot fill the cache with long headers. Only accepted hosts are cached, and
+    `_AUTHORITY` limits their length.
+    """
     name = _host_name(host)
     if name is None or not _is_trusted_host(name, allowed_hosts, is_from_page):
         raise PermissionDenied(

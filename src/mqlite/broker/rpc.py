@@ -3,6 +3,9 @@
 An `Rpc` describes one method of the API. `dispatch_async` validates and runs most requests, just as
 it does for local calls. This module adds what a remote call needs: decoding and encoding, checks
 that depend on the client's credential, long polls, and the fields of the request log.
+
+Sends, receives and settlements (requests that end a lease, such as Complete) also have a *fast
+path*, which uses callbacks instead of an asyncio task.
 """
 
 from __future__ import annotations
@@ -55,6 +58,7 @@ async def _run_request(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msg
     """Runs a request and returns its response struct. Raises the operation's errors, and
     `BudgetFull` if the broker has no memory to spare for the response."""
     call.log_fields = request_log_fields(request)
+    # A client without the permission `manage` may make only some writes to Celery's data.
     celery_access.check_write_permission(request, call.permissions)
     match request:
         case Receive():
@@ -139,6 +143,7 @@ async def _send_with_separate_results(core: OpenDatabase, request: Send) -> resp
 
 
 async def _run_receive(call: ServerCall, request: Receive) -> responses.Claimed:
+    """Runs a receive request, and returns the messages that it has claimed (leased)."""
     clock = call.core.clock
     is_long_poll = request.wait_time_ms > 0
     began_ms = clock.elapsed()
@@ -151,9 +156,9 @@ async def _run_receive(call: ServerCall, request: Receive) -> responses.Claimed:
     waited_ms = 0
     if claimed and is_long_poll:
         waited_ms = clock.elapsed() - began_ms
-        # This drops messages whose lease has expired, and computes how long the other leases have
-        # left. The client adds that and `waited_ms` to the start of its request, to estimate when a
-        # lease ends. Measuring `waited_ms` first makes the estimate early rather than late.
+        # The client estimates the end of a lease as: start of its request + waited_ms + lease_ms.
+        # The next call sets each message's `lease_ms` to the time left, and drops messages whose
+        # lease has expired. `waited_ms` is measured before it, so that the estimate is never late.
         claimed.check_leases_after_commit(clock.now())
     call.log_fields += ("msgs", len(claimed))
     call.log_success_at_debug = not claimed
@@ -196,8 +201,8 @@ def request_log_fields(request: Any) -> LogFields:
 def _try_submit_on_fast_path(
     call: ServerCall, request: Request[Any], result_sink: ResultSink
 ) -> bool:
-    """Submits a request on the fast path, which uses callbacks instead of an asyncio task. The
-    result goes to `result_sink`. Returns False if the request needs a task."""
+    """Submits a request on the fast path. The result goes to `result_sink`. Returns False if the
+    request needs an asyncio task."""
     call.log_fields = request_log_fields(request)
     celery_access.check_write_permission(request, call.permissions)
     return try_submit(call.core, request, call, result_sink, call.is_only_request)
@@ -240,8 +245,7 @@ def _error_response(error: MqliteError, path: str) -> HttpResponse:
 
 
 def _build_route(rpc: Rpc) -> HttpRoute:
-    """Returns the route of a method. Sends, receives and settlements (such as Complete) can take
-    the fast path."""
+    """Returns the route of a method, with a fast path if the method has one."""
     route_fields: dict[str, Any] = {
         "label": rpc.name,
         "required_permission": rpc.permission,

@@ -1,8 +1,11 @@
-"""Batches concurrent sends of one message each into one operation, which is one transaction.
+"""Combines concurrent sends of one message each, so that they share one transaction.
 
-The overhead of an operation, which is a third of an HTTP request's cost at 64 connections, is then
-paid only once. Each send still succeeds or fails independently. On an event loop, `SendBatcher`
-collects the sends of one loop iteration. For threads, it only tells the store how to batch them.
+The store (the database backend) runs each transaction as an `Operation`. The overhead of an
+operation is a third of an HTTP request's cost at 64 connections, and a batch pays it only once.
+Each send still succeeds or fails independently.
+
+On an event loop, `SendBatcher` collects the sends of one loop iteration. Sends from threads are
+collected by the store itself, and `SendBatcher.build_merge_spec` tells it how to combine them.
 """
 
 from __future__ import annotations
@@ -39,8 +42,9 @@ class BatchKey(msgspec.Struct, frozen=True):
     request_type: type[SendOrPublish]
     queue_or_topic: str
     topic_identity: int
-    """`id(routes.topic)`, or 0 without routes. It keeps apart routes that were computed from
-    different cached copies of a topic."""
+    """`id(routes.topic)`, or 0 without routes. A message's routes say which subscriptions of a
+    topic accept it. Routes that were computed from different cached copies of the topic must not
+    share a batch."""
     scheduled_at_ms: int = 0
     ttl_ms: int = 0
 
@@ -145,8 +149,8 @@ class SendBatch:
                 pending.result_sink.set_result([result])
 
     def set_exception(self, error: BaseException, /) -> None:
-        """Retries each send separately if just one of them might have caused the error. Otherwise
-        fails them all."""
+        """Handles the failure of the whole operation. If a single send could have caused the error,
+        each send is retried separately, so that the others can succeed. Otherwise they all fail."""
         may_concern_one_send = isinstance(error, LockContended) or (
             isinstance(error, MqliteError)
             and not isinstance(error, Unavailable | OutcomeUnknown | InTransaction)

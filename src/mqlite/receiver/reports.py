@@ -32,28 +32,28 @@ def _sole_default_log_handler() -> LineHandler | None:
     """Returns the log handler that mqlite installed, provided that the application has not
     customized logging. Returns None if anything else would see or change a record of `log`."""
     root_handlers = logging.root.handlers
-    handler = root_handlers[0] if len(root_handlers) == 1 else None
-    if type(handler) is not LineHandler:
+    log_handler = root_handlers[0] if len(root_handlers) == 1 else None
+    if type(log_handler) is not LineHandler:
         return None
     is_default_setup = (
-        not (log.handlers or _PARENT_LOGGER.handlers or handler.filters or handler.level)
+        not (log.handlers or _PARENT_LOGGER.handlers or log_handler.filters or log_handler.level)
         and log.propagate
         and _PARENT_LOGGER.propagate
         and log.filters == _OWN_FILTERS
-        and handler.formatter is handler.own_formatter
+        and log_handler.formatter is log_handler.own_formatter
         and logging.getLogRecordFactory() is logging.LogRecord
         # Error trackers replace `callHandlers` to see every record. A replacement is defined
         # outside the `logging` module, so it has other globals.
         and getattr(logging.Logger.callHandlers, "__globals__", None) is vars(logging)
     )
-    return handler if is_default_setup else None
+    return log_handler if is_default_setup else None
 
 
 class Counts(msgspec.Struct, frozen=True):
     """The number of messages so far, by outcome.
 
     - `released`: they were returned to the queue unhandled, without counting the delivery.
-    - `lost`: their lease ended before they were settled.
+    - `lost`: their lease ended before they were settled, that is, before their outcome was stored.
     - `unsettled`: settling failed, so they are redelivered when their lease ends.
     - `canceled`: their job was canceled while the receiver held them.
     """

@@ -137,10 +137,11 @@ def enqueue(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> Reques
     - `retain`: how long the finished job is kept, a day by default.
     - `unique`: if an unfinished job in the queue has this key, it is returned as a `duplicate` and
       nothing is enqueued. A job with `after` is a duplicate only of one with the same predecessors.
-    - `debounce`, with `unique`: the job is due after this delay. If a job with the key has not
-      started, that job takes the new time, body and properties instead. If it has started, the new
-      job is enqueued; the earlier one may finish its current attempt, but is not retried.
-    - `max_debounce`: later calls delay the job until at most this long after the first.
+    - `debounce`, with `unique`: the job is due after this delay. If an earlier job with the key has
+      not started yet, nothing is enqueued, and the earlier job takes the new time, body and
+      properties. If the earlier job has started, the new job is enqueued. The earlier job may then
+      finish its current attempt, but is not retried.
+    - `max_debounce`: repeated calls delay the job until at most this long after the first call.
     - `limit`: created by `mqlite.limit`.
     - `after`: jobs that must complete first. If one fails or is canceled, this job is canceled.
     - `if_failed`, with `after`: the job waits until those jobs have ended, and runs only if one
@@ -185,7 +186,7 @@ def _move_options_to_job(new_job: OutJob, fields: JobFields) -> None:
     remain."""
     time_or_delay = checks.validate_at_or_delay(fields.pop("at", None), fields.pop("delay", None))
     if isinstance(time_or_delay, datetime):
-        # `now` is only for delays.
+        # `to_epoch_ms` needs `now` only for a delay, not for a datetime.
         new_job.scheduled_at_ms = to_epoch_ms(time_or_delay, "at", now=0)
     elif time_or_delay is not None:
         new_job.delay_ms = to_ms(time_or_delay, "at")
@@ -392,7 +393,7 @@ def report_progress(
     queue: str, seq_number: int, lock_token: str, progress: float, note: str = ""
 ) -> Request[None]:
     """Record the progress of a locked message's job, from 0 to 1, with a note of up to 1000
-    characters. Does nothing for a plain message. Raises NotFound, LockLost."""
+    characters. Does nothing for a message that is not a job. Raises NotFound, LockLost."""
     seq_number, lock_token = checks.validate_lease(seq_number, lock_token)
     if not isinstance(progress, int | float) or not 0 <= progress <= 1:
         raise InvalidArgument(f"progress must be a number from 0 to 1, got {progress!r}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-_RAW_IN_JSON = re.compile(r"[\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
+_UNSAFE_BUT_VALID_IN_JSON = re.compile(r"[\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 _ESCAPES = {
     '"': '\\"', "\\": "\\\\", "\a": "\\a", "\b": "\\b", "\f": "\\f",
     "\n": "\\n", "\r": "\\r", "\t": "\\t", "\v": "\\v",
@@ -20,9 +20,9 @@ def quote(text: str) -> str:
             parts.append(_ESCAPES[char])
         elif char.isprintable():
             parts.append(char)
-        elif ord(char) < 0x80:
+        elif ord(char) < 0x80:  # an ASCII control character
             parts.append(f"\\x{ord(char):02x}")
-        elif 0xDC80 <= ord(char) <= 0xDCFF:
+        elif 0xDC80 <= ord(char) <= 0xDCFF:  # a byte that `surrogateescape` stored as 0xDC00 + byte
             parts.append(f"\\x{ord(char) - 0xDC00:02x}")
         else:
             parts.append(f"\\u{ord(char):04x}" if ord(char) < 0x10000 else f"\\U{ord(char):08x}")
@@ -39,4 +39,4 @@ def escape_to_one_line(text: str) -> str:
 def safe_json(encoded: bytes) -> str:
     """Returns the same JSON, with escapes for the control characters, line separators and direction
     overrides that JSON allows unescaped."""
-    return _RAW_IN_JSON.sub(lambda match: f"\\u{ord(match[0]):04x}", encoded.decode())
+    return _UNSAFE_BUT_VALID_IN_JSON.sub(lambda match: f"\\u{ord(match[0]):04x}", encoded.decode())

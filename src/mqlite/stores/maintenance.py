@@ -1,8 +1,14 @@
 """Schedules a store's maintenance passes, such as expiring leases or deleting old rows.
 
 A pass is a series of database operations, each of which is one transaction. Every pass runs at a
-fixed interval. A timed pass, one with a `due_kind`, also runs when its work becomes due, for
+fixed interval. A *timed* pass, one with a `due_kind`, also runs when its work becomes due, for
 example when the next lease expires. Its interval is only a fallback.
+
+All passes share one thread. Timed and frequent passes are *urgent*: a slow pass lets them run
+between its own operations.
+
+If several processes use a database, one of them may have priority for maintenance. The others then
+have *low priority*: they run their passes later, and so rarely find work.
 """
 
 from __future__ import annotations
@@ -36,14 +42,13 @@ wake-up of the thread."""
 _CALLER_LIMIT_S: Final = 1.0
 """How long `run_due` may keep starting operations on an application's thread."""
 _LONG_PASS_S: Final = 0.05
-"""After this time a pass counts as long, and lets urgent passes run between its operations."""
+"""Once a pass has run for this long, it lets urgent passes run between its operations."""
 _RETRY_MS: Final = 1000
 """The pause before a failed timed pass runs again."""
 _LOW_PRIORITY_DELAY_MS: Final = 100
-"""While another process has priority for maintenance, due work is delayed by this much."""
+"""A process with low priority starts due work this much later."""
 _LOW_PRIORITY_INTERVAL_FACTOR: Final = 5
-"""While another process has priority, intervals above `_URGENT_INTERVAL_MS` are multiplied by
-this."""
+"""A process with low priority multiplies intervals above `_URGENT_INTERVAL_MS` by this."""
 _URGENT_INTERVAL_MS: Final = 1000
 """A pass is urgent if it runs at least this often, or is timed."""
 

@@ -1,8 +1,8 @@
-"""Converts the frames in `protocol` to bytes and back. Each frame is MessagePack, prefixed with its
-length.
+"""Encodes and decodes what a worker's supervisor and its child processes send to each other.
 
-Frames hold only plain data, so this module also converts the queue messages, outcomes and errors
-that they carry.
+They exchange the frames that `protocol.py` defines. On the socket, each frame is its length
+followed by MessagePack. Frames hold only plain data, so this module also converts what they carry:
+queue messages, errors, and outcomes (what a handler decided about a message, such as `Complete`).
 """
 
 from __future__ import annotations
@@ -50,6 +50,8 @@ class FrameDecoder(Generic[T]):
         """Adds data, and yields the frames that are now complete. Raises msgspec.DecodeError."""
         buffer = self._buffer
         buffer += data
+        # `end` is where the first frame ends. It is never less than the header's size, so an
+        # incomplete header ends the loop too.
         while len(buffer) >= (end := _HEADER_BYTES + int.from_bytes(buffer[:_HEADER_BYTES])):
             body = buffer[_HEADER_BYTES:end]
             del buffer[:end]
@@ -93,6 +95,7 @@ def encode_outcome(outcome: Outcome) -> EncodedOutcome:
     )
     values = {attribute: getattr(outcome, attribute) for attribute in _OUTCOME_ATTRIBUTES[name]}
     if "delay" in values:
+        # A delay can have several types, such as `timedelta`. Send it as a number of seconds.
         values["delay"] = to_ms(values["delay"], "delay") / 1000
     return name, values
 

@@ -1,9 +1,11 @@
 """A fast path that completes plain jobs, with a single statement on PostgreSQL.
 
-A job is *plain* if completing it affects only its own row and its message. `settle_batch.py` tries
-this first, and completes all other jobs by its general path.
+A job is *plain* if completing it affects only its own row and its message; `_IS_PLAIN_JOB` and
+`_IS_PLAIN_MESSAGE` are the exact conditions. `settle_batch.py` tries this path first, and completes
+all other jobs by its general path.
 
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+`complete` is a generator. It yields SQL for a store (the database backend) to run, and is sent the
+resulting rows.
 """
 
 from __future__ import annotations
@@ -33,7 +35,8 @@ from mqlite.types.messages import Lease
 #   ?1  a JSON object with an entry for each lease: {seq: [lock token, result, attempt summary]}
 #   ?2  the queue id
 #   ?3  the current time
-#   ?4  1 if jobs that are set to keep their arguments may do so, or -1 if disk space is low
+#   ?4  a job keeps its arguments only if its `keep_arguments` column equals this value, which is
+#       normally 1. If disk space is low, it is -1, which matches no job.
 #
 # No-ops such as `+ 0` and `|| ''` keep the planner from choosing a worse index.
 
@@ -83,9 +86,14 @@ _PG_SET_COMPLETED: Final = _set_completed_sql(
     result=f"convert_to({_PG_RESULT}, 'UTF8')", attempt_summary=_PG_ATTEMPT_SUMMARY
 )
 
-# PostgreSQL selects the jobs in three stages, each of which narrows the one before. It finds the
-# plain jobs, locks their messages, and then locks the jobs and checks them again. It skips rows
-# that another transaction has locked, which leaves those jobs to the general path.
+# PostgreSQL selects the jobs with three nested queries, each of which narrows the one before:
+#
+# 1. Find the plain jobs among the leases in `?1`.
+# 2. Lock their messages, if the lock token matches and the message is plain. The queue must still
+#    exist, and must not retain completed messages.
+# 3. Lock the jobs, and check again that they are plain.
+#
+# Rows that another transaction has locked are skipped, which leaves their jobs to the general path.
 _PG_FIND_JOBS: Final = f"""
                     SELECT seq FROM mqlite_jobs WHERE {_IS_PLAIN_JOB}
                        AND seq = ANY (ARRAY(SELECT jsonb_object_keys(?1::text::jsonb)::bigint))"""
@@ -125,10 +133,15 @@ COMPLETE: Final = Sql.write(
     SELECT seq, job_id FROM ended
     """,
 )
-"""Completes the plain jobs among the given leases.
+"""Completes the plain jobs among the given leases, and returns their sequence numbers and ids.
 
-The PostgreSQL version also deletes the messages (`gone`), and writes the receipts by which a retry
-of the same request is recognized (`noted`). On other stores, `complete` does both separately.
+The PostgreSQL version has three parts:
+
+- `ended` marks the jobs as completed.
+- `gone` deletes their messages. It also computes the same value as `receipts.digest`.
+- `noted` stores that digest in a receipt, by which a retry of this completion is recognized.
+
+The version for other stores does only the first part, and `complete` does the rest.
 """
 
 _TOKEN_INDEX: Final = 0
@@ -156,12 +169,12 @@ def complete(
             entries[seq] = (token, result.decode() or None, attempt_summary)
     if not entries:
         return []
-    keep_arguments = yield from job_ending.keep_arguments_match_value(len(entries))
-    statement = Statement(COMPLETE, (json.dumps(entries), queue.id, now, keep_arguments))
-    statement_does_all = yield SUPPORTS_COMBINED_WRITES  # true for the PostgreSQL version
-    rows = yield (FinalStatement(statement) if statement_does_all else statement)
+    keep_arguments_match = yield from job_ending.keep_arguments_match_value(len(entries))
+    statement = Statement(COMPLETE, (json.dumps(entries), queue.id, now, keep_arguments_match))
+    also_deletes_messages = yield SUPPORTS_COMBINED_WRITES  # true on PostgreSQL
+    rows = yield (FinalStatement(statement) if also_deletes_messages else statement)
     completed = [(seq, entries[seq][_TOKEN_INDEX]) for seq, _ in rows]
-    if completed and not statement_does_all:
+    if completed and not also_deletes_messages:
         receipt_rows = [
             receipts.insert_parameters(seq, receipts.digest(queue.id, seq, token, "completed"), now)
             for seq, token in completed

@@ -1,7 +1,8 @@
 """Renews the leases of the messages that a Celery process holds, and settles them in batches.
 
 A lease keeps other workers from receiving a message. It lapses unless it is renewed, so the
-messages of a dead worker return to their queues.
+messages of a dead worker return to their queues. To settle a message is to end its lease with a
+verdict, such as "complete".
 """
 
 from __future__ import annotations
@@ -23,15 +24,20 @@ from mqlite.types.limits import MAX_RENEW_BATCH
 from mqlite.types.messages import Lease
 
 Verdict = Literal["complete", "release", "requeue", "reject"]
-"""How to settle a message, that is, how to end its lease. "complete" removes the message, and
-"reject" makes it a dead letter. "release" returns it to its queue without counting the delivery.
-"requeue" returns it too, and counts a delivery but no failure."""
+"""How to settle a message:
+
+- "complete" removes it.
+- "reject" makes it a dead letter.
+- "release" returns it to its queue, without counting the delivery.
+- "requeue" returns it too, and counts a delivery but no failure.
+"""
 
 _BATCH_WINDOW_S: Final = 0.02
 """After a batch of settlements, the thread waits this long to collect the next batch."""
 _RENEW_WINDOW_S: Final = 0.2
 """When one renewal is due, those that are due within this time are made along with it."""
 _RETRY_S: Final = 0.25
+_MAX_WAIT_S: Final = 60
 _CLOSE_TIMEOUT_S: Final = 5.0
 _NEVER: Final = float("inf")
 
@@ -46,8 +52,10 @@ class _HeldMessage:
 
 
 class LeaseKeeper:
-    """Renews and settles on one thread for all of kombu's channels. The thread outlives the
-    channels, and retries during a database outage."""
+    """Renews and settles leases on one background thread, which retries during a database outage.
+
+    All channels of kombu, Celery's messaging library, share the thread, and it outlives them.
+    """
 
     def __init__(self, database: SharedDatabase) -> None:
         self._database = database
@@ -100,13 +108,14 @@ class LeaseKeeper:
             self._wake.set()
 
     def close(self) -> None:
+        """Stops the thread, sends the pending settlements, and releases the remaining messages."""
         self._closed = True
         self._wake.set()
         if self._thread is not None:
             self._thread.join(_CLOSE_TIMEOUT_S)
-        # First only send the pending settlements. If some remain unsent, their messages are still
-        # in `_held`, and releasing everything there would settle them twice.
-        self.settle_now("release", messages=())
+        self.settle_now("release", messages=())  # only sends the pending settlements
+        # The message of an unsent settlement is still in `_held`. Releasing it too would settle it
+        # twice, so release the held messages only if every settlement was sent.
         if not self._settlements:
             self.settle_now("release", [held.message for held in list(self._held.values())])
 
@@ -128,7 +137,7 @@ class LeaseKeeper:
             if had_settlements:
                 time.sleep(_BATCH_WINDOW_S)
             if not self._closed:
-                self._wake.wait(min(self._renew_at - self._now(), 60))
+                self._wake.wait(min(self._renew_at - self._now(), _MAX_WAIT_S))
 
     def _flush(self) -> None:
         """Sends the pending settlements. On a transient error, it keeps the unsent ones and

@@ -1,9 +1,13 @@
-"""Sends the dispatcher's receive requests, and passes the received messages on to their handlers.
+"""Receives messages for a worker, and passes them on to their handlers.
 
-A request goes out whenever a queue might have messages and has a free slot, which is the capacity
-for one handler call. Each received message is leased, and is tracked as a `Claim`. The claims for
-one handler call form a `Batch`. The requests go either to a database that this process has opened,
-or to a remote broker over HTTP.
+The receive requests go either to a database that this process has opened, or to a remote broker
+over HTTP. `Claimer` repeats these steps:
+
+1. Choose a queue that might have messages, and reserve its free slots. A slot is the capacity for
+   one handler call. A queue's settings and state are in its `lane`.
+2. Send a receive request. Each message that it returns is leased, and is tracked as a `Claim`.
+3. Group the claims into one `Batch` for each handler call, and start those calls.
+4. If the queue seems empty now, leave it alone until a hint says that it has new messages.
 """
 
 from __future__ import annotations
@@ -46,7 +50,8 @@ class _PendingReceive:
         self.partial_batch = lane.partial_batch
         """A batch that is not full yet, and to which this request adds messages."""
         self.attempt_id = secrets.token_hex(16) if remote else ""
-        """The same in each retry, so that the broker repeats a response that was lost."""
+        """Identifies this request in each retry. If a response was lost, the broker then returns
+        the same messages again."""
         self.failures = 0
         self.retry_at = 0
 
@@ -59,8 +64,9 @@ class _PendingReceive:
             self.max_messages = min(batch_size - len(self.partial_batch.claims), MAX_RECEIVE_BATCH)
             self.wait_ms = min(max(partial_batch_deadline(lane) - now, 0), lane.settings.wait_ms)
 
-        # A message on its last allowed delivery becomes a dead letter if this process dies. So
-        # accept such a message only if its handler can start immediately.
+        # A queue delivers a message only a limited number of times. If this process dies while it
+        # holds a message on its last delivery, the message becomes a dead letter, even if its
+        # handler never ran. So accept only as many such messages as can start immediately.
         self.crash_kills_dispatcher = lane.group.executor.runs_in_dispatcher_process
         if batch_size:
             self.max_last_deliveries = self.max_messages  # a batch handler accepts any number
@@ -115,11 +121,13 @@ class Claimer:
         """Set from a reported failure until the next successful request."""
         self._stopped = False
         self._request_began_s = 0.0
+        """When the latest receive request began, in monotonic seconds."""
         self._responded = threading.Event()
         """Cleared while a request to a broker is in progress."""
 
     @property
     def waits_for_response(self) -> bool:
+        """Whether a receive request is in progress, or is waiting for its retry."""
         return self._pending is not None
 
     def stop(self) -> None:
@@ -133,11 +141,14 @@ class Claimer:
             new_daemon_thread(self._interrupt_poll, "mqlite closing").start()
 
     def _interrupt_poll(self) -> None:
-        """Interrupts the long poll by closing the connection that sent it.
+        """Interrupts the long poll by closing `claim_handle`, the client that sends the receive
+        requests.
 
-        This runs in its own thread, because closing may wait for a connection attempt. It first
-        gives the poll time to reach the broker. Otherwise the request in `_recover_claimed` could
-        overtake the poll and miss its messages.
+        This runs in its own thread, because closing may wait for a connection attempt.
+
+        The poll may already have leased messages, which `_recover_claimed` then asks the broker
+        for. That second request would miss them if it arrived before the poll. So this method first
+        gives the poll time to reach the broker.
         """
         self._responded.wait(max(self._request_began_s + _POLL_HEAD_START_S - time.monotonic(), 0))
         self._hints.claim_handle.close()
@@ -235,10 +246,12 @@ class Claimer:
             self._in_outage = False
             lane.reporter.write_log(logging.WARNING, "receiving from %r again", lane.queue)
         self._hints.on_queue_found(lane)
-        # Decide whether to receive from this queue again, or to wait for a hint. After a request
-        # for one message, a local database sends a hint if more are left, but a broker does not.
+        # Decide whether to receive from this queue again, or to wait for a hint. A full response
+        # suggests that more messages are left. If only one was requested from a local database,
+        # there is no need to guess: the database sends a hint if more are left.
         got_full_response = len(messages) == pending.max_messages
         more_are_likely = got_full_response and (self._remote or pending.max_messages > 1)
+        # If the request accepted no message on its last delivery, such messages may be left.
         may_have_skipped_messages = pending.max_last_deliveries == 0
         if self._uses_long_polls or more_are_likely or may_have_skipped_messages:
             self._inflight.mark_queues_ready([lane.queue])

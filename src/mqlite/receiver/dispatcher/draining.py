@@ -1,8 +1,11 @@
-"""The first phase of a dispatcher's shutdown: waits for the running handlers to end.
+"""Waits for the running handlers to end when a worker shuts down.
 
 Handlers that outlast the drain timeout are interrupted, and then killed. Their messages are
-released, which returns them to their queues. All of this runs on the watchdog thread, which keeps
-running its other timers while it waits.
+released, which returns them to their queues.
+
+This is the first phase of shutting down the dispatcher, which receives a worker's messages and
+starts their handlers. It runs on the dispatcher's watchdog thread, whose other timers keep running
+during the wait.
 """
 
 from __future__ import annotations
@@ -20,7 +23,8 @@ _KILL_WAIT_S: Final = 10
 
 
 class HandlerDrain:
-    """Ends all batches. A batch is the messages for one handler call, which an executor runs."""
+    """Waits for every batch to end, and forces it to if necessary. A batch is the messages for one
+    handler call, and an executor is the object that makes those calls."""
 
     def __init__(
         self,
@@ -36,6 +40,7 @@ class HandlerDrain:
         self.skip_waiting = False
         """Set, from any thread, to make the drain timeout expire immediately."""
         self.left_handlers_unfinished = False
+        """Whether a handler was still running when the drain timeout expired."""
         self._inflight = inflight
         """Tracks the messages that the dispatcher holds."""
         self._groups = inflight.groups
@@ -48,18 +53,21 @@ class HandlerDrain:
         """Does nothing but wake the watchdog thread when a wait must end."""
 
     def run(self, hard_stop_ms: int) -> None:
-        """Runs the drain. After the drain timeout, it waits up to `hard_stop_ms` for interrupted
-        handlers to end, and as long again for the last outcomes to be stored."""
+        """Waits for the handlers until the drain timeout, and then interrupts and kills the rest.
+
+        `hard_stop_ms` limits each of two further waits: for the interrupted handlers to end, and
+        for the last outcomes to be stored.
+        """
         for group in self._groups:
             group.executor.announce_shutdown()
         self._release_unstarted(self._inflight.active_batches())
         self._wait_until_empty(self._drain_deadline)
         if self._inflight.active_batches():
             self.left_handlers_unfinished = True
-            interrupted = [
+            interrupted_in_each_group = [
                 group.executor.interrupt_for_shutdown([*group.batches]) for group in self._groups
             ]
-            if any(interrupted):
+            if any(interrupted_in_each_group):
                 self._wait_at_most(hard_stop_ms)
             for group in self._groups:
                 group.executor.kill()
@@ -71,11 +79,13 @@ class HandlerDrain:
         return not any(group.executor.is_awaiting_process_exit for group in self._groups)
 
     def _drain_deadline(self) -> int:
-        """Returns when the longest drain timeout ends, among the queues that still have work."""
+        """Returns when the longest drain timeout ends, among the queues that still have messages in
+        progress. If there are none, it considers all queues."""
         if self.skip_waiting:
             return 0
-        lanes_by_queue = self._inflight.lanes
-        queues = {claim.queue for claim in self._inflight.held_claims()} or lanes_by_queue
+        lanes_by_queue = self._inflight.lanes  # a lane has one queue's settings and state
+        queues_with_messages = {claim.queue for claim in self._inflight.held_claims()}
+        queues = queues_with_messages or lanes_by_queue.keys()
         timeout_ms = max(lanes_by_queue[queue].settings.drain_ms for queue in queues)
         return self.stop_requested_at + timeout_ms
 

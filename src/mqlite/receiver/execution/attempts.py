@@ -1,9 +1,12 @@
 """Makes one call of a queue's handler, which is called an attempt.
 
-A `Batch` holds the leased messages (claims) for the call, usually just one. `QueueHandler` builds
-the handler's arguments from them, and calls the handler inside the application's `around_job`
-hooks. It returns one `HandlerResult` for each message: an outcome such as `Complete`, or the
-exception that the handler raised.
+The call is for a `Batch`, which usually has just one message. Each message comes in a `Claim`, the
+worker's record of its lease. `QueueHandler` builds the handler's arguments from the messages, and
+calls the handler inside the application's `around_job` hooks. It returns one `HandlerResult` for
+each message: an outcome such as `Complete`, or the exception that the handler raised.
+
+A job can also stop partway, to wait for a time, a signal or child jobs. This module then *parks*
+the job: the database ends its lease, and suspends it until it can continue.
 """
 
 from __future__ import annotations
@@ -113,11 +116,12 @@ class QueueHandler:
             # The job must never start twice, so ensure that a database crash cannot undo its lease.
             # If that fails, return the job to its queue without starting it.
             message: Any = batch.claims[0].message
-            release = run_requests(message._runner, make_claim_durable(message))
-            if release is not None:
-                return [release]
+            release_outcome = run_requests(message._runner, make_claim_durable(message))
+            if release_outcome is not None:
+                return [release_outcome]
         handler, messages = self._begin_attempt(batch)
         # `args` is empty if no message could be decoded. The handler is then not called.
+        # `to_results` turns the handler's return value or exception into a result for each message.
         args, to_results = self._prepare_call(messages)
         try:
             returned = None
@@ -127,7 +131,8 @@ class QueueHandler:
                 try:
                     with self._enter_hooks(batch, messages):
                         returned = handler(*args) if args else None
-                except Parked as parked:  # from a hook; a handler returns the outcome instead
+                except Parked as parked:
+                    # A hook parks the job by raising. A handler returns the `ParkOutcome` instead.
                     returned = parked.outcome
             if type(returned) is ParkOutcome:  # the job has to wait, and will be resumed later
                 returned = _roll_back_and_park(batch.claims[0], messages[0], returned)
@@ -143,11 +148,13 @@ class QueueHandler:
         if batch.at_most_once:
             message: Any = batch.claims[0].message
             try:
-                release = await run_requests_async(message._runner, make_claim_durable(message))
+                release_outcome = await run_requests_async(
+                    message._runner, make_claim_durable(message)
+                )
             except BaseException as error:  # the asyncio task was canceled
                 return [error_to_result(error)]
-            if release is not None:
-                return [release]
+            if release_outcome is not None:
+                return [release_outcome]
         handler, messages = self._begin_attempt(batch)
         args, to_results = self._prepare_call(messages)
         try:
@@ -202,9 +209,9 @@ class QueueHandler:
             for claim, outcome in outcomes:
                 if claim.canceled:
                     label = "canceled"
-                elif claim.settled:  # for example by the handler, with an outcome of its own
+                elif claim.settled:  # the message already has an outcome, such as the handler's own
                     label = claim.outcome.counted_as
-                elif claim.lost:
+                elif claim.lost:  # the lease has ended, or the handler no longer has the message
                     label = "lost"
                 else:
                     label = outcome.counted_as
@@ -235,8 +242,8 @@ async def _roll_back_and_park_async(claim: Claim, message: Any, outcome: ParkOut
 
 
 def _park(claim: Claim, outcome: ParkOutcome) -> RequestGenerator[Outcome]:
-    """Yields the request that parks a job: the database ends its lease, and keeps it suspended
-    until it can continue. Returns the final outcome of the attempt."""
+    """Yields the request that parks a job, for `run_requests` to send. Returns the final outcome of
+    the attempt."""
     request: Any = attach_attempt_report(outcome.request, claim.batch, claim.message, claim.now())
     if request.attempt is not None:
         request.attempt.reason = outcome.reason
@@ -245,4 +252,4 @@ def _park(claim: Claim, outcome: ParkOutcome) -> RequestGenerator[Outcome]:
     except (Unavailable, OutcomeUnknown, LockLost) as error:
         # Return the job to its queue. Its next run reaches the same point, and parks it then.
         return release_with_reason(f"not parked: {error}", delay=1)
-    return RELEASE  # a placeholder: the lease has ended, so nothing is left to settle
+    return RELEASE  # a placeholder: parking has ended the lease, so there is nothing to release

@@ -48,8 +48,8 @@ from mqlite.transport.http import (
 
 PATH: Final = "/v2/pipeline"
 RESPONSE_TIMEOUT_S: Final = 10.0
-"""How long to wait for a response. A statement might first wait for another client's transaction.
-The server ends a transaction that blocks another after 5 s, so this must be longer than that."""
+"""How long to wait for a response. Another client's transaction can block a statement until the
+server ends that transaction, which it does after 5 s. This timeout must be longer than that."""
 _CONNECT_TIMEOUT_S: Final = 5.0
 _FIRST_PAUSE_S: Final = 0.04
 """The pause before the first retry of a request that did not reach the server. It then doubles."""
@@ -231,8 +231,11 @@ class Stream:
     def _send(
         self, requests: list[dict[str, Any]], deadline: float, *, close_stream: bool
     ) -> list[RequestOutcome]:
-        """Sends protocol requests (a batch, or none to only close the stream) in one HTTP request,
-        and returns their outcomes. Keeps the baton for the next call."""
+        """Sends one HTTP request, and keeps the response's baton for the next one.
+
+        The HTTP body holds a list of Hrana's own `requests`. Here that list has one batch, or is
+        empty if the call only closes the stream. Returns the outcome of each item.
+        """
         if self.is_open and self._baton is None:
             # The server has ended the stream. It would run a request without a baton outside our
             # transaction, so refuse here. The status is a placeholder, since nothing is sent.
@@ -258,8 +261,8 @@ class Stream:
                 hint=_REDIRECT_HINT if self._redirect_declined else "",
             )
             if requests and isinstance(status_error, Refused):
-                # The transaction might still hold the database's write lock. Keep the baton after
-                # all, so that `close` can try to roll back.
+                # The server refused the batch, but the transaction might still hold the database's
+                # write lock. Restore the old baton, so that `close` can try to roll back with it.
                 self._baton = baton
             raise status_error
         try:

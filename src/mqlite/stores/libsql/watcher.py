@@ -59,10 +59,13 @@ SELECT_READY_QUEUES: Final = f"""
             SELECT t.paused FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
              WHERE s.queue_id = q.id), 0) = 0
 """
-"""Selects the awaited queues that have a claimable message, and are not paused.
+"""Selects the awaited queues that are ready. A queue is ready if it has a claimable message, and
+neither the queue nor the topic that it subscribes to is paused.
 
-The parameters are the lowest id, the highest id, and all ids as JSON. If no queue in that range has
-a claimable message, the CASE yields an empty list of ids, so that no queue is read.
+The parameters are the lowest awaited queue id, the highest one, and all of them as a JSON list.
+
+The CASE keeps an idle poll cheap. It first looks for any claimable message in the whole range of
+ids. If there is none, it replaces the list of ids with an empty one, so that no queue is read.
 """
 SELECT_DUE_TIMES: Final = Query(f"SELECT {due_times.NEXT_DUE_COLUMNS}")
 """Selects when each kind of maintenance work is next due."""
@@ -95,6 +98,7 @@ class Watcher:
         self._logger = logger
         self._signal_reader = SignalReader()
         self._catalog_version: str | None = None
+        """The catalog version at the last refresh. It changes whenever a queue or topic changes."""
         self._awaited_channels: set[int] = set()
         """The channels that had waiters at the last poll."""
         self._ready_queues: set[int] = set()
@@ -178,7 +182,7 @@ class Watcher:
         if queue_ids:
             params = (queue_ids[0], queue_ids[-1], json.dumps(queue_ids))
             queries.append(Query(SELECT_READY_QUEUES, params))
-        no_retries_deadline = monotonic()
+        no_retries_deadline = monotonic()  # A deadline that has passed allows only one try.
         if monotonic() >= self._refreshed_at + self._refresh_interval_s:
             results = self._execute_with_refresh(queries, no_retries_deadline)
         else:
@@ -202,7 +206,7 @@ class Watcher:
 
     def _apply_versions(self, catalog_version: str, last_migration: int) -> None:
         """Drops the cached queues and topics if they have changed. Raises SchemaMismatch if a newer
-        version has migrated the database."""
+        mqlite has migrated the database."""
         self._catalog_cache.advance_to(catalog_version, last_migration)
         if catalog_version != self._catalog_version:
             self._catalog_version = catalog_version

@@ -54,6 +54,9 @@ class PostgresTransaction(BackendTransaction):
         self._pool = pool
         self._connection = connection
         self._runner = runner
+        """Runs queue operations on the connection, and collects their effects. It also has a
+        private cache of queues and topics, which includes this transaction's uncommitted
+        changes."""
         self._cancel_lock = new_lock()
         """Keeps the connection from returning to the pool during `cancel`, which could otherwise
         cancel a statement of the connection's next user."""
@@ -83,6 +86,7 @@ class PostgresTransaction(BackendTransaction):
             with self._connection.transaction():  # nested, so psycopg uses a savepoint
                 return self._runner.run(operation)
         except BaseException as error:
+            # The savepoint was rolled back, so forget the operation's effects and cached changes.
             del self._runner.effects[earlier_effect_count:]
             self._runner.clear_private_cache()
             if is_lost_insert_race(error) and not is_retry:
@@ -105,11 +109,13 @@ class PostgresTransaction(BackendTransaction):
         return cursor
 
     def _commit(self, collect_effects: Operation[None] | None) -> Sequence[Effect]:
-        """Runs `collect_effects`, an optional final operation, and commits. Returns the effects to publish."""
+        """Runs `collect_effects`, an optional final operation, and commits. Returns the effects to
+        publish."""
         if self._connection.info.transaction_status == TransactionStatus.INERROR:
             raise errors.InFailedSqlTransaction  # the server would roll back and report success
         if collect_effects is not None:
             self._runner.run(collect_effects)
+        # If a queue or topic has changed, a new version number marks the cached copies as stale.
         self._runner.increment_version_if_changed()
         with classify_commit_errors(self._connection, repeatable=False):
             self._connection.commit()

@@ -1,12 +1,13 @@
-"""Decides where a job enters its queue after it has waited for a concurrency or rate limit.
+"""Decides a job's position in its queue, once its concurrency or rate limit lets it run.
 
-If such jobs kept their original positions, one limit's backlog would delay all later jobs. If they
-went to the end, each would wait for the whole queue. So they enter near the front, behind a few
-jobs that have no limit.
+Such a job has waited outside the order of the queue, and now *enters* it. If it kept its original
+position, one limit's backlog would delay all later jobs. If it went to the end, it would wait for
+the whole queue. So it enters near the front, behind two jobs that have no limit. If `U` is a job
+without a limit and `E` is the entering job, the queue `U U U U` becomes `U U E U U`.
 
-A position is a time, in the column `sort_at`: messages of equal priority are claimed in order of
-`sort_at`, and then of their sequence numbers (`seq`). The generator here yields SQL for the store
-to run; see `engine/steps.py`.
+A position is a time, in the column `sort_at`. Receivers get messages of equal priority in order of
+`sort_at`, and then of their sequence numbers (`seq`). The generator here yields SQL for the
+database backend to run, and is sent the resulting rows.
 """
 
 from __future__ import annotations
@@ -36,9 +37,12 @@ SELECT_QUEUE_FRONT: Final = Sql.no_lock(f"""
      WHERE queue_id = ?1 AND state = 'active' AND head = 1 AND priority = ?2 AND sort_at > 0
      ORDER BY sort_at, seq LIMIT {_SEARCH_DEPTH}
 """)
-"""Selects the first claimable messages of the queue `?1` with the priority `?2`, each with its
-job's limit key. `head = 1` excludes messages that their FIFO group blocks, and `sort_at > 0` those
-that are ordered only by `seq`."""
+"""Selects the messages that receivers would get next from the queue `?1`, among those with the
+priority `?2`. Each row has the key of the job's limit, if there is one.
+
+`head = 1` excludes messages that wait behind an earlier one of their FIFO group. `sort_at > 0`
+excludes messages that have no position, and are ordered only by `seq`.
+"""
 MOVE_AHEAD: Final = Sql.write(
     "UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE seq IN (SELECT value FROM json_each(?))"
 )
@@ -50,8 +54,12 @@ SortAtBySeq = dict[int, int]
 def choose_entry_positions(
     entering_jobs: Mapping[QueueIdAndPriority, SortAtBySeq],
 ) -> OperationSteps[defaultdict[int, list[int]]]:
-    """Takes jobs with their current positions, and returns their sequence numbers grouped by the
-    minimum `sort_at` that the caller must give them."""
+    """Chooses the entry position for each queue and priority.
+
+    `entering_jobs` has the jobs' current positions. The result maps each entry position to the
+    sequence numbers of the jobs that enter there. An entry position is a minimum: the caller must
+    raise each job's `sort_at` to it, and leave a later `sort_at` as it is.
+    """
     now: int = yield GET_TIME
     seqs_by_min_sort_at: defaultdict[int, list[int]] = defaultdict(list)
     seqs_to_move_ahead: list[int] = []
@@ -66,15 +74,17 @@ def choose_entry_positions(
             entry_index = unlimited_indexes[_UNLIMITED_JOBS_AHEAD]
             _, overtaken_sort_at, _ = front[entry_index]
             entry_sort_at = min(overtaken_sort_at, now)
-            # Jobs that were enqueued together have the same `sort_at`. The entering job gets that
-            # value too, and would win the tie because it is older. So move the jobs that should
-            # precede it ahead by 1 ms.
-            if min(sort_at_by_seq.values()) <= entry_sort_at:
+            # Jobs that were enqueued together have the same `sort_at`. Suppose that all the
+            # unlimited jobs have 100. The entering job gets 100 too, and would come first because
+            # its `seq` is lower. So the jobs that must stay ahead of it move to 99.
+            any_job_gets_entry_sort_at = min(sort_at_by_seq.values()) <= entry_sort_at
+            if any_job_gets_entry_sort_at:
                 seqs_to_move_ahead += [
                     seq for seq, sort_at, _ in front[:entry_index] if sort_at == entry_sort_at
                 ]
         seqs_by_min_sort_at[entry_sort_at] += sort_at_by_seq.keys()
     if seqs_to_move_ahead:
+        # Lock the messages first. Those that another transaction has locked are not moved.
         locked_rows = yield Statement(LOCK_DEFERRED_OR_ACTIVE, (json.dumps(seqs_to_move_ahead),))
         yield ExecuteMany(MOVE_AHEAD, [(json.dumps([seq for seq, _, _, _ in locked_rows]),)])
     return seqs_by_min_sort_at

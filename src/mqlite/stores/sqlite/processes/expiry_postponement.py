@@ -1,8 +1,8 @@
 """Keeps workers' leases on messages from expiring while the workers cannot renew them.
 
-That happens while a long transaction holds the database's write lock, and while the machine sleeps.
-The end of the postponement is in shared memory, so that all processes honor it. Times are epoch
-milliseconds.
+A worker cannot renew a lease while a long transaction holds the database's write lock, or while the
+machine sleeps. Expiry is then postponed until a certain time, the *end* of the postponement. That
+time is in shared memory, so that all processes honor it. Times are epoch milliseconds.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from mqlite.stores.sqlite.processes.shared_memory import (
 )
 
 _MAX_POSTPONEMENT_MS: Final = 10_000
-"""A longer postponement is ignored, because it means that the clock was set back."""
+"""An end at least this far in the future is ignored: it means that the clock was set back."""
 _POSTPONEMENT_AFTER_SLEEP_MS: Final = 8_000
 """The time that workers get to renew their leases after the machine has slept."""
 _CLOCK_TOLERANCE_MS: Final = 1_000
@@ -47,8 +47,11 @@ class ExpiryPostponement:
         return self._read_plausible_end()
 
     def postpone_until(self, until: int) -> int:
-        """Postpones expiry, and returns the time until which it is now postponed, or 0. `until` is
-        ignored if it is 0, or if the machine has just slept."""
+        """Postpones expiry, and returns the end that now applies, or 0 if there is none.
+
+        An `until` of 0 changes nothing. If the machine has just slept, expiry is postponed by
+        `_POSTPONEMENT_AFTER_SLEEP_MS` instead.
+        """
         has_slept = self._postpone_if_slept()
         if until and not has_slept:
             self._shared_state.numbers[LEASE_EXPIRY_POSTPONED_UNTIL] = until

@@ -32,7 +32,7 @@ class BufferedCursor:
         self._buffered_rows: Iterator[Any] | None = None
         """The buffered rows, or None while rows still come from the wrapped cursor."""
         self._open_cursors = get_connection_state(connection).cursors
-        """The connection's cursors that might have unread rows, shared by all of them."""
+        """The connection's set of cursors that might have unread rows."""
         if cursor.description:  # only a statement that returns rows has a description
             self._open_cursors.add(self)
 
@@ -100,7 +100,7 @@ class BufferedCursor:
     def _buffer_remaining_rows(self) -> None:
         self._open_cursors.discard(self)
         self._buffered_rows = _fetch_all_then_replay(self._cursor)
-        interrupt = next(self._buffered_rows)
+        interrupt = next(self._buffered_rows)  # does the fetching; the first item is not a row
         if interrupt is not None:
             raise interrupt
 
@@ -114,18 +114,22 @@ def buffer_open_reads(connection: sqlite3.Connection, *, except_for: object = No
 
 
 def _fetch_all_then_replay(cursor: Any) -> Iterator[Any]:
-    """Fetches all rows into a buffer, which spills to a temporary file, and then yields them.
+    """Fetches all rows into a buffer, which spills to a temporary file. The generator has three
+    phases:
 
-    The first `next` does the fetching. Instead of a row, it returns the interrupt (such as
-    KeyboardInterrupt) that stopped the fetching, or None. An error during the fetching is raised
-    after the rows that preceded it, as the cursor itself would have done.
+    1. The first `next` fetches the rows. It returns None, or the interrupt (such as
+       KeyboardInterrupt) that stopped the fetching. The caller must raise that interrupt.
+    2. Each further `next` returns a buffered row.
+    3. If an exception stopped the fetching, it is raised after the last buffered row. That is
+       where the cursor itself would have raised it.
     """
     import pickle
     from tempfile import SpooledTemporaryFile
 
     chunks: list[Any] = []
     failure: BaseException | None = None
-    unread_rows = iter(cursor.fetchone, None)  # `fetchmany` would drop rows at an error
+    # Fetch one row at a time, because `fetchmany` loses the rows that it read before an error.
+    unread_rows = iter(cursor.fetchone, None)
     with SpooledTemporaryFile(_MAX_BYTES_IN_MEMORY) as file:
         current_chunk: list[Any] = []
         try:
