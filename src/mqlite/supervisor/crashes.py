@@ -1,8 +1,15 @@
 """Works out which jobs caused a worker's child process to die or to be killed.
 
 The child can no longer report, so the supervisor relies on its own records and on the memory that
-it shared with the child. The unit is a batch: the leased messages of one handler call. This module
-only classifies the batches, and `crash_recovery` acts on the result.
+it shared with the child. It judges each batch (the leased messages of one handler call) that was
+running, and an `Assignment` is its record of such a batch. This module only classifies the batches,
+and `crash_recovery` acts on the result.
+
+A batch is blamed in two cases:
+
+- It timed out, and no other job can have kept it from running by blocking the event loop or by
+  holding the GIL.
+- A job may have caused the child's end, and this batch was the only one running.
 """
 
 from __future__ import annotations
@@ -31,15 +38,16 @@ class CrashAnalysis(NamedTuple):
     canceled: list[Batch]
     """The batches whose job was canceled or whose lease has expired."""
     interrupted: list[BatchWithError]
-    """All other batches. Each fails with its error only if it must not be started twice."""
+    """All other batches, which are not blamed. The error is used only for a batch that must not be
+    started twice, and so has to fail."""
     job_may_be_cause: bool
     """Whether one of the interrupted batches might have caused the child's end."""
     exit_description: str
 
 
 def analyze_crash(child: ChildHandle, exit_code: int, now: int) -> CrashAnalysis:
-    """Classifies the batches that were running in a child that has ended. Also updates the child's
-    `overdue_handler_affected_others`."""
+    """Classifies the batches that were running in a child that has ended. If one job may have
+    blocked another, it also sets `child.overdue_handler_affected_others`."""
     # A handler with a `deferred_report` had already returned, so its outcome is known.
     running = [
         assignment
@@ -47,7 +55,7 @@ def analyze_crash(child: ChildHandle, exit_code: int, now: int) -> CrashAnalysis
         if assignment.deferred_report is None
     ]
     how_it_ended = f"was killed: {child.kill_reason}" if child.killed else describe_exit(exit_code)
-    # A job that another job blocked had no chance to stop, so its timeout may not be its fault.
+    # If job A blocks job B, then B can time out and fail to stop through no fault of its own.
     blocked_by_event_loop = _find_blocked_by_event_loop(child, running)
     blocked_by_gil = _find_blocked_by_gil(running, now)
     any_job_was_blocked = bool(blocked_by_event_loop or blocked_by_gil)
@@ -58,7 +66,7 @@ def analyze_crash(child: ChildHandle, exit_code: int, now: int) -> CrashAnalysis
     failed, canceled, interrupted = [], [], []
     for assignment in running:
         batch = assignment.batch
-        timeout_error = batch.forced_error
+        timeout_error = batch.forced_error  # None unless the batch has timed out
         ran_alone = len(running) == 1 and not _another_job_may_have_used_the_memory(child, batch)
         if is_canceled_or_expired(batch):
             canceled.append(batch)
@@ -107,13 +115,14 @@ def _find_blocked_by_gil(running: Sequence[Assignment], now: int) -> list[Assign
 
 
 def _another_job_may_have_used_the_memory(child: ChildHandle, batch: Batch) -> bool:
-    """Returns whether the child exceeded its memory limit, and another job overlapped with this
-    batch."""
+    """Returns whether the child exceeded its memory limit, and another batch ended after this one
+    began. That other batch may have allocated the memory."""
     return child.exceeded_memory_limit and child.last_batch_ended_at_ms > (batch.began_at or 0)
 
 
 def describe_overdue(child: ChildHandle, overdue: Sequence[Assignment], now: int) -> str:
-    """Returns the reason for ending a child whose `overdue` jobs did not stop when asked to."""
+    """Returns the reason for ending a child. `overdue` has the jobs that were asked to stop, and
+    are still running after their grace period."""
     was_blocked = child.shared_slots.was_event_loop_blocked
     # If possible, name a job that was not blocked by another.
     named_job = min(overdue, key=lambda assignment: was_blocked(assignment.slot_index))
@@ -135,8 +144,8 @@ def describe_overdue(child: ChildHandle, overdue: Sequence[Assignment], now: int
 def is_canceled_or_expired(batch: Batch) -> bool:
     """Returns whether each message of the batch was canceled or has an expired lease.
 
-    A lease that the database refused to renew does not count: the handler may have completed the
-    message in its own transaction.
+    A lease does not count as expired if the database refused to renew it. The reason for the
+    refusal may be that the handler has completed the message in its own transaction.
     """
     auto_renew = batch.lane.settings.auto_renew
     return all(

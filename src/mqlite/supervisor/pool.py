@@ -1,9 +1,14 @@
 """Decides which child process of a worker runs which messages.
 
-The dispatcher receives messages and passes them to the pool in batches, one for each handler call.
-A `Claim` is one leased message of a batch. Normally the pool sends every batch to its main child,
-and the dispatcher later stores the outcomes. A batch that might crash its process goes to an
-isolated child instead, which runs nothing else.
+A worker's supervisor process receives messages, and its child processes run the handlers. A `Batch`
+is the messages of one handler call, and each of these leased messages is a `Claim`.
+
+1. The dispatcher receives messages, and passes them to the pool as batches.
+2. The pool sends each batch to its main child. A batch that might crash its process goes to an
+   isolated child instead, which runs nothing else.
+3. The batch gets a slot in the memory that the supervisor shares with that child. There the child
+   records when the handler starts. An `Assignment` links the batch, the child and the slot.
+4. When the batch has ended, the pool passes its outcomes to the dispatcher, which stores them.
 """
 
 from __future__ import annotations
@@ -48,7 +53,8 @@ class _UndecidedFailure(NamedTuple):
 
 
 class ChildPool:
-    """The `Executor` for one of the worker's `--processes`.
+    """Runs batches in child processes, as the dispatcher's `Executor`. A worker has one pool for
+    each of its `--processes`.
 
     Set `dispatcher` and then `monitor` before the dispatcher starts.
     """
@@ -65,7 +71,9 @@ class ChildPool:
         self.shared = shared
         self.lock = new_rlock()
         self.waiting_for_main: deque[Batch] = deque()
+        """The batches that have yet to be sent to the main child."""
         self.waiting_for_isolation: deque[Batch] = deque()
+        """The batches that have yet to be sent to an isolated child."""
         self.assignments: dict[Batch, Assignment] = {}
         """The batches that have been sent to a child."""
         self.undecided_failures: dict[Batch, _UndecidedFailure] = {}
@@ -75,12 +83,15 @@ class ChildPool:
         self._queues_with_failure_callbacks = {
             handler.queue for handler in first_hello.queues if handler.judges
         }
+        """The queues where application code decides the outcome of a failed attempt."""
         lanes = [self._new_lane(handler) for handler in first_hello.queues]
         self.lane_group = LaneGroup(lanes, first_hello.pool, self)
         """The dispatcher's state for this pool. A lane has the settings and counts of one queue."""
 
     def _new_lane(self, handler: protocol.HandlerDescription) -> QueueLane:
-        on_error = partial(self._forward_error, handler.queue) if handler.reports else None
+        """Builds the lane (settings and counters) of the queue that `handler` describes."""
+        has_on_error = handler.reports
+        on_error = partial(self._forward_error, handler.queue) if has_on_error else None
         settings = msgspec.structs.replace(ReceiverSettings(**handler.settings), on_error=on_error)
         return QueueLane(settings, self.first_hello.pool)
 
@@ -103,6 +114,7 @@ class ChildPool:
         return [Claim(message, clock) for message in messages]
 
     def start(self, batches: Sequence[Batch]) -> None:
+        """Adds the batches to those that wait for a child, and sends as many as possible."""
         with self.lock:
             if self.shared.messages_to_isolate:
                 for batch in batches:
@@ -125,11 +137,13 @@ class ChildPool:
         return False
 
     def report_starts(self) -> None:
+        """Tells the dispatcher which handlers have started since the last check."""
         with self.lock:
             for assignment in self.assignments.values():
                 self.record_start_if_started(assignment)
 
     def withdraw_unstarted(self, batches: Sequence[Batch]) -> list[Batch]:
+        """Takes back and returns those of the batches whose handlers have not started."""
         selected = set(batches)
         with self.lock:
             withdrawn = self.revoke_unstarted(
@@ -144,6 +158,8 @@ class ChildPool:
         return withdrawn
 
     def time_out(self, batch: Batch) -> None:
+        """Tells the child that a batch has timed out. Sets the deadlines by which the child must
+        acknowledge that, and by which the handler must stop."""
         with self.lock:
             assignment = self.assignments.get(batch)
             if assignment is None:
@@ -221,9 +237,10 @@ class ChildPool:
             self._send_batches(main_child, [self.waiting_for_main.popleft() for _ in range(count)])
 
     def _assign_to_several_children(self, main_child: ChildHandle | None) -> None:
-        """Sends only the batches that fit the concurrency limits, which no single child can enforce
-        while others have work too."""
-        # An assignment with a `prior_failure` runs no handler, and so uses no capacity.
+        """Sends only the batches that fit the concurrency limits. Each child sees only its own
+        batches, so the pool must enforce the limits while several children have work."""
+        # Count the batches of each queue. An assignment with a `prior_failure` only asks the child
+        # to decide an outcome (see `fail_attempt`). It runs no handler, so it does not count.
         in_progress = Counter(
             batch.lane
             for batch, assignment in self.assignments.items()
@@ -315,8 +332,8 @@ class ChildPool:
         del self.assignments[assignment.batch]
 
     def revoke_unstarted(self, assignments: Iterable[Assignment]) -> list[Batch]:
-        """Forbids the children to start these assignments. Returns the batches for which that came
-        in time."""
+        """Forbids the children to start these assignments. Returns the batches that were stopped
+        before they started, which are no longer assigned."""
         slots_by_child: dict[ChildHandle, list[int]] = defaultdict(list)
         for assignment in assignments:
             if assignment.is_waiting_for_handler():
@@ -374,7 +391,8 @@ class ChildPool:
             self._decide_without_callbacks(batch, error)
 
     def _request_failure_decisions(self, child: ChildHandle) -> None:
-        """Sends the child each undecided failure that no child has yet."""
+        """Asks the child to decide the outcome of each failure that has not been sent to a child
+        yet."""
         for batch, failure in self.undecided_failures.items():
             if batch not in self.assignments:
                 assignment = self._add_assignment(batch, child, self._now())

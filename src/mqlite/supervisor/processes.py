@@ -151,7 +151,8 @@ if sys.platform == "win32":
 
     _kernel32: Final = ctypes.WinDLL("kernel32", use_last_error=True)
     _kernel32.CreateJobObjectW.restype = wintypes.HANDLE
-    # The information class, size and layout of JOBOBJECT_EXTENDED_LIMIT_INFORMATION.
+    # For the Windows struct JOBOBJECT_EXTENDED_LIMIT_INFORMATION: the number that selects it, its
+    # size, and the position of its `LimitFlags` field in 32-bit words.
     _EXTENDED_LIMITS: Final = 9
     _LIMITS_BYTES: Final = 144 if sys.maxsize > 2**32 else 112
     _LIMIT_FLAGS_INDEX: Final = 4
@@ -164,9 +165,10 @@ if sys.platform == "win32":
         child_socket: socket.socket,
         shared_memory_handle: int | str,
     ) -> tuple[subprocess.Popen[bytes], Any]:
-        # Winsock does not support inherited sockets everywhere, so the socket is shared instead. A
-        # shared socket is valid for only one process id, so bypass the launcher of a virtual
-        # environment, as multiprocessing does.
+        # Winsock does not support inherited sockets everywhere. So we export the socket with
+        # `socket.share`, and send the data through a pipe to the child's `receive_shared_socket`.
+        # That data is valid for only one process id. A virtual environment's python.exe is a
+        # launcher that would start another process, so we bypass it, as multiprocessing does.
         launcher = command[0]
         interpreter = getattr(sys, "_base_executable", launcher)
         if interpreter != launcher:

@@ -1,5 +1,8 @@
 """Converts the arguments of a task to the JSON body of its message, and back.
 
+Arguments are stored by name where possible. For the task `add(a, b)`, the call `add(1, b=2)` has
+the body `{"kwargs": {"a": 1, "b": 2}}`.
+
 The parameters' annotations decide how values are decoded. When a job is enqueued, each value is
 also decoded once as a trial, so that the caller gets an error if it would not arrive unchanged.
 """
@@ -213,7 +216,8 @@ class _SignatureCodec:
                 raise TypeError(f"{self._task_name}(): {error}") from None
 
         # Encoding and the trial decoding each multiply the memory that a huge value needs, so check
-        # the size before each. A size within the default limit is left for the enqueue to check.
+        # the size before each. Getting the real limit may open the database, so that is done only
+        # above the default limit. The enqueue checks smaller bodies later.
         check_estimated_size((*args, *kwargs.values()), get_max_body_bytes)
         arguments = self._match_to_parameters(args, kwargs)
         encoded_values = [self._encode_value(*argument) for argument in arguments]
@@ -252,6 +256,7 @@ class _SignatureCodec:
 
     def decode(self, body: TaskBody) -> _ArgsAndKwargs:
         """Decodes a call, passing as many arguments by position as possible."""
+        # The common case: the body names every parameter, in order.
         if not body.args and [*body.kwargs] == self._fast_path_names:
             return tuple(map(self._decode_value, body.kwargs, body.kwargs.values())), {}
         args, kwargs = self.decode_with_positional_count(body, positional_count=0)
@@ -259,8 +264,9 @@ class _SignatureCodec:
         return bound.args, bound.kwargs
 
     def decode_with_positional_count(self, body: TaskBody, positional_count: int) -> _ArgsAndKwargs:
-        """Decodes a call. Values that were stored by name are passed by position until there are
-        `positional_count` positional arguments, as far as the signature allows."""
+        """Decodes a call that was made with `positional_count` positional arguments. To reach that
+        count, values that were stored by name become positional again, as far as the signature
+        allows."""
         if not self._var_kwargs_name and (unknown := body.kwargs.keys() - self._parameters.keys()):
             raise UnknownParameter(
                 f"task {self._task_name!r} has no parameter {min(unknown)[:100]!r}"

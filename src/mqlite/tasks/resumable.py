@@ -1,9 +1,13 @@
 """Tracks one run of a resumable job: which steps it skips, and where it stops.
 
-A resumable job runs its task from the top each time. It stores the results of its steps, its
-checkpoints and its waits as named records, so that a later run can skip finished work. To wait, the
-job is parked: it gives up its worker until the wait is over. Methods that need the database are
-generators that yield requests, so that sync and async tasks can share them.
+A resumable job runs its task from the top each time, and skips finished work by looking up named
+*records* in the database. A record holds the result of a step (a function call that need not be
+repeated), a checkpoint (a value that the task saves), or the state of a wait. A task can sleep,
+wait for a signal, or gather child jobs, which means waiting for them to end. During a wait the job
+is *parked*: it gives up its worker until the wait is over.
+
+Methods that need the database are generators that yield requests, so that sync and async tasks can
+share them.
 """
 
 from __future__ import annotations
@@ -122,6 +126,7 @@ class JobRun:
         """The fields with which a request identifies the leased message."""
         self.records = JobRecordCache(message.job_id)
         self.errors = RecordErrorTracker()
+        """Remembers which records have raised errors in the task, for `mark_fatal_records`."""
         self.timeouts_raised: Counter[str] = Counter()
         """How many timeouts this run has raised, by signal name."""
         self.park_outcome: ParkOutcome | None = None
@@ -170,7 +175,7 @@ class JobRun:
         LockLost."""
         record = yield from self.begin("step", name)
         if record is None:
-            self._message.claim.raise_if_lost()
+            self._message.claim.raise_if_lost()  # `claim` is the worker's record of the lease
             self.park_if_worker_is_stopping()
         return record
 
@@ -227,8 +232,11 @@ class JobRun:
         return record
 
     def mark_fatal_records(self, attempt_error: BaseException) -> RequestGenerator[None]:
-        """Marks the records that caused the attempt's error as `fatal`, and unmarks the others. A
-        manual retry or a new signal can replace a fatal record, such as a stored timeout."""
+        """Marks the records that caused the attempt's error as `fatal`, and unmarks the others.
+
+        A record such as a stored timeout would fail every later run in the same way. The mark
+        allows a manual retry or a new signal to replace it.
+        """
         for record, is_fatal in self.errors.classify_records(attempt_error):
             if record.fatal != is_fatal:
                 request = self.build_save_request(record.kind, record.name, record.value)

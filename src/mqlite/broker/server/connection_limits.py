@@ -1,4 +1,4 @@
-"""Timeouts, protocol errors and the closing of an HTTP connection.
+"""Adds timeouts, error responses and orderly closing to uvicorn's HTTP connection.
 
 This fixes four shortcomings of uvicorn:
 
@@ -7,7 +7,8 @@ This fixes four shortcomings of uvicorn:
 - It reports a disconnect only to the newest of several pipelined requests.
 - It resets a connection whose client is still sending.
 
-A cycle is uvicorn's object for one request and its response.
+A cycle is uvicorn's object for one request and its response. A client may pipeline requests: send
+the next before it has the previous response. uvicorn then keeps the waiting ones in `pipeline`.
 """
 
 from __future__ import annotations
@@ -168,7 +169,8 @@ class LimitedConnection(HttpToolsProtocol):
         self.deadline = 0.0
         self.pending_error_response = self._encode_error_response(status, message)
         cycle = self.cycle
-        if cycle is not None and not self.reading_header and cycle.more_body:  # Within a body.
+        # Check whether parsing has stopped in the middle of the newest request's body.
+        if cycle is not None and not self.reading_header and cycle.more_body:
             self._discard_incomplete_request(cycle)
         self.send_pending_error_if_ready()
 
@@ -176,7 +178,7 @@ class LimitedConnection(HttpToolsProtocol):
         """Discards the newest request, whose body will never be complete."""
         # `pipeline` holds (cycle, application) pairs, newest first.
         if self.pipeline and self.pipeline[0][0] is cycle:
-            self.pipeline.popleft()
+            self.pipeline.popleft()  # The application has not seen the request yet.
         elif cycle.response_started:
             self.pending_error_response = b""  # The request already has a response, so only close.
         else:

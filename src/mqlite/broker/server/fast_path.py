@@ -110,8 +110,11 @@ class FastPathHeader:
 class FastPathCall:
     """Runs one completely received request on the fast path. Use it only on the event loop.
 
-    The store (the database layer) treats this object as a future: it calls `done`, `set_result` and
-    `set_exception`.
+    `begin` submits the request to the store (the database layer). The store treats this object as a
+    future: it calls `done`, and then `set_result` or `set_exception`, which send the response.
+
+    The broker's *budget* limits the memory of all requests and responses in progress. First the
+    request counts toward it, and then the response does, until the client has received it.
     """
 
     __slots__ = ("_broker", "_call", "_header", "_is_done", "_request", "_route", "_start_task")
@@ -197,8 +200,8 @@ class FastPathCall:
                 # event loop check the socket before the response is sent.
                 call_soon = asyncio.get_running_loop().call_soon
                 if self._call.is_only_request:
-                    # This may be running inside the socket's read callback. The loop's next check
-                    # then comes only after the first `call_soon`, so wait one more iteration.
+                    # We may be inside the socket's read callback. A callback scheduled from there
+                    # runs before the socket's next event is handled, so use `call_soon` twice.
                     call_soon(call_soon, partial(self._send_response, response))
                 else:
                     call_soon(self._send_response, response)

@@ -1,8 +1,10 @@
 """Lists the attempts of a job or message: the failed ones, followed by the running or final one.
 
 No table has this list, so it is pieced together. Earlier attempts come from the message's history
-in `mqlite_failures`, and the last one from the job's row or the message's state. A job and its
-message share one sequence number, `seq`.
+in `mqlite_failures`, and the last one from the job's row or the message's state. A worker may have
+stored a *report* with an attempt, which gives its number, its timing and the maximum number of
+attempts. Without a report, the number is derived from the message's counts. A job and its message
+share one sequence number, `seq`.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -118,6 +120,7 @@ def attempts(
 
     timeline = _Timeline(queue, _initial_max_attempts(queue, job, history))
     _add_history(timeline, history, include_uncounted)
+    # Add the latest attempt, unless it is in the history.
     if job is not None and job.phase == "completed":
         _add_final_attempt(timeline, "completed", job, history)
     elif job is not None and job.phase == "canceled" and job.lease_until:
@@ -181,7 +184,8 @@ class _Timeline:
         self._max_attempts = report.max_attempts or self._max_attempts
         number_by_queue = earlier_failures + 1 if self._only_failures_count else delivery_count
         number = report.number or number_by_queue
-        # A worker reports a task's last failure as a rejection, so "failed" means that it retries.
+        # When a task has used up its attempts, its worker rejects the job. So if the report has a
+        # maximum, the outcome "failed" means that another attempt follows.
         has_next_attempt = bool(report.max_attempts) and outcome == "failed"
         attempt = JobAttempt(
             number=number,
@@ -215,7 +219,7 @@ def _add_history(timeline: _Timeline, history: list[_HistoryRow], include_uncoun
             outcome,
             failure_history.report_from_json(row.report_json),
             delivery_count=row.delivery_count,
-            # A failure's row includes that failure in its count. Other outcomes do not raise it.
+            # In the row of a failure, `failure_count` already includes that failure.
             earlier_failures=row.failure_count - 1 if outcome == "failed" else row.failure_count,
             ended_at=row.ended_at,
             error=row.error,
@@ -241,8 +245,8 @@ def _add_final_attempt(
         outcome,
         failure_history.report_from_json(job.report_json),
         delivery_count=job.delivery_count,
-        # Retrying a dead letter resets its counts but keeps its history, whose count may therefore
-        # be too high.
+        # Retrying a dead letter resets its counts but keeps its history. `recorded_failures` may
+        # then be too high, so it is capped at the number of earlier deliveries.
         earlier_failures=min(recorded_failures, job.delivery_count - 1),
         ended_at=job.finished_at,
     )
@@ -274,7 +278,7 @@ def _add_attempt_that_ended_message(
     elif reason is not None and reason not in _AUTOMATIC_DEAD_LETTER_REASONS:
         outcome = "rejected"
         error = f"{reason}: {description}" if description else reason
-        # A rejection is in the history only if it came with a worker's report.
+        # A rejection that came with a worker's report is in the history, so it is listed already.
         if _ends_with_rejection(history, error):
             return
     else:

@@ -36,14 +36,16 @@ POSTPONE: Final = Sql.write("""
            expires_at = CASE WHEN expires_at > 0 THEN ?1 + ttl_ms ELSE 0 END
      WHERE seq = ?2
 """)
-"""Schedules the message `?2` for the time `?1`, and counts its time to live from then. Clearing
-`standby` withdraws the message from competing for a concurrency or rate limit."""
+"""Schedules the message `?2` for the time `?1`, and counts its time to live from then. It also
+clears `standby`, the flag of a message that competes with others for a concurrency or rate
+limit."""
 STOP_WAITING_FOR_LIMIT: Final = Sql.write(f"""
     UPDATE mqlite_jobs SET phase = 'open' WHERE {_SEQ_IN_LIST}
     RETURNING seq, limit_key, (SELECT m.expires_at FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq)
 """)
 """Makes postponed jobs wait only for their new time, and no longer for a concurrency or rate limit.
-In the phase "open", nothing but its message's state holds a job back."""
+The phase "open" means that a job can run as soon as its message is due. Returns each job's sequence
+number and limit key, and the time at which its message expires."""
 
 
 def debounce_delay_ms(job: OutJob, waited_ms: int = 0) -> int:

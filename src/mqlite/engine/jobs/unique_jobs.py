@@ -26,12 +26,14 @@ from mqlite.types.jobs import OutJob
 
 class DeduplicatedJobs(NamedTuple):
     new_jobs: list[OutJob]
-    """The jobs to insert. Their `unique` is the text to store, and their `after` names originals
-    instead of duplicates."""
+    """The jobs to insert. Each job's `unique` field now holds the exact key text to store. In
+    `after`, the list of jobs that it waits for, the id of a duplicate is replaced by that of its
+    original."""
     original_id_by_duplicate_id: dict[str, str]
     supersedable_ids: set[str]
-    """The stored jobs whose place a new debounced job may take, because it came too late to be
-    merged into them. They must then not be retried; see `state/superseded.py`."""
+    """The ids of stored jobs that a new debounced job with the same key replaces, because it came
+    too late to be merged into them. A replaced job must not be retried; see
+    `state/superseded.py`."""
 
 
 def deduplicate_jobs(
@@ -41,6 +43,7 @@ def deduplicate_jobs(
     stored job may have the id of one of `jobs`."""
     if not any(job.unique for job in jobs):
         return DeduplicatedJobs([*jobs], original_id_by_duplicate_id={}, supersedable_ids=set())
+    # Load the holders: the stored jobs that already have one of the batch's unique keys.
     holders = KeyHolderLookup(queues, now)
     yield from holders.load(jobs)
 

@@ -1,11 +1,11 @@
 """Settles one leased message: completes, abandons, releases, rejects or defers it.
 
 The receiver names the message by its sequence number, `seq`, and proves its lease with the lock
-token. The lease is *live* until just before its deadline. That of a job worker stays live after the
-deadline, until maintenance reclaims it.
+token. The lease must be *live*. An ordinary lease is live until just before its deadline. A
+worker's lease stays live after the deadline, until maintenance reclaims the message.
 
-Each settlement also writes a *receipt*, which holds a digest of the request. A retry of the request
-has no lease, but it finds the receipt and so succeeds again.
+Each settlement also writes a *receipt*, which holds a digest of the request. If the same request is
+sent again, the lease is gone, but the receipt is found and the request succeeds again.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -53,8 +53,11 @@ IS_SIMPLE_MESSAGE: Final = """
     line IS NULL AND payload_id IS NULL AND failure_count = 0 AND dead_lettered_at = 0 AND job_id = ''
 """
 """The SQL condition that a message has no FIFO group (`line`), separately stored body
-(`payload_id`), failure history or job. `dead_lettered_at` is checked because a redrive resets
-`failure_count` but keeps the history."""
+(`payload_id`), failure history or job.
+
+Ruling out a history takes two columns. A dead letter that is returned to its queue keeps its
+history although its `failure_count` is reset, so `dead_lettered_at` is checked too.
+"""
 COMPLETE: Final = Sql.write(
     f"DELETE FROM mqlite_messages WHERE {HOLDS_LIVE_LEASE} AND {IS_SIMPLE_MESSAGE}"
 )
@@ -92,7 +95,8 @@ def complete(
         ref = message_refs.message_ref_from_row(rows[0])
         short_results = None
         if result:
-            # A long result is stored now. A short one is returned, and stored as the job ends.
+            # A long result is stored now. A short one comes back in `short_results`, and
+            # `finish_messages` stores it with the statement that ends the job.
             short_results = yield from job_results.store_long_results([(result, ref)])
         yield from removal.finish_messages(
             queue,

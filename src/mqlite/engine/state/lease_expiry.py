@@ -57,7 +57,7 @@ SELECT_EXPIRED_EXCEPT_WORKERS: Final = Sql.skip_locked(
     """,
     lock_fifo_groups=True,
 )
-"""The same, without the leases of workers."""
+"""Like `SELECT_EXPIRED`, but skips the leases of workers, which renew them automatically."""
 SELECT_NEXT_EXPIRY: Final = Sql.no_lock("""
     SELECT locked_until FROM mqlite_messages WHERE state = 'locked' ORDER BY locked_until LIMIT 1
 """)
@@ -70,7 +70,8 @@ SELECT_ORPHANED: Final = Sql.no_lock(f"""
      WHERE m.state = 'locked' AND m.lock_token LIKE ? AND q.keep_leases = 0
      LIMIT ?
 """)
-"""Selects the leased messages whose tokens match a LIKE pattern."""
+"""Selects the leased messages whose tokens match a LIKE pattern. It skips queues with the setting
+`keep_leases`, whose leases are meant to outlive their process."""
 
 
 @operation()
@@ -89,6 +90,7 @@ def expire(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
         next_rows = yield Statement(SELECT_NEXT_EXPIRY)
         if next_rows:
             [(next_expiry,)] = next_rows
+            # If that lease is overdue but was skipped, `next_pass_time` adds a pause.
             check_at = follow_ups.next_pass_time(next_expiry, now)
             if is_postponed:
                 check_at = max(check_at, now + _POSTPONED_RECHECK_MS)

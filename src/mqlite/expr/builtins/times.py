@@ -81,7 +81,7 @@ def date(budget: Budget, text_or_zone: Value, *arguments: Value) -> Time:
     """
     zone: TimeZone | None = None
     if isinstance(text_or_zone, TimeZone):
-        if not arguments:
+        if not arguments:  # Go panics here, with this message
             raise EvaluationError("runtime error: index out of range [0] with length 0")
         zone = text_or_zone
         text = require_string(arguments[0])

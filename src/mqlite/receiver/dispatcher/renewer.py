@@ -28,11 +28,12 @@ _EARLIEST_RENEWAL_FRACTION: Final = 0.25
 _LATEST_RENEWAL_FRACTION: Final = 0.33
 """A lease is renewed when a random fraction of it, between these two, has passed."""
 _BATCH_FRACTION: Final = 0.1
-"""A request also renews the leases that are due within this fraction of their remaining time."""
+"""To save requests, a lease is renewed early along with others of its queue, if its own renewal is
+due within this fraction of its remaining time."""
 _RETRY_MS: Final = 100
 _MAX_PARTIAL_RETRY_MS: Final = 500
-"""The longest pause after a partial renewal. While the database is locked, a renewal is only
-partial: it extends the lease for a short time, and must be repeated."""
+"""The longest pause before repeating a partial renewal: one that could extend the lease only
+briefly."""
 _SUSPEND_CHECK_MS: Final = 1000
 """The interval between checks of whether the machine was suspended."""
 
@@ -132,14 +133,15 @@ class Renewer:
         renewed, refused = [], []
         for claim, result in zip(claims, results, strict=True):
             if not result.ok:
-                # Only a canceled job that is still running is retried. The store refuses again, but
-                # the request shows that the job still counts toward its concurrency limit.
+                # `retry_at` matters only for a canceled job that is still running. The store will
+                # refuse again, but each request keeps the job counted in its concurrency limit.
                 retry_at = requested_at + max(claim.lease_ms // 3, _RETRY_MS)
                 claim.record_renewal_refused(retry_at)
                 refused.append(claim)
                 continue
             claim.record_renewal(requested_at, result)
-            # A lease that is so short that it is already due for renewal was renewed partially.
+            # While the database is locked, a renewal is partial: it grants much less time than
+            # usual, and must be repeated soon.
             min_full_lease_ms = claim.lease_ms * (1 - _EARLIEST_RENEWAL_FRACTION)
             if 0 < result.lease_ms < min_full_lease_ms:
                 pause_ms = min(_MAX_PARTIAL_RETRY_MS, result.lease_ms // 4)

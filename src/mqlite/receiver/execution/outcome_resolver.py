@@ -1,9 +1,9 @@
 """Decides what happens to each message after its handler has ended.
 
-A handler ends with an `Outcome`, such as `Complete` or `Reject`, or with an exception. The resolver
-reports an exception and turns it into an outcome, usually a retry. It also stores the job's return
-value, the reply and the error details on the message's `Claim` (the record of its lease), from
-which they are later sent to the database.
+A handler's *result* is either an `Outcome`, such as `Complete` or `Reject`, or an error. Both are
+exception objects. The resolver reports an error and turns it into an outcome, usually a retry. It
+also stores the job's return value, the reply and the error details on the message's `Claim` (the
+record of its lease), from which they are later sent to the database.
 """
 
 from __future__ import annotations
@@ -45,7 +45,8 @@ class OutcomeResolver:
     ) -> list[tuple[Claim, Outcome]]:
         """Returns the outcome of each message, given the handler's result for it."""
         # If a handler fails for a whole list of messages, each of them has the same exception
-        # object. Both loops skip such repeats, so that it is formatted and reported only once.
+        # object. The first loop formats such an exception only once, and the second loop reports
+        # it only once.
         previous_result = error_details = None
         for claim, result in zip(claims, results, strict=False):
             if not isinstance(result, Complete):

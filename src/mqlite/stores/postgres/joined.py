@@ -1,4 +1,5 @@
-"""Lets mqlite join a transaction that an application has opened on its own connection.
+"""Runs mqlite's operations, such as a send, in a transaction that an application has opened on its
+own connection. This is called *joining* the transaction.
 
 Each operation runs in a savepoint, so that a failure leaves the transaction usable. Receivers are
 woken by a notification, which the server sends on commit and discards on rollback.
@@ -94,7 +95,7 @@ def read_schema_identity(connection: Connection, schema: str) -> SchemaIdentity:
 
 
 class JoinedRunner(PostgresRunner):
-    """A runner inside a transaction that the application begins and ends."""
+    """Executes an operation's SQL inside a transaction that the application begins and ends."""
 
     @property
     def in_transaction(self) -> bool:
@@ -196,7 +197,12 @@ class PostgresJoinedTransaction:
             )
 
     def _notify_on_commit(self, runner: PostgresRunner) -> None:
-        """Has the server wake other threads and processes when the transaction commits."""
+        """Has the server wake other threads and processes when the transaction commits.
+
+        The operation has recorded its consequences, such as new messages in a queue, as *effects*.
+        Those that need a wake-up become *wake codes*: short texts in the notification that say whom
+        to wake.
+        """
         effects = runner.take_effects()
         wake_codes = set()
         if has_follow_ups(effects):

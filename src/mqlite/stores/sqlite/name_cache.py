@@ -1,8 +1,9 @@
 """Caches a database's queues and topics (its catalog), and notices when another process changes
 them.
 
-Every change stores a new random catalog version in the database, and writes compare that with the
-cache's version. Lookups avoid this query: they check a copy of the version in shared memory.
+Every change to the catalog stores a new random *catalog version* in the database. A write
+transaction compares that version with the cache's. A lookup by name avoids this query: it only
+checks whether a copy of the version in shared memory, the *shared version*, has changed.
 """
 
 from __future__ import annotations
@@ -53,7 +54,8 @@ class SqliteNameCache(CatalogCache):
         )
 
     def record_shared_version(self) -> None:
-        """Call this before reading the database's version for `adopt_version`."""
+        """Notes the current shared version, so that a later change of it is noticed. Call this
+        before reading the database's version for `adopt_version`."""
         self._verified_shared_version = self._shared_state.numbers[CATALOG_CHANGE_MARK]
 
     def adopt_version(self, database_version: str) -> bool:

@@ -1,12 +1,15 @@
 """Gives the slots of a concurrency or rate limit to jobs, and takes them away again.
 
-Jobs with the same limit key share a number of *slots*, and a job needs one to run. A job without a
-slot normally has a deferred message, which claims do not see. The exception is a *standby*, whose
-message is active but has the `standby` flag: a claim that finds it tries to get it a slot first.
-`admission` and `standbys` choose the jobs, and this module writes the changes.
+Jobs with the same limit key share a number of *slots*, and a job needs one to run. Workers claim
+(receive) only messages in the state "active". So a job that waits for a slot normally has its
+message in the state "deferred", and giving it a slot activates the message.
 
-The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
-sequence number of its message.
+The exception is a *standby*: a waiting job whose message is active, but has the `standby` flag. A
+worker that finds such a message must get a slot for the job before it can claim it.
+
+The modules `admission` and `standbys` choose the jobs. This module writes the changes, and updates
+each key's counts in memory (`LimitKeyState`) to match. The generators yield SQL for the store to
+run; see `engine/steps.py`. A job's `seq` is the sequence number of its message.
 """
 
 from __future__ import annotations
@@ -40,8 +43,8 @@ _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 ACTIVATE: Final = Sql.write(f"""
     UPDATE mqlite_messages SET state = 'active', standby = ?, sort_at = max(sort_at, ?) WHERE {_SEQ_IN_LIST}
 """)
-"""Parameters: the `standby` flag, a minimum for `sort_at` (the position in the queue), and the
-sequence numbers."""
+"""Makes messages active, and moves each back in its queue if its position (`sort_at`) is below a
+minimum. Parameters: the `standby` flag, that minimum, and the sequence numbers."""
 SET_STANDBY: Final = Sql.write(f"UPDATE mqlite_messages SET standby = ? WHERE {_SEQ_IN_LIST}")
 DEFER: Final = Sql.write(
     f"UPDATE mqlite_messages SET state = 'deferred', standby = 0 WHERE {_SEQ_IN_LIST}"
@@ -53,6 +56,8 @@ INSERT_SLOT: Final = Sql.write("""
     INSERT INTO mqlite_slots (limit_key, seq, per_ms, attempts, queue_id, priority, kept_until)
     VALUES (?, ?, ?, ?, ?, ?, ?)
 """)
+"""Records that a job has a slot. `kept_until` is the end of the slot's reservation (see
+`SLOT_RESERVATION_MS`), or 0 for none."""
 DELETE_SLOTS: Final = Sql.write(
     f"DELETE FROM mqlite_slots WHERE {_SEQ_IN_LIST} AND seq IS NOT NULL"
 )
@@ -61,8 +66,9 @@ DELETE_SLOTS: Final = Sql.write(
 def give_slots(
     chosen: Sequence[tuple[LimitKeyState, WaitingJob]], keep_position_seqs: Collection[int]
 ) -> OperationSteps[None]:
-    """Activates the chosen jobs with `activate_messages`, and records their slots. A job that
-    another transaction has locked gets no slot."""
+    """Gives each chosen job a slot of the key that it is paired with, and makes its message active.
+    A job that another transaction has locked gets no slot. For `keep_position_seqs`, see
+    `activate_messages`."""
     delivery_counts = yield from activate_messages(chosen, keep_position_seqs, as_standbys=False)
     now: int = yield GET_TIME
     slot_rows = []
@@ -103,7 +109,7 @@ def activate_messages(
     ready_by_queue: Counter[int] = Counter()
     for key, job in chosen:
         if job.seq not in state_and_sort_at_by_seq:
-            key.skipped_seqs.add(job.seq)
+            key.skipped_seqs.add(job.seq)  # another transaction has locked the message
             continue
         state, sort_at = state_and_sort_at_by_seq[job.seq]
         if state == "active" and as_standbys:
@@ -132,8 +138,9 @@ def activate_messages(
 def revoke_slots(
     holders: Sequence[tuple[LimitKeyState, UnstartedJob]], *, make_standbys: bool
 ) -> OperationSteps[list[LimitKeyState]]:
-    """Takes the slots away from these jobs, unless a concurrent claim has started them. The jobs
-    become standbys or are deferred. Returns the keys that gained a free slot."""
+    """Takes the slots away from these jobs, except from those that a worker has claimed meanwhile.
+    The jobs become standbys if `make_standbys` is set, and are otherwise deferred. Returns the keys
+    that gained a free slot."""
     if not holders:
         return []
     rows = yield Statement(LOCK_DEFERRED_OR_ACTIVE, (json.dumps([job.seq for _, job in holders]),))

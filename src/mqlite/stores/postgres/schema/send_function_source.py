@@ -62,7 +62,9 @@ def _lock_key(kind: LockKind, key_expression: str) -> str:
     """Returns statements that lock a FIFO group or a deduplication key of the queue. They take the
     same locks as a send from Python in an application's transaction."""
     key = f"target.id || E'\\n' || {key_expression}"
-    # These three arrays correspond to the fields of `key_locks.KeyLocks`.
+    # The locking statements take an array of keys for each of three types of lock: advisory locks
+    # that exclude mqlite 0.2 (legacy), exclusive advisory locks (engine), and rows of
+    # `mqlite_locks`. See `key_locks.KeyLocks`.
     legacy_lock_keys = f"ARRAY[{key}]"
     engine_lock_keys = "ARRAY[]::text[]"  # an application's transaction must not hold these
     row_lock_keys = f"ARRAY['{key_locks.row_lock_key(kind, '')}' || {key}]"
@@ -72,9 +74,19 @@ def _lock_key(kind: LockKind, key_expression: str) -> str:
     return f"{lock_rows}; {_as_perform(lock_advisory)}"
 
 
-# Times are in epoch milliseconds. `due` is 0 unless the message is scheduled, and `visible` is when
-# it can first be claimed. `life` is the time to live, or 0 for none. `described` is the properties
-# as JSON text. The other variables are explained at the phase that uses them.
+# The function's variables. Times are in epoch milliseconds.
+#
+#   target     the row of the queue
+#   known      an earlier send with the same deduplication key
+#   due        when the message is scheduled for, or 0 if it is not scheduled
+#   visible    when the message can first be received
+#   life       its time to live, or 0 for none
+#   described  its properties as JSON text
+#   identity   its deduplication key: the message id (hashed if long), or else the body's hash
+#   place      its FIFO group, or NULL for none
+#   first      0 if earlier messages of that group block it, and otherwise 1
+#   payload    the id of the separate row that holds a large body
+#   number     its sequence number, which the function returns
 _DECLARATIONS: Final = f"""
 #variable_conflict use_column
 DECLARE
@@ -243,7 +255,8 @@ _STORE_MESSAGE: Final = f"""
         {_inline_parameters(dedup.UPSERT_KEY, "target.id", "identity", "digest", "number", "sent_at")};
     END IF;"""
 
-# Wakes a receiver of the queue. For a blocked message, it announces the follow-up instead.
+# Wakes a receiver of the queue if the message is ready. If its FIFO group blocks the message, it
+# wakes maintenance for the follow-up instead.
 _NOTIFY: Final = f"""
     IF (due = 0 OR first = 0) AND {NOTIFY_ENABLED_CONDITION} THEN
         PERFORM pg_notify('{CHANNEL_PLACEHOLDER}', CASE first WHEN 1 THEN target.id::text ELSE '{FOLLOW_UP_WAKE_CODE}' END);

@@ -1,8 +1,9 @@
 """Periodic care of a SQLite store's files, which also works without background threads.
 
-`FileUpkeep` checks that the database is still in place, restores the disk space that is reserved
-for consumers, and checkpoints the write-ahead log (WAL). Until the store starts its background
-threads, this work runs *inline*: on the application's threads, before their own operations.
+`FileUpkeep` checks that the database is still in place, and checkpoints the write-ahead log (WAL).
+It also restores the *reserve*: disk space that is set aside so that consumers can still finish
+messages on a full disk. Until the store starts its background threads, this work runs *inline*: on
+the application's threads, before their own operations.
 """
 
 from __future__ import annotations
@@ -71,13 +72,15 @@ class FileUpkeep:
         self.due_at = 0 if self._runs_inline else float("inf")
 
     def check_wal_size(self) -> None:
-        """Reacts to a growing WAL. The writer calls this, holding its connection, each time that a
+        """Accounts for the disk space that a growing WAL needs, and makes an inline checkpoint due
+        if the WAL is too large. The writer calls this, holding its connection, each time that a
         certain amount has been written."""
         if self._checkpointer is None or self._disk_space is None:
             return
         self._disk_space.report_pending_growth()
         if self._runs_inline:
-            # Shorten the next checkpoint, because the application's own call will wait for it.
+            # The application will have to wait for the next checkpoint. Syncing the WAL to disk
+            # ahead of time makes that checkpoint shorter.
             start_background_wal_sync(self._checkpointer.wal_path)
             if self._checkpointer.is_checkpoint_urgent(_INLINE_CHECKPOINT_BYTES):
                 self.due_at = 0
@@ -91,6 +94,7 @@ class FileUpkeep:
         self.due_at = started + _INLINE_INTERVAL_S
         with suppress(Unavailable):
             self.check_and_restore_files()
+            # While other threads keep the GIL busy, every system call is slow, so check less often.
             check_was_slow = monotonic() - started > _INLINE_INTERVAL_S / 10
             if check_was_slow and is_gil_contended():
                 self.due_at = monotonic() + _SLOW_INTERVAL_S

@@ -27,7 +27,8 @@ OWNER_FILE_SUFFIX: Final = ".owner"
 _NEWER_VERSION_SUFFIX: Final = ", with a newer version of mqlite"
 """Appended to the program's name, which earlier versions print when they cannot open the file."""
 _CHALLENGE: Final = b"\n"
-"""Appended to the owner file to test whether its owner is alive. A live owner rewrites the file."""
+"""A process appends this to the owner file to test whether the owner is alive. That is a
+*challenge*, which a live owner answers by rewriting the file."""
 _CHALLENGE_TIMEOUT_S: Final = 3.0
 """How long the owner gets to rewrite the file."""
 _POLL_INTERVAL_S: Final = 0.05
@@ -66,10 +67,13 @@ def read(database: Path) -> OwnerRecord | None:
 
 
 def write(database: Path, *, share: bool) -> None:
-    """Records this process as the owner. Errors, such as a full disk, are ignored."""
+    """Records this process as the owner. Errors, such as a full disk, are ignored.
+
+    `share` means that other processes of this version may open the database too. An earlier version
+    still cannot, so the recorded program name then says that the owner's version is newer.
+    """
     record = OwnerRecord(
         pid=os.getpid(),
-        # With `share`, only its version keeps an earlier mqlite out, so the name mentions that.
         program=_program_name() + (_NEWER_VERSION_SUFFIX if share else ""),
         since_ms=time.time_ns() // 1_000_000,
         secret=os.urandom(8).hex(),
@@ -104,8 +108,8 @@ def check_not_open_on_other_machine(database: Path, *, is_locked: bool) -> None:
     if owner is None or not _kernel_id() or owner.kernel in ("", _kernel_id()):
         return
     if not is_locked:
-        # The kernel's id changes at every boot, so the record may instead be a leftover from before
-        # a power failure of this machine.
+        # The record names another kernel. But the kernel's id changes at every boot, so the record
+        # may be a leftover from before a power failure of this machine. Test if the owner is alive.
         owner = _challenge_owner(database, owner)
         if owner is None or owner.kernel == _kernel_id():
             return

@@ -2,8 +2,9 @@
 
 SQLite can reuse the WAL only after a checkpoint has copied it into the database file. But
 `mqlite.configure` turns off a connection's automatic checkpoints, because some SQLite versions can
-lose pages if two connections write and checkpoint (the WAL-reset bug). A maintenance thread of some
-mqlite process normally runs the checkpoints instead. This module does so if no such thread exists.
+lose pages if two connections write and checkpoint (the WAL-reset bug). Normally the maintenance
+thread of some mqlite process runs the checkpoints instead. If the WAL grows large anyway, as it
+does when no process has such a thread, this module runs them.
 """
 
 from __future__ import annotations
@@ -71,10 +72,11 @@ def delegates_checkpoints_to_mqlite(connection: sqlite3.Connection) -> bool:
 
 
 class _InTransactionWalLimiter:
-    """Limits the WAL for a connection without ORM hooks.
+    """Limits the WAL for a connection that gives mqlite no chance to run between transactions.
 
-    On such a connection, mqlite's code runs only inside the application's transactions, where no
-    checkpoint can finish. So one of two substitutes is used:
+    Only a configured ORM connection has hooks for that. On any other, mqlite's code runs only
+    inside the application's transactions, where no checkpoint can finish. So one of two substitutes
+    is used:
 
     - While this connection is the only writer, SQLite's automatic checkpoints are turned back on.
       That is safe, because the WAL-reset bug needs a second writer.
@@ -90,6 +92,7 @@ class _InTransactionWalLimiter:
     def limit_wal_size(self, app_connection: CallerConnection) -> None:
         connection = app_connection.connection
         now = monotonic()
+        # SQLite changes `data_version` whenever another connection commits.
         data_version = _run_pragma(connection, "data_version")
         other_connection_committed = self._previous_data_version not in (None, data_version)
         if other_connection_committed:
@@ -149,10 +152,10 @@ class _WatchedWal:
         """How many of the WAL's frames (pages) were copied as of the last checkpoint."""
 
     def checkpoint(self) -> None:
-        """Checkpoints without the write lock if possible.
+        """Runs a checkpoint, and blocks the writers only if it cannot otherwise catch up.
 
-        Holding the lock can make the application fail: SQLite does not let a connection wait for
-        the lock while that connection has an unfinished read.
+        Blocking them means holding the write lock, which can make the application fail: SQLite does
+        not let a connection wait for the lock while that connection has an unfinished read.
         """
         location = SqliteLocation(self.database)
         with (
@@ -169,7 +172,8 @@ class _WatchedWal:
                 lock_connection, checkpoint_connection
             )
             writers_keep_appending = frames_before >= 0 and frames_after > frames_before
-            # An old reader stops the copying, in which case blocking the writers would not help.
+            # A checkpoint cannot copy past the snapshot of an open read transaction. If such a
+            # reader holds the copying back, blocking the writers would not help.
             copying_is_unhindered = copied_frames >= frames_before
             if (
                 writers_keep_appending
