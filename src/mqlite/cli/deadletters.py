@@ -1,4 +1,4 @@
-"""Commands that redrive or purge dead letters, and list a message's failures.
+"""Commands that redrive (requeue) or purge (delete) dead letters, and list a message's failures.
 
 Redrive and purge work in chunks, so that a long run shows progress and can be interrupted between
 chunks.

@@ -57,10 +57,10 @@ def _summary(observation: Observation) -> Iterator[tuple[str, str]]:
                 "maintenance",
                 f"{task.task} has failed {failure_count} times in a row: {explanation_text}",
             )
-    if failed := sum(each.count for each in observation.filters):
+    if filter_failure_count := sum(each.count for each in observation.filters):
         yield (
             "filters",
-            f"{failed:,} messages missed a subscription because its filter failed",
+            f"{filter_failure_count:,} messages missed a subscription because its filter failed",
         )
     if observation.http.requests:
         by_code: Counter[str] = Counter()

@@ -80,6 +80,7 @@ class DestinationBacklog:
             self.is_request_pending = False
 
     async def count_while_running(self, request: Awaitable[list[int]]) -> list[int]:
+        """Awaits a request, and includes it in `active_request_count` meanwhile."""
         self.active_request_count += 1
         try:
             return await request

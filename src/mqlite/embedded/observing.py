@@ -169,9 +169,10 @@ class Observer:
         error_code = ""
         meters = self._store.meters
         meters.merge_other_processes()
-        # A queue that has in-memory totals but is missing from the counts has been deleted. That
-        # holds only if the counts are newer than this set of ids, which cached counts are not.
-        earlier_queue_ids = (
+        # To detect deleted queues, note which queues have in-memory totals before counting. Any of
+        # them that the counts lack has been deleted. Skip this for cached counts, which may simply
+        # be older than a queue.
+        queue_ids_before_count = (
             set() if get_cached_counts else meters.message_events.counted_queue_ids()
         )
         try:
@@ -185,7 +186,7 @@ class Observer:
             error_code = classify_error(error).code
         else:
             self._last_counted_at_ms = counts.taken_at
-            self._update_known_queues(counts, earlier_queue_ids)
+            self._update_known_queues(counts, queue_ids_before_count)
         return counts, CollectionStatus(
             state="unavailable" if counts is None else "available",
             last_success_at_ms=self._last_counted_at_ms,
@@ -194,12 +195,12 @@ class Observer:
         )
 
     def _update_known_queues(
-        self, counts: inventory.Inventory, earlier_queue_ids: set[int]
+        self, counts: inventory.Inventory, queue_ids_before_count: set[int]
     ) -> None:
-        """Remembers the names of the counted queues, and records the other earlier queues as
-        deleted. This is the only way to learn that another process has deleted a queue."""
+        """Remembers the names of the counted queues, and records the queues that have disappeared
+        as deleted. This is the only way to learn that another process has deleted a queue."""
         self._queue_names = {queue.id: queue.name for queue in counts.queues}
-        deleted_ids = earlier_queue_ids - {queue.id for queue in counts.queues}
+        deleted_ids = queue_ids_before_count - {queue.id for queue in counts.queues}
         for queue_id in sorted(deleted_ids):
             self._store.meters.message_events.record_queue_deleted(queue_id)
 
@@ -219,6 +220,8 @@ class Observer:
 
 
 def _build_gauges(queue: inventory.QueueCounts, now: int) -> QueueGauges:
+    """Returns the metrics of a queue's current contents: its message counts, and the age of its
+    oldest message."""
     states = {state: getattr(queue, state) for state in MESSAGE_STATES}
     age_ms = 0 if queue.oldest_enqueued_at is None else max(now - queue.oldest_enqueued_at, 0)
     return QueueGauges(

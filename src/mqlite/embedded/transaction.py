@@ -137,7 +137,7 @@ class TransactionContextManager(InterruptSafeContextManager[Transaction]):
 async def transaction_async(
     store: Store, send_builder: SendOperationBuilder
 ) -> AsyncGenerator[AsyncTransaction]:
-    """The async version of `transaction`."""
+    """The async counterpart of `TransactionContextManager`."""
     store_transaction = await store.begin_async()
     try:
         sync_transaction = Transaction(

@@ -122,7 +122,7 @@ def publication(
     )
     time_or_delay = checks.validate_at_or_delay(at, delay)
     if isinstance(time_or_delay, datetime):
-        # `now` is only for delays.
+        # `to_epoch_ms` ignores `now` when it converts a datetime.
         new_publication.scheduled_at_ms = to_epoch_ms(time_or_delay, "at", now=0)
     elif time_or_delay is not None:
         new_publication.delay_ms = to_ms(time_or_delay, "at")

@@ -122,8 +122,8 @@ class _Translator(NamedTuple):
     def translate(self, schema: Schema, data: Any, *, in_union: bool = False) -> Any:
         """Translates `data` into the form that validation with `by_name` accepts.
 
-        `in_union` is set for the members of a union. An object is then translated only if this
-        member could have written it.
+        `in_union` means that `schema` is one member of a union, so another member may have written
+        the data. An object is then translated only if `_could_have_written` accepts it.
         """
         schema_type = schema["type"]
         if schema_type == "definition-ref":
@@ -174,7 +174,11 @@ class _Translator(NamedTuple):
         self, schema: Schema, data: dict[str, Any], in_union: bool
     ) -> dict[str, Any]:
         """Drops an object's computed fields, and moves each other field to a key that validation
-        reads."""
+        reads.
+
+        For example, a field `user_id` with the serialization alias "userId" is written as
+        `{"userId": 1}`, which becomes `{"user_id": 1}`.
+        """
         fields = _fields(schema)
         computed_keys = {
             field.get("alias", field["property_name"])
@@ -189,7 +193,8 @@ class _Translator(NamedTuple):
             if key in all_input_keys or key not in computed_keys
         }
         for field in fields:
-            # Validation tries the field's input keys in order, and then its name.
+            # Find the key that validation will read: it tries the field's input keys in order,
+            # and then the field's name.
             read_key = next((key for key in field.input_keys if key in data), field.name)
             # A value must stay in place if any field is read from its key.
             can_move = field.output_key in translated and field.output_key not in all_input_keys

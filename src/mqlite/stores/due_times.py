@@ -1,8 +1,8 @@
 """Tracks when each kind of maintenance work, such as expiring leases, is next due.
 
-The maintenance thread sleeps until these times, so it need not poll the database. Each kind has a
-maintenance pass, which does the due work and then reads the next due time from the database. After
-that, each commit that adds earlier work lowers the due time.
+The maintenance thread sleeps until these times, so it need not poll the database. One run of a
+kind's maintenance is a *pass*: it does the due work, and then reads the next due time from the
+database. Between passes, each commit that adds earlier work lowers the due time.
 """
 
 from __future__ import annotations

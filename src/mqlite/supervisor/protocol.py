@@ -1,7 +1,10 @@
-"""The frames that a worker's supervisor and its child processes exchange over a socket.
+"""The *frames* (protocol messages) that a worker's supervisor and its child processes exchange.
 
-The supervisor receives queue messages, and a child runs the handlers for them. Only children import
-the application, so frames hold only plain data. A batch is the messages of one handler call.
+The supervisor receives queue messages, and a child runs the handlers for them. The two talk over a
+socket. Only children import the application, so frames hold only plain data.
+
+A *batch* is the queue messages of one handler call. A frame names the batch that it is about in its
+field `ticket`.
 """
 
 from __future__ import annotations
@@ -17,7 +20,8 @@ from mqlite.receiver.tracebacks import ExceptionDetails
 from mqlite.types.messages import OutMessage
 
 SlotIndex = int
-"""Identifies a batch: the index of its slot in the memory that the two processes share."""
+"""Identifies a batch. The supervisor and the child share an array in memory, with one entry (a
+*slot*) for each batch that was sent to the child. This is the index of that entry."""
 LockToken = str
 """Identifies one leased message."""
 EncodedMessage = tuple[Any, ...]
@@ -55,6 +59,7 @@ class StartJobs(_Frame):
     queue: str
     jobs: list[tuple[SlotIndex, list[EncodedMessage]]]
     worker: WorkerStamp
+    """The worker's id and clock offset, with which the child reports its handler calls."""
 
 
 class DecideOutcome(_Frame, tag="JudgeFrame"):
@@ -68,7 +73,8 @@ class DecideOutcome(_Frame, tag="JudgeFrame"):
 
 
 class Revoke(_Frame):
-    """These batches were withdrawn and must not start. Report them as `Skipped` now."""
+    """The supervisor has taken these batches back, so they must not start. Report them as `Skipped`
+    now."""
 
     tickets: list[SlotIndex]
 

@@ -1,4 +1,8 @@
-"""Defines `App`, which holds a program's tasks and the connection to its database or broker."""
+"""Defines `App`, which holds a program's tasks and the connection to its database or broker.
+
+A task is a function that is declared with `@app.task`. Enqueueing a call of it creates a job, which
+a worker then runs. The connection is an `MQ` or `AsyncMQ` object, also called a *handle*.
+"""
 
 from __future__ import annotations
 
@@ -278,10 +282,11 @@ class App:
             self._startup_requests, max_running=self._concurrency, strict_order=self._strict_order
         )
         workers.hooks = self._hooks
+        # A route is one task's message handler, together with its timeout and retry rules.
         routes = self._registry.routes.values()
         has_async_task = any(is_async(route.handler) for route in routes)
         # If the whole worker is killed, a prefetched job loses an attempt without having started.
-        # So do not prefetch if any task has only one attempt.
+        # A task that may not restart after a crash would then never run, so it rules out prefetch.
         may_prefetch = all(route.may_restart_after_crash for route in routes)
         for queue in self.queues:
             options: RunOptions = {"concurrency": self._concurrency}

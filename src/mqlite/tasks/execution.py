@@ -1,9 +1,11 @@
 """Builds the message handler that runs one attempt of a task.
 
 A handler tells the worker what to do with the job by returning or raising an outcome: `Abandon`
-retries the job, and `Reject` fails it for good. A task that must wait, as in a sleep, raises
-`Parked`. Its handler then returns a `ParkOutcome`, and the job gives up its worker until the wait
-is over.
+retries the job, and `Reject` fails it for good.
+
+A task that must wait, as in a sleep, is *parked*: its job gives up the worker until the wait is
+over. The wait raises `Parked` to unwind the task, and the handler then returns the `ParkOutcome`
+that it finds in the task's context.
 """
 
 from __future__ import annotations
@@ -61,8 +63,9 @@ def build_task_route(
                     result = asyncio.run(result)
             except BaseException as error:
                 if not _is_parking(context, error):
-                    # If a stored timeout, signal or child job caused the error, mark its record,
-                    # so that a manual retry of the job need not fail in the same way.
+                    # How each wait ended (say, in a timeout) is recorded, and later runs of the job
+                    # reuse the record. If a record caused this error, mark it as replaceable.
+                    # Otherwise a manual retry of the job would fail in the same way.
                     context._mark_records_that_caused(error)
                     _raise_replacement_if_needed(error, context, retry_policy)
                     raise

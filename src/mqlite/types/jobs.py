@@ -102,7 +102,7 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     Before a job is `queued` for a worker, it may wait in one of three states:
 
-    - `scheduled`: until `due_at_ms`, which also happens before a retry.
+    - `scheduled`: until `due_at_ms`. A job also waits for a retry in this state.
     - `blocked`: until the jobs in `after` have finished.
     - `limited`: until its concurrency or rate limit lets it run.
 

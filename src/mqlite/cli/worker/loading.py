@@ -1,8 +1,8 @@
 """Loads the application of `mqlite worker`, and opens the database or broker that it works on.
 
-Loading reduces every kind of application to the same two things: a `Workers`, which is the set of
-its message handlers, and a way to open its `MQ`. The command line's options are then applied to
-the `Workers`.
+The application can be a `mqlite.App`, an open `MQ` or `AsyncMQ` with handlers declared on it, or a
+bare `Workers`, which is a set of message handlers. Loading reduces each of these to a `Workers` and
+a way to open its `MQ`. The command line's options are then applied to the `Workers`.
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ def load_application(arguments: WorkerArguments) -> LoadedApplication:
 
 
 def _to_loaded_application(imported: Any, arguments: WorkerArguments) -> LoadedApplication:
+    """Extracts the handlers from the imported object, and decides how to open their `MQ`."""
     database = arguments.database
     if isinstance(imported, Workers):
         return LoadedApplication(imported, partial(open_embedded, database) if database else None)
@@ -59,6 +60,7 @@ def _to_loaded_application(imported: Any, arguments: WorkerArguments) -> LoadedA
         return LoadedApplication(imported.workers, lambda: imported)
     else:
         broker = arguments.resolve_broker_address()
+    # What remains is a `mqlite.App`, or another object with the same `_worker_setup` method.
     workers, open_mq = imported._worker_setup(broker.endpoint, broker.token)
     return LoadedApplication(workers, open_mq)
 
@@ -103,7 +105,8 @@ def open_application_mq(application: LoadedApplication, arguments: WorkerArgumen
             mq = mqlite.connect(broker.endpoint, token=broker.token)
         else:
             mq = open_embedded()
-    # Async handlers need an `AsyncMQ`. But never replace an `MQ` on which they were declared.
+    # Async handlers need an `AsyncMQ`, so convert a sync `MQ` for them. The exception is an `MQ` on
+    # which the handlers were declared, which is never replaced.
     declared_on_mq = mq.__dict__.get("workers") is application.workers
     if declared_on_mq or isinstance(mq, AsyncMQ) or not application.workers.needs_loop:
         return mq

@@ -41,7 +41,7 @@ _RETENTION_MS_BY_SPAN: Final = {_MINUTE_MS: 2 * _HOUR_MS, _HOUR_MS: MAX_STATS_WI
 
 _TASK_IN_LIST: Final = "task_id IN (SELECT value FROM json_each(?))"
 LOCK_TASK_HISTORY: Final = Sql.with_advisory_lock(
-    "SELECT CAST(? AS TEXT)", key=LockKeySpec((0,), kind="engine")
+    "SELECT CAST(? AS TEXT)", key=LockKeySpec(parameter_indexes=(0,), kind="engine")
 )
 """Takes a lock that is named by the statement's parameter. `add_samples` needs it because it reads
 totals, adds to them in Python, and writes them back."""
@@ -94,8 +94,8 @@ class RecentTotals(NamedTuple):
 
     totals: TaskSample
     covered_ms: int
-    """The time from which to compute rates. It is the task's age, but at least a minute and at most
-    the window's length."""
+    """The duration by which to divide the totals to get rates. It is the time since the task first
+    ran, but at least a minute and at most the window's length."""
 
 
 class DistinctTaskLimit:
@@ -230,8 +230,9 @@ _CountsByStartAndQueue = dict[tuple[int, str], _AttemptCounts]
 def read_attempts_by_minute(start: int, now: int) -> OperationSteps[list[MinuteAttempts]]:
     """Returns each queue's attempts per minute, from about `start` on. Minutes are kept for a
     shorter time than hours, so older minutes are estimated from the totals of their hour."""
-    # The minutes of this hour are expiring one by one. It is the last hour that needs an estimate,
-    # and the first of which any minutes are read.
+    # Minutes are kept for two hours. At 12:20, for example, the stored minutes begin at about
+    # 10:20, so `expiring_hour` is 10:00. Only hourly totals exist before that hour, and all minutes
+    # exist after it. For the hour itself, both kinds of totals are read.
     expiring_hour = _period_start(now, _HOUR_MS) - _RETENTION_MS_BY_SPAN[_MINUTE_MS]
     first_hour = _period_start(start, _HOUR_MS)
     task_rows, hour_rows, minute_rows = yield (
@@ -290,6 +291,7 @@ def forget_history(limit: int = MAX_PERIODS_PER_DELETE) -> OperationSteps[int]:
     """Deletes expired periods, and the tasks that have not run in any retained period. Returns the
     number of periods deleted."""
     now: int = yield GET_TIME
+    # A period expires when its end, which is `start_at + span_ms`, is older than its retention.
     select_minutes, select_hours = (
         Statement(SELECT_OLD_PERIODS, (span_ms, now - span_ms - retention_ms, limit))
         for span_ms, retention_ms in _RETENTION_MS_BY_SPAN.items()

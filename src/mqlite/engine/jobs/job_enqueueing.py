@@ -1,7 +1,8 @@
 """Enqueues jobs, and returns the existing job for each one whose id or unique key is taken.
 
-A single job without special options takes a fast path of one statement. All other requests go
-through `unique_jobs`, which removes duplicates, and `job_insertion`, which writes the rest.
+A single job without special options takes a fast path: one statement, for which the store need not
+take the database's write lock in advance. All other requests go through `unique_jobs`, which
+removes duplicates, and `job_insertion`, which writes the rest.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -52,8 +53,8 @@ def enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int = 0) -> Operati
     """Enqueues jobs in one transaction. For each, it returns the new job, or the existing job that
     it duplicates. Raises InvalidArgument, MessageTooLarge, NotFound, GroupRequired.
 
-    `call_id` identifies the request. A job that an earlier try of the same request enqueued is not
-    marked as a duplicate.
+    `call_id` is a random number that a request shares with its retries. It is stored with each job,
+    so that a retry does not report the jobs of its own first try as duplicates.
     """
     estimated_bytes = send.estimate_bytes([job.message for job in jobs])
     try_fast_path = len(jobs) == 1 and _fits_fast_path(jobs[0])
@@ -80,8 +81,8 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationS
     else:
         jobs = [job if job.id else replace(job, id=new_uuid(now)) for job in jobs]
 
-    # This can be true only if `enqueue` chose the fast path. If the store finds that it needs the
-    # write lock after all, it runs this generator again, and this is then false.
+    # The store runs this generator without the write lock only if `enqueue` chose the fast path.
+    # If the lock is needed after all, the store takes it and starts the generator over.
     if (yield RUNS_WITHOUT_WRITE_LOCK):
         try:
             return [(yield from _insert_in_one_statement(jobs[0], now, call_id))]
@@ -98,7 +99,8 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationS
         queues[name] = yield from require_queue(name)
     deduplicated = yield from unique_jobs.deduplicate_jobs(jobs_with_new_ids, queues, now)
     yield from insert_jobs(deduplicated.new_jobs, queues, now, call_id)
-    # A new debounced job takes the place of earlier jobs with its key that it could not postpone.
+    # A debounced job is normally merged into the earlier job with its key. If it came too late for
+    # that, it was inserted as a new job, and the earlier job must not be retried.
     yield from superseded.cancel_after_enqueue(deduplicated.supersedable_ids)
 
     # For a job whose unique key was taken, the result is the job that has the key.

@@ -1,7 +1,8 @@
 """Inserts the rows of new messages, for sends, publishes and jobs.
 
 Messages in a FIFO group are delivered in order. The column `line` names a message's group, and
-`head` is 1 if no earlier message of the group blocks it. A strict queue is a single group.
+`head` is 1 if no earlier message of the group blocks it. In a `strict_fifo` queue, all messages
+form one group.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -71,6 +72,7 @@ class _JobBatch(msgspec.Struct):
     queue: Queue
     state_and_times: Row
     head_flags: list[int]
+    """The `head` column of each of these messages."""
 
 
 def insert_messages(
@@ -159,20 +161,25 @@ def insert_without_write_lock(
     times: SendTimes,
     job: tuple[str, str, int, int] | None = None,
 ) -> OperationSteps[int]:
-    """Inserts one message in a single statement, and returns its sequence number. This is allowed
-    only while the operation runs without the database's write lock.
+    """Inserts one message in a single statement, even if it has a large body, a FIFO group or a
+    job. Returns its sequence number.
 
-    For a job's message, `job` has the last four fields of `InsertSingleMessage`: the job's id,
-    subject and retention time, and the id of the call that enqueues it.
+    A store may first try an operation without taking the database's write lock. Call this only
+    during such a try, that is, after `RUNS_WITHOUT_WRITE_LOCK` has returned true.
+
+    For a job's message, `job` has the job's id, subject and retention time, and the id of the
+    request that enqueues it.
     """
     state_and_times = _state_and_times(queue, times, for_job=bool(job))
     properties = content.encode_properties(message.properties)
-    # If the content is too large for the message's row, the store moves it to a payload row.
+    # Put the content in the message's row. If it is too large for that, the store moves it to a row
+    # of `mqlite_payloads`, and fills in `payload_id`.
     payload_id = None
     needs_payload = len(message.body) + len(properties) > content.MAX_INLINE_BYTES
     inline_content = (payload_id, properties, message.body)
     row = state_and_times + columns.sender_column_values(message, inline_content)
     expires_at = state_and_times[_EXPIRES_AT_INDEX]
+    # Assume that no earlier message blocks this one. If one does, the store wakes no receiver.
     yield from _insert_effects(queue, times, expires_at, message_count=1, head_count=1)
     fifo_group = queue.fifo_group_of(message.group_id)
     job_fields = job or ()

@@ -1,7 +1,8 @@
-"""Stores the return values of jobs whose messages are being completed.
+"""Stores the results (return values) of jobs whose messages are being completed.
 
-A short result travels in a JSON parameter of the statement that ends the jobs. This module writes
-the long ones with a separate statement, and checks that the disk has space for them.
+One statement, in another module, ends all of these jobs. It also stores their short results, which
+it gets together in one JSON parameter. This module writes the long results with a separate
+statement, and checks that the disk has space for them.
 
 The generator yields steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -46,11 +47,11 @@ def store_long_results(
     pass to the statement that ends the jobs.
 
     Raises Unavailable if the disk is nearly full, and the results need more space than deleting
-    their messages frees. The last free space is reserved, so that consumers can still settle
-    messages.
+    their messages frees. Results must not use up the last free space, because consumers need it to
+    complete messages.
     """
     results_and_seqs = [(result, ref.seq) for result, ref in results if ref.job_id]
-    # Each settlement may store a few bytes even on a full disk, so only the excess needs space.
+    # Each job may store a few bytes even on a full disk, so only the excess needs space.
     needed_bytes = sum(len(result) - MAX_BYTES_ON_FULL_DISK for result, _ in results_and_seqs)
     if needed_bytes > 0 and not (yield HasDiskSpace(needed_bytes)):
         [(freed_bytes,)] = yield Statement(

@@ -1,8 +1,9 @@
-"""Makes receives idempotent: a retry with the same attempt id *replays* the first batch, instead of
-claiming another.
+"""Lets a client safely retry a receive whose response was lost.
 
-The client chooses the attempt id. Each batch is recorded under it as a `ReceiveAttempt`, which is
-encoded in the column `answer`.
+The client gives its receive an *attempt id* of its own choice. The batch of messages that the
+receive takes (*claims*) is recorded under that id. A retry with the same id *replays* the batch: it
+returns the same messages, instead of claiming others. The record is a `ReceiveAttempt`, encoded in
+the column `answer`.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -61,8 +62,11 @@ class ReceiveAttempt(msgspec.Struct, array_like=True):
     id: bytes
     """Distinguishes this batch from an earlier one with the same attempt id."""
     repeated: bool = False
-    """Whether a retry has replayed the batch. The receiver may then have the messages even if the
-    first response was lost, so the claim is no longer undone automatically."""
+    """Whether a retry has replayed the batch.
+
+    If a response cannot be delivered, mqlite normally returns its messages to the queue. It does
+    not do so after a replay, because the other response may have reached the receiver.
+    """
     locked: list[Lease] = []
     """The sequence number and lock token of each leased message."""
     taken: list[DeletedMessage] = []
@@ -159,5 +163,6 @@ def find_attempt(queue: Queue, attempt_id: str, now: int) -> OperationSteps[Rece
 
 
 def delete_attempt(queue: Queue, attempt_id: str) -> OperationSteps[None]:
-    """Deletes the record of a claim that was undone, so that a retry claims a new batch."""
+    """Deletes the record of a batch that was returned to its queue, so that a retry claims a new
+    batch."""
     yield Statement(DELETE_ATTEMPT, (queue.id, attempt_id))

@@ -104,8 +104,12 @@ def send(
 
 
 def fits_one_statement(messages: Sequence[OutMessage], size: int) -> bool:
-    """Whether these messages can probably be sent by one statement, without a transaction. `size`
-    is their `estimate_bytes`."""
+    """Whether these messages can probably be sent by one statement, without a transaction.
+
+    Large bodies and FIFO groups need further statements in a batch. The result is only a guess, so
+    just the average size and the first message's group are checked. `size` is the result of
+    `estimate_bytes`.
+    """
     count = len(messages)
     if count <= 1:
         return True
@@ -148,12 +152,13 @@ def _send(
     if queue.config.dedup_window_ms:
         return (yield from _send_with_deduplication(queue, messages, times))
 
-    # Small bodies are stored inline, in the messages' own rows. If any is too large for that, the
-    # result is None, and `store_contents` must write separate rows.
+    # Small bodies are stored inline, in the messages' own rows. If any is too large for that,
+    # `contents` is None, and `store_contents` must write separate rows.
     contents = content.try_inline_contents(messages)
     if len(messages) == 1:
-        # A large body or a FIFO group normally takes several statements. While the operation runs
-        # without the database's write lock, the store can combine them into one.
+        # The store may be trying this send without the database's write lock. It can then write
+        # with only one statement. A large body or a FIFO group normally takes several, so such a
+        # message needs the special insert that combines them.
         needs_several_statements = not contents or messages[0].group_id or queue.is_strict_fifo
         if needs_several_statements and (yield RUNS_WITHOUT_WRITE_LOCK):
             seq = yield from insert_without_write_lock(queue, messages[0], times)
@@ -168,8 +173,8 @@ def _send_with_deduplication(
     queue: Queue, messages: Sequence[OutMessage], times: SendTimes
 ) -> OperationSteps[SequenceNumbers]:
     if queue.config.dedup_window_ms >= _RETRY_PERIOD_MS:
-        # The store may rerun this send if the outcome of its commit is unknown, because the second
-        # try is deduplicated against the first.
+        # Any retry falls within the deduplication window, so it cannot send a message twice. The
+        # store may therefore rerun this send if the outcome of its commit is unknown.
         yield MARK_SAFE_TO_RETRY
     all_indexes = range(len(messages))
     dedup_result = yield from dedup.find_duplicates(queue, messages, all_indexes, times.now)

@@ -136,8 +136,9 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         return queue_declare_ok_t(queue, message_count=ready_count, consumer_count=0)
 
     def _start_expiry(self, declaration: QueueDeclaration) -> None:
-        """Writes a temporary queue's first heartbeat. The queue is deleted when that heartbeat
-        expires, unless a consumer keeps refreshing it."""
+        """Makes a temporary queue expire unless it is used, by writing its first *heartbeat*: a
+        record with an expiry time. The queue is deleted at that time, unless a consumer keeps
+        refreshing the heartbeat."""
         # If our access token only allows sending, the queue's consumer writes the heartbeat.
         with suppress(PermissionDenied):
             self._admin.heartbeats.write(declaration)
@@ -240,8 +241,12 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
                 raise MessageTooLarge(f"{description} is too large: {error}") from None
 
     def _send(self, queue: str, arguments: dict[str, Any], *, via_exchange: bool) -> None:
-        """Sends a message to one queue. If the queue is missing, this either creates it or drops
-        the message."""
+        """Sends a message to one queue.
+
+        A missing queue is created if the message is a task, or if this connection has declared the
+        queue as permanent. Any other message to a missing queue is dropped.
+        """
+        # The sender writes in the application's transaction, if there is one.
         sender = self._transport.database.outbox_or_handle()
         try:
             sender.send(queue, **arguments)
@@ -249,7 +254,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             declaration = self._transport.declarations.get(queue)
             is_task = bool(arguments["subject"])
             is_declared_permanent = declaration is not None and not declaration.is_temporary
-            if not is_task and not is_declared_permanent:
+            if not (is_task or is_declared_permanent):
                 return
             if via_exchange and queue in self._routing.temporary_queues():
                 return  # the binding is left over from a deleted temporary queue

@@ -1,4 +1,9 @@
-"""Lets a remote-control command take effect before a task that was sent after it."""
+"""Lets a Celery remote-control command take effect before a task that was sent after it.
+
+Commands and tasks reach a worker through different queues, so a task could overtake the `revoke`
+command that is meant to stop it. To prevent that, a worker that has received tasks can wait until
+it has handled the commands that were already sent.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +18,7 @@ _MAX_WAIT_S: Final = 1.0
 
 
 class CommandTracker:
-    """Tracks which commands were handled. Commands and tasks come from different queues, so a task
-    could otherwise overtake its own `revoke`."""
+    """Tracks which commands this process has handled, and lets a thread wait for pending ones."""
 
     def __init__(self, database: SharedDatabase) -> None:
         self._database = database
@@ -43,14 +47,17 @@ class CommandTracker:
         for queue in self._handled.copy():
             with suppress(MqliteError):
                 mq = self._database.mq
-                for last in mq.peek(queue, newest_first=True, max_messages=1, body_bytes=1):
-                    self._wait_for(queue, last.seq_number)
+                # `peek` returns the newest command, or nothing if the queue is empty.
+                for newest in mq.peek(queue, newest_first=True, max_messages=1, body_bytes=1):
+                    self._wait_for(queue, newest.seq_number)
 
-    def _wait_for(self, queue: str, number: int) -> None:
-        """Waits until the command with this sequence number is handled, or the queue is
-        forgotten."""
+    def _wait_for(self, queue: str, seq_number: int) -> None:
+        """Waits until the command with this sequence number is handled, but at most `_MAX_WAIT_S`.
+        The commands of a forgotten queue count as handled."""
         with self._changed:
-            self._changed.wait_for(lambda: self._handled.get(queue, number) >= number, _MAX_WAIT_S)
+            self._changed.wait_for(
+                lambda: self._handled.get(queue, seq_number) >= seq_number, _MAX_WAIT_S
+            )
 
     def close(self) -> None:
         """Does nothing; `SharedDatabase` calls it on each of its services."""

@@ -1,4 +1,8 @@
-"""Ignores the options of Celery's Redis broker and backend that have no meaning for mqlite."""
+"""Ignores the options of Celery's Redis broker and backend that have no meaning for mqlite.
+
+An application that moves from Redis may still have these options in its configuration. They are
+dropped with one warning, so that the application still starts.
+"""
 
 from __future__ import annotations
 
@@ -95,18 +99,20 @@ def _drop_with_warning(
 def _warn_once(address: DatabaseAddress, names: set[str]) -> None:
     """Warns about ignored options, unless this process has already done so.
 
-    The warning also covers the options of the same app's broker and result backend, so that an app
-    gets one warning and not two.
+    The broker and the result backend each call this with their own options. The first call warns
+    about the options of both, so that an app gets one warning and not two.
     """
     if names <= _warned.get(address, set()):
         return
+    # Find the apps that use this database, and add the ignored options of both their broker and
+    # their result backend.
     addresses = {address}
     for app in [*_get_active_apps()]:
-        if app.configured and address in (ignored := _ignored_by_address(app)):
-            addresses.update(ignored)
-            names = names.union(*ignored.values())
-    for each in addresses:
-        _warned.setdefault(each, set()).update(names)
+        if app.configured and address in (ignored_by_address := _ignored_by_address(app)):
+            addresses.update(ignored_by_address)
+            names = names.union(*ignored_by_address.values())
+    for warned_address in addresses:
+        _warned.setdefault(warned_address, set()).update(names)
     logging.getLogger("mqlite.celery").warning(
         "mqlite ignores these Redis transport options: %s", ", ".join(sorted(names))
     )

@@ -1,8 +1,10 @@
-"""The base class for sources of hints, which save the dispatcher from polling empty queues.
+"""The base class of the objects that tell a worker when to look at its queues.
 
-A hint says that a queue might have messages, or that a job was canceled. `StoreHints` gets hints
-from a database that this process has opened, and `BrokerHints` from a broker over HTTP. This class
-tracks what both need: the queues that do not exist, and the canceled jobs.
+A worker's dispatcher receives messages for its handlers, and should not poll empty queues. So it
+waits for *hints*: notices that a queue might have messages, or that a job was canceled.
+`StoreHints` gets them from a database that this process has opened, and `BrokerHints` from a broker
+over HTTP. The base class tracks what both need: the queues that do not exist, and the canceled
+jobs.
 """
 
 from __future__ import annotations
@@ -20,22 +22,30 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 RECHECK_MS: Final = 1000
-"""The polling interval for two changes that wake no receiver: a missing queue is created, or a
-message is released in a queue that the broker has already reported as ready."""
+"""How often to poll for the changes that cause no hint:
+
+- A missing queue is created.
+- A message is released in a queue that the broker has already reported as ready.
+"""
 
 
 class QueueHints(ABC):
     """A source of hints. The code that sends receive requests reports their results to the `on_`
-    methods."""
+    methods.
+
+    A `QueueLane` holds the dispatcher's state for one queue. A `Claim` is a message that the
+    dispatcher has received (*claimed*), and now holds a lease on.
+    """
 
     claim_handle: BaseMQ
-    """A second connection like `mq`, which is used only for receive requests."""
+    """A second connection to the same database or broker, which is used only for receive
+    requests."""
 
     def __init__(self, mq: BaseMQ, inflight: InFlight) -> None:
         self._mq = mq
         self._inflight = inflight
         self._lanes = inflight.lanes
-        """The dispatcher's state for each queue, by queue name."""
+        """The lane of each queue, by queue name."""
         self._wait_ms = min(lane.settings.wait_ms for lane in self._lanes.values())
         """How long to wait for a hint before the queues are checked again."""
         self._missing_queues: set[str] = set()
@@ -95,8 +105,8 @@ class QueueHints(ABC):
         """Called after a receive request has left its queue empty, or found it missing."""
 
     def forward_unused_wakeups(self) -> None:  # noqa: B027
-        """Passes the store's notifications that this receiver has not acted on to other receivers,
-        which may have capacity for the messages."""
+        """Passes unused hints on to other receivers, which may have capacity for the messages.
+        These are the store's notifications of new messages that this receiver has not acted on."""
 
     @abstractmethod
     def stop_claiming(self) -> None:

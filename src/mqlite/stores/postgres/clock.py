@@ -1,4 +1,8 @@
-"""The server's time, so that machines whose clocks differ can share leases."""
+"""A clock that follows the PostgreSQL server's time.
+
+Machines that share a database must agree on when a lease expires, even if their own clocks differ.
+So they all use the server's time.
+"""
 
 from __future__ import annotations
 
@@ -28,19 +32,23 @@ class DatabaseClock(SystemClock):
     def measure(self, connection: Connection) -> None:
         """Measures the server's time over an autocommit connection, and adjusts the clock.
 
-        The server reads its clock at some point during the round trip. So each sample gives a range
-        for the offset, and the current offset is kept if it lies within that range.
+        The server reads its clock at some unknown point during the round trip. So a sample gives
+        only a range for the offset, from `max_offset_ns - round_trip_ns` to `max_offset_ns`. The
+        current offset is kept if it lies within that range. Otherwise it is set to the middle of
+        the narrowest range.
         """
         samples = []
         for _ in range(_MAX_SAMPLES):
             sent_at = time.monotonic_ns()
             [(server_time,)] = connection.execute(_SELECT_TIME).fetchall()
-            samples.append((time.monotonic_ns() - sent_at, server_time - sent_at))
-            round_trip_ns, max_offset_ns = samples[-1]
+            round_trip_ns = time.monotonic_ns() - sent_at
+            max_offset_ns = server_time - sent_at
+            samples.append((round_trip_ns, max_offset_ns))
             if self._measured and max_offset_ns - round_trip_ns <= self._offset_ns <= max_offset_ns:
                 return
         self._measured = True
         round_trip_ns, max_offset_ns = min(samples)  # the fastest round trip has the smallest error
-        # A busy process measures slow round trips. Keep an earlier estimate that agrees with them.
+        # In a busy process even the narrowest range is wide, and its middle may be far off. So keep
+        # the initial offset, from this machine's clock, if it lies within the range.
         if not max_offset_ns - round_trip_ns <= self._offset_ns <= max_offset_ns:
             self._offset_ns = max_offset_ns - round_trip_ns // 2

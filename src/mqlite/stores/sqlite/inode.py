@@ -1,9 +1,14 @@
 """Locks a database file itself, and not one of its paths.
 
-A lock file next to the database is not enough if the database has two paths, through a hard link or
-a bind mount. So we use the open file description (OFD) locks of Linux and macOS. Such a lock
-belongs to one `open` of the file, and conflicts with those of any other, across names, mounts and
-containers. Except in `duplicate_sqlite_locks`, we lock only bytes that SQLite does not use.
+The locks are the open file description (OFD) locks of Linux and macOS. Such a lock covers a range
+of bytes, and belongs to one `open` of the file. It conflicts with the locks of any other `open`,
+across names, mounts and containers. mqlite uses them for two purposes:
+
+- `lock_database_under_one_name` controls which processes may use a database. A lock file next to
+  the database is not enough if a hard link or a bind mount gives the database two paths. These
+  locks are on bytes that SQLite does not use.
+- `duplicate_sqlite_locks` backs up SQLite's own locks. Those are the older POSIX locks, which a
+  process loses as soon as it closes any descriptor of the file.
 """
 
 from __future__ import annotations
@@ -38,7 +43,8 @@ _DARWIN_COMMANDS: Final = {"F_OFD_SETLK": 90, "F_OFD_GETLK": 92}
 _ACCESS_BYTE: Final = 0x40000000 + 512
 """The byte whose lock grants access to the database: the first after those that SQLite locks."""
 _NAME_BYTES_START: Final = _ACCESS_BYTE + 1
-"""The start of a range with one byte for each name under which the file may be open."""
+"""The start of the *name bytes*. A process locks one of these bytes, chosen by the hash of its name
+for the file, to show other processes which name it uses."""
 _SQLITE_IN_USE_BYTES: Final = {"": 0x40000000 + 2, "-shm": 128}
 """The byte that SQLite locks in a database and in its `-shm` file while it uses them, by the suffix
 of the file's name."""
@@ -116,6 +122,7 @@ class InodeLock:
         self._retire_descriptor()
 
     def _retire_descriptor(self) -> None:
+        """Gives up the descriptor, which is closed as soon as that is safe."""
         with _descriptors_lock:
             _locking_descriptors.remove(self._descriptor)
             _idle_descriptors.add(self._descriptor)
@@ -123,15 +130,18 @@ class InodeLock:
 
 
 def lock_database_under_one_name(database: Path, *, shared: bool) -> InodeLock:
-    """Locks a database. Only processes that opened it by the same name can share the lock. Raises
-    the same errors as `InodeLock`."""
+    """Locks a database, and refuses if another process has it open under another name, such as a
+    hard link. With `shared`, processes that use the same name can hold the lock together.
+
+    Raises the same errors as `InodeLock`.
+    """
     # This is disabled on macOS, where it is untested: a false conflict would fail every open.
     if sys.platform == "darwin":
         raise NotImplementedError
-    # Each process locks one byte that is derived from its name for the file. If any other byte of
-    # that range is locked, the file is open under another name.
+    # Lock the name byte for our name, and then look at all other name bytes. If any of them is
+    # locked, the file is open under another name.
     name_hash = crc32(repr((file_identity(database.parent), database.name)).encode())
-    # Adding 1 keeps the range before our byte from having the length 0, which means "to the end".
+    # Add 1, so that the range before our byte is never empty. A length of 0 means "to the end".
     our_byte = _NAME_BYTES_START + 1 + name_hash
     lock = InodeLock(database, _ACCESS_BYTE, "F_RDLCK" if shared else "F_WRLCK")
     try:
@@ -159,7 +169,8 @@ def duplicate_sqlite_locks(database: Path, cleanup: ExitStack) -> InodeLock | No
     write-ahead log when it closes the database.
 
     Closing `cleanup` releases the duplicates, which must happen before the last connection closes.
-    Returns the lock on the `-shm` file, or None if locking failed or a helper process does it.
+    Returns the lock on the `-shm` file. Returns None if locking failed, or if this process does not
+    hold the duplicates itself.
     """
     if sys.platform == "win32":  # Windows locks belong to a handle, and are not lost
         return None
@@ -174,6 +185,7 @@ def duplicate_sqlite_locks(database: Path, cleanup: ExitStack) -> InodeLock | No
                 cleanup.callback(lock.release)
             return lock  # the last one, which is on the `-shm` file
         except NotImplementedError:
+            # This system has no OFD locks, so a helper process holds POSIX locks for us.
             cleanup.callback(LockKeeper(byte_by_path).release)
     return None
 

@@ -1,8 +1,10 @@
 """Keeps the messages of jobs that were canceled because an earlier job failed.
 
-A *dependent* is a job that runs after other jobs, its *predecessors*. A failure cancels the failed
-job's dependents, and retrying that job must restore them. So their messages are *kept*: copied to
-`mqlite_finished` with the queue id 0, where no queue lists them or applies its retention to them.
+Suppose that job B runs after job A. B is then a *dependent* of A, and A is a *predecessor* of B. If
+A fails, B is canceled, which deletes B's message. But if the user then retries A, B must be
+restored, and needs its message again. So the message is first *kept*: copied to `mqlite_finished`
+with the queue id 0. No queue has that id, so no queue lists the copy or applies its retention to
+it.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
 sequence number of its message. In SQL, `+ 0` and `|| ''` keep the planner from choosing a worse
@@ -27,9 +29,9 @@ _IS_PREDECESSOR_LINK: Final = "d.place >= 0"
 """True if the row of `mqlite_dependencies` links a dependent (`job_id`) to a predecessor
 (`after_id`). The other rows link a parent to a child job."""
 _IS_IN_WORKFLOW: Final = "j.followed + j.step > 0"
-"""True if the job has a dependent (`followed`) or a predecessor (`step` is its depth), and so is in
-a *workflow*: a set of connected jobs. A query needs this condition to use the index of
-workflows."""
+"""True if the job is in a *workflow*: a set of jobs that dependencies connect. `followed` is
+nonzero if the job has a dependent, and `step` (its depth) is nonzero if it has a predecessor. A
+query needs this condition to use the index of workflows."""
 
 
 def _is_kept_sql(job_alias: str) -> str:
@@ -47,7 +49,8 @@ SELECT_UNSUCCESSFUL_PREDECESSORS: Final = Sql.no_lock(f"""
      WHERE j.{_SEQ_IN_LIST} AND {_IS_PREDECESSOR_LINK} AND a.phase || '' IN ('failed', 'canceled')
 """)
 """Selects a row for each failed or canceled predecessor `a` of the given jobs `j`. The last column
-is 1 if a failure is the cause: the predecessor has failed, or is kept itself."""
+is 1 if a failure is the cause: either `a` has failed, or an earlier failure has canceled `a`, whose
+message is then kept."""
 KEEP_MESSAGES: Final = Sql.write(f"""
     INSERT INTO mqlite_finished (
         seq, queue_id, outcome, finished_at, delivery_count, failure_count, enqueued_at, visible_at,
@@ -55,8 +58,12 @@ KEEP_MESSAGES: Final = Sql.write(f"""
     SELECT seq, 0, 'canceled', ?, 0, 0, enqueued_at, visible_at, ttl_ms, {columns.SENDER_COLUMN_LIST}
       FROM mqlite_messages WHERE {_SEQ_IN_LIST}
 """)
-"""Parameters: the time and the sequence numbers. The copies go to `mqlite_finished` because older
-versions, which may share the database, then leave their separately stored bodies alone."""
+"""Copies messages to `mqlite_finished`. Parameters: the time and the sequence numbers.
+
+The copies have no table of their own, because older versions of mqlite may share the database. A
+large body is stored in a separate row, and those versions would delete that row unless a table that
+they know refers to it.
+"""
 DELETE_KEPT_MESSAGES: Final = Sql.write(
     f"DELETE FROM mqlite_finished WHERE {_SEQ_IN_LIST} AND queue_id + 0 = 0 RETURNING payload_id"
 )
@@ -66,18 +73,20 @@ SELECT_KEPT_OR_PREDECESSOR: Final = Sql.no_lock(f"""
         SELECT n.seq FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS n ON n.job_id = d.job_id
          WHERE d.after_id = j.job_id AND {_is_kept_sql("n")} LIMIT 1) IS NOT NULL)
 """)
-"""Selects each given job `j` that is kept, or that has a kept dependent `n`."""
+"""Selects each given job `j` whose message is kept, or that has a dependent `n` whose message is
+kept."""
 SELECT_RETRYABLE: Final = Sql.no_lock(f"""
     SELECT j.seq FROM mqlite_jobs AS j
      WHERE j.workflow = ?1 AND {_IS_IN_WORKFLOW}
        AND 0 < (SELECT m.dead_lettered_at FROM mqlite_messages AS m WHERE m.seq = j.seq) LIMIT 1
 """)
-"""Finds a job of the workflow that may yet be retried. That is a job whose message is a dead
-letter. A requeued dead letter counts too, because it may fail again."""
+"""Finds a job of the workflow that the user may yet retry, because its message is a dead letter. A
+message that was a dead letter and has been requeued counts too, because it may fail again."""
 SELECT_ORPHANS: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_finished AS f
      WHERE queue_id = 0 AND (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = f.seq) IS NULL LIMIT ?
 """)
+"""Selects kept messages whose jobs no longer exist."""
 
 
 def keep_messages_for_retry(seqs: Sequence[int]) -> OperationSteps[None]:
@@ -111,8 +120,12 @@ def delete_kept_messages(seqs: Sequence[int]) -> OperationSteps[None]:
 
 
 def find_jobs_needed_for_retry(job_ids: Collection[str]) -> OperationSteps[set[str]]:
-    """Returns the ids of those finished jobs that a retry may need: the kept jobs, which it
-    restores, and their predecessors, whose results are their inputs."""
+    """Returns which of these finished jobs a retry of a failed job may still need.
+
+    A retry needs the jobs with kept messages, because it restores them. It also needs their
+    predecessors, because the restored jobs take those results as input. Neither is needed once
+    their workflow has no job left to retry.
+    """
     if not job_ids:
         return set()
     candidates = yield Statement(SELECT_KEPT_OR_PREDECESSOR, (json.dumps([*job_ids]),))

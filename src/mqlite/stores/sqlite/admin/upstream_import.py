@@ -1,7 +1,8 @@
-"""Lets `mqlite copy` read a file of "upstream": the Go program mqlite, version 0.3.
+"""Lets `mqlite copy` read a database file of the Go program mqlite 0.3, here called *upstream*.
 
-The file is attached to an empty mqlite database in memory, and gets temporary views with the names
-of our tables. SQLite looks up temporary names first, so a query of our tables reads the file.
+Upstream's tables differ from ours, so SQL views translate them. The file is attached to an empty
+mqlite database in memory, which gets a temporary view with the name of each of our tables. SQLite
+looks up temporary names first, so a query of our tables reads the file.
 
 The views turn an unreadable value into NULL. The target of the copy rejects that NULL, so the copy
 fails instead of losing data.
@@ -50,7 +51,8 @@ _PROPERTIES: Final = """
 _MESSAGES_WITH_QUEUES: Final = (
     "upstream.messages AS m LEFT JOIN upstream.queues AS q ON q.name = m.queue"
 )
-# Lists the head of each FIFO group: its first message, the only one that can be received.
+# Fills the table `heads` with the first message of each FIFO group. Only that message of a group
+# can be received.
 _CREATE_HEADS: Final = f"""
     CREATE TEMP TABLE heads (seq INTEGER PRIMARY KEY);
     INSERT INTO heads SELECT min(m.id) FROM {_MESSAGES_WITH_QUEUES}
@@ -82,7 +84,7 @@ _VIEWS: Final = {
         " ordering_mode created_at updated_at",
         computed_columns={
             "id": "q.rowid",
-            # Upstream treats all negative values alike, so each is mapped to a single one.
+            # Upstream treats all negative values alike. We have one value for them: 0 or -1.
             "default_ttl_ms": "max(default_ttl_ms, 0)",
             "dedup_window_ms": "max(dedup_window_ms, 0)",
             "dlq_max_age_ms": "max(dlq_max_age_ms, -1)",
@@ -235,7 +237,8 @@ def bytes_of(hex_digits: str) -> bytes | None:
 
 
 def _digest_arguments(*parts: str) -> str:
-    """Returns the digest under which upstream stores a settlement's arguments."""
+    """Returns the digest under which upstream stores the arguments of a *settlement*, a call such
+    as "complete" or "abandon" that ends a delivery."""
     return sha256("".join(f"{len(part)}:{part}" for part in parts).encode()).hexdigest()
 
 
@@ -257,7 +260,7 @@ default arguments are listed."""
 def receipt_of(
     queue_id: int, seq: int, token: str, operation: str, arguments_digest: str
 ) -> bytes | None:
-    """Converts a receipt: the record that lets a client safely retry a settlement, such as
-    "complete". Returns our digest for it, or None if it cannot be converted."""
+    """Converts a receipt: the record that lets a client safely retry a settlement. Returns our
+    digest for the receipt, or None if it cannot be converted."""
     settlement = _CONVERTIBLE_SETTLEMENTS.get((operation, arguments_digest))
     return receipts.digest(queue_id, seq, token, *settlement) if settlement else None
