@@ -1,10 +1,11 @@
-"""Builds the engine operations for requests that settle a message (complete, abandon, reject and so
-on) or renew its lease.
+"""Turns requests that settle a message (complete, abandon, reject and so on) or renew its lease
+into `Operation` objects, which a store runs as transactions.
 
 A worker can attach a report on the job's run, with details such as its duration, in a request's
-field `attempt` or `attempts`. Some runs neither succeed nor fail, for example because the job
-snoozes itself. Such a run is recorded in the job's timeline, but does not count towards the job's
-limit on attempts.
+field `attempt` or `attempts`.
+
+Some runs neither succeed nor fail, for example because the job snoozes itself. Such an *uncounted
+run* is recorded in the job's timeline, but does not count towards the job's limit on attempts.
 """
 
 from __future__ import annotations
@@ -43,21 +44,22 @@ def leases_of(
 
 
 def encode_result_or_empty(result: Any, max_bytes: int = DEFAULT_MAX_RESULT_BYTES) -> bytes:
-    """Validates a job's result or the value of a job step, and returns the bytes to store."""
+    """Validates the result of a job or of one of its steps, and returns the bytes to store."""
     return bytes(checks.encode_result(result, max_bytes=max_bytes) or b"")
 
 
 def _fail_fast_for_worker(operation: Operation[Any], lock_token: str) -> None:
-    """If the lease is a worker's, makes the operation fail rather than wait for a transaction that
-    has locked the message. The worker has other messages to settle meanwhile."""
+    """Keeps a worker's operation from waiting for a transaction that has locked the message. The
+    operation fails instead, because the worker has other messages to settle. The lock token shows
+    whether the caller is a worker."""
     operation.fail_fast_if_locked = is_worker_token(lock_token)
 
 
 def _record_uncounted_run(
     operation: Operation[T], request: Any, outcome: AttemptOutcome
 ) -> Operation[T]:
-    """Extends the operation to record the request's report, if it has one, as a run that does not
-    count as an attempt."""
+    """Returns an operation that also records the request's report as an uncounted run. Returns the
+    operation unchanged if the request has no report."""
     if request.attempt is None:
         return operation
     reports_by_lease = {(request.seq_number, request.lock_token): request.attempt}

@@ -29,7 +29,8 @@ _WORD_OPERATORS = frozenset(
 )
 
 _SPACE_AND_COMMENTS = re.compile(rf"(?:[{WHITE_SPACE}]|//[^\n]*|/\*.*?\*/)*", re.DOTALL)
-# A `.` that begins a range is not part of a number: `1..3`.
+# A hex, octal, binary or decimal number. This also matches some invalid ones, which `parse_number`
+# rejects. A `.` that begins a range is not part of a number: `1..3`.
 _NUMBER = re.compile(
     r"0[xX][0-9a-fA-F_]*(?:\.(?!\.)[0-9a-fA-F_]*)?"
     r"|0[oO][0-7_]*(?:\.(?!\.)[0-7_]*)?(?:[eE][+-]?[0-7_]*)?"

@@ -102,8 +102,8 @@ class MeasuredWaiter:
 
 
 class _Cell:
-    """The statistics of operations with the same kind, outcome and error code. `number` identifies
-    the cell across processes."""
+    """The statistics of operations with the same kind, outcome and error code. `number` is the
+    cell's index in the table, which is the same in every process."""
 
     __slots__ = ("buffered", "durations", "last_error", "number", "retries")
 
@@ -123,7 +123,8 @@ class _Cell:
 
 
 class StorageMeter:
-    """Counts logical operations, not statements. Thread-safe."""
+    """Keeps the statistics of one store. An operation counts once, however many SQL statements it
+    runs. Thread-safe."""
 
     def __init__(self, now: Callable[[], int], log: FailureLog) -> None:
         self.on_measurement: Callable[[int, float], None] = lambda cell_number, seconds: None

@@ -34,7 +34,8 @@ if TYPE_CHECKING:
 
 
 def outcome_for_settlement(request: Settlement[Any]) -> Outcome:
-    """Returns the outcome that corresponds to a settlement that the handler requested itself."""
+    """Returns the outcome that corresponds to a request. This is for a handler that settles its
+    message itself."""
     match request:
         case settling.Abandon():
             delay = request.delay_ms / 1000

@@ -43,7 +43,8 @@ PERIODIC_TASK_PROPERTY: Final = "mqlite.periodic"
 """The property with which `mqlite.tasks` marks a periodic task's schedule, to distinguish it from
 one that an operator created."""
 _MIN_TIME_TO_NEXT_RUN_MS: Final = 10_000
-"""How far off a schedule's next run must be for an update that is not urgent."""
+"""If only a schedule's recorded module has changed, the schedule is updated only if its next run is
+more than this far away."""
 
 _log: Final = logging.getLogger("mqlite.receiver")
 
@@ -120,7 +121,7 @@ def _validate_cron_function(function: Handler, *, takes_message: bool) -> None:
             and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         ]
         if not required and not takes_message:
-            return
+            return  # it will be called without arguments, and needs none
         if required and required[0].kind in POSITIONAL_KINDS:
             check_takes_message(function, required[0])  # checks its annotation
     check_message_handler(function)
@@ -168,7 +169,8 @@ class _CronFunctions(DeclaredSchedules):
         _warn_if_name_may_clash(existing, self._functions[existing.queue, existing.name])
 
     def is_obsolete(self, undeclared: Schedule) -> bool:
-        """Only warns, and never deletes, because another program might declare the schedule."""
+        """Returns False, because another program might declare the schedule. Logs a warning if the
+        schedule is that of a cron function."""
         if undeclared.queue.startswith(CRON_QUEUE_PREFIX):
             _log.warning(
                 "schedule %s of queue %s still runs, but this worker has no function for it; if its"
@@ -188,8 +190,8 @@ def _declaring_module(schedule: Schedule) -> str:
 def _check_no_name_clash(existing: Schedule, function: CronFunction) -> None:
     """Raises InvalidArgument if the stored schedule belongs to a function in another module.
 
-    There is no error if the settings are equal, or if the schedule's name was given explicitly. The
-    function is then assumed to have moved from the other module.
+    Equal settings or an explicit name are taken to mean that the same function has moved from the
+    other module, which is allowed.
     """
     stored_module = _declaring_module(existing)
     if (

@@ -30,9 +30,11 @@ _after_fork: Final[list[Callable[[], object]]] = []
 _before_patch: Final[list[Callable[[], object]]] = []
 _after_patch: Final[list[Callable[[], object]]] = []
 _reset_locks: Final[dict[object, threading.Lock]] = {}
-"""The locks that let only one thread run the resets, by process id and lock factory. Each fork or
-patch gets a new lock, because a child could inherit the old one while it is locked, and because a
-lock from before gevent's patch would block all greenlets."""
+"""The locks that let only one thread run the resets, by process id and lock factory.
+
+Each fork gets a new lock, because a child could inherit the old one while it is locked. Each patch
+gets one too, because a lock from before gevent's patch would block all greenlets.
+"""
 
 
 def on_fork(reset: Callable[[], object]) -> None:
@@ -106,8 +108,9 @@ def is_prefork_master() -> bool:
 def _in_arbiter() -> bool:
     """Whether this is gunicorn's master, which gunicorn calls the arbiter.
 
-    Only the main greenlet's stack distinguishes it from a worker. A forked worker still has the
-    arbiter's frames further out, so the innermost frame of either kind decides.
+    Only the main greenlet's stack distinguishes the master from a worker. A worker is forked from
+    the master, so its stack has the arbiter's frames too, with its own frames on top. Therefore the
+    innermost frame from either the arbiter or a worker decides.
     """
     main = sys.modules["greenlet"].getcurrent()
     while main.parent is not None:

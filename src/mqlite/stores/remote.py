@@ -4,7 +4,8 @@ A caller wraps its operation in a ticket, which is a kind of future, and waits f
 run it. Background threads run the maintenance.
 
 A pre-forking web server such as uWSGI can open the store in its master process, which must not run
-background threads. Their start is then deferred, and callers run the maintenance themselves.
+background threads. The store then *defers* starting them until it is used in a worker process.
+Until then, callers run the maintenance themselves.
 """
 
 from __future__ import annotations
@@ -93,6 +94,7 @@ class RemoteStore(Store):
         timeout: float = DEFAULT_LOCK_TIMEOUT_S,
         on_abandoned: Callable[[T], object] | None = None,
     ) -> T:
+        """Like `run`, but without `check_usable`."""
         with MeasuredBlock(self._storage_meter, operation):
             return self._dispatch(operation, monotonic() + timeout, on_abandoned)
 
@@ -117,7 +119,8 @@ class RemoteStore(Store):
             ticket = AsyncTicket(operation, monotonic() + timeout, on_abandoned)
             self._pool_for(ticket).enqueue(ticket)
             result: T | LockContended = await self._deadline_watchers.wait(ticket)
-        # For an operation that combines several requests, the pool returns this error as a result.
+        # If an operation combines several requests and meets a locked row, the pool delivers
+        # LockContended as its result. Raise it, so that the caller retries the requests separately.
         if isinstance(result, LockContended):
             raise result
         return result
@@ -160,7 +163,8 @@ class RemoteStore(Store):
         return async_wrapper
 
     def publish_effects(self, effects: Sequence[Effect]) -> None:
-        """Publishes committed effects, such as wake-ups, in this process."""
+        """Carries out, in this process, what a transaction has asked to happen after its commit,
+        such as waking the receivers of a queue."""
         if effects:
             with self._publish_lock:  # several threads commit
                 try:

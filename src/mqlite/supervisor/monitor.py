@@ -1,9 +1,15 @@
 """Keeps the child processes of one pool running: starts them, has them checked, and reaps them.
 
-A pool runs the handlers for one of a worker's `--processes`, normally in a single main child. It
-adds isolated children for jobs that might crash their process, one job in each. Two threads of the
-supervisor call into this module. The dispatcher's loop thread reads the children's reports as they
-arrive, and the watchdog thread makes the periodic checks.
+A worker has one pool for each of its `--processes`. The pool normally runs all handlers in a single
+*main* child. It adds *isolated* children for jobs that might crash their process, one job in each.
+To replace a child, the monitor *retires* it: the child gets no new jobs, and exits after its
+current ones.
+
+A child's `hello` is the message that it sends once it is ready, and None before that. Its
+`assignments` are the jobs that it was sent and has not reported on yet.
+
+Two threads of the supervisor call into this module. The dispatcher's loop thread reads the
+children's reports as they arrive, and the watchdog thread makes the periodic checks.
 """
 
 from __future__ import annotations
@@ -21,12 +27,14 @@ from mqlite.supervisor.processes import describe_exit, reap_orphans
 from mqlite.supervisor.start_backoff import ChildStartBackoff
 
 _BUSY_CHECK_INTERVAL_MS: Final = 25
+"""The interval between checks while any work is pending, or a child cannot take work."""
 _RECENTLY_BUSY_CHECK_INTERVAL_MS: Final = 100
-"""Applies shortly after a job has ended. While the next check is at most this far away, sending a
-job need not wake the watchdog."""
+"""The interval between checks shortly after a job has ended. It is short enough that `send` need
+not wake the watchdog for the next job."""
 _IDLE_CHECK_INTERVAL_MS: Final = 1000
 _REFUSED_LOGIN_RESTART_MS: Final = 3000
-"""While the database refuses the login, the main child is replaced this long after it is ready."""
+"""While the database refuses the login, each main child is replaced this long after it became
+ready."""
 _MAX_ISOLATED_CHILDREN: Final = 4
 """The limit for one pool, not counting retired children."""
 _MAX_IDLE_ISOLATED_CHILDREN: Final = 2
@@ -96,7 +104,7 @@ class Monitor:
         self.wake()
 
     def kill_busy_children(self) -> None:
-        """Has the children that still have work killed at the next check."""
+        """Makes the next check kill the children that still have work."""
         self.killing_all = True
         for child in self.children:
             if child.assignments:
@@ -125,9 +133,11 @@ class Monitor:
             self._pool.dispatcher.set_paused(self._pool.lane_group, should_pause)
 
     def update_polling(self) -> None:
-        """Polls the main child's shared memory for finished jobs while that child has a backlog.
+        """Turns polling on while the main child has a backlog, and off otherwise.
 
-        Such jobs end in quick succession, so polling costs less than waking up for each one.
+        With polling, the loop thread looks for finished jobs in the memory that it shares with the
+        child. The jobs of a backlog end in quick succession, so that costs less than being woken
+        for each one.
         """
         polled_children = self._selector.polled_children
         for child in self.children:
@@ -227,7 +237,8 @@ class Monitor:
             self._pool.lane_group.unavailable_reason = self._start_backoff.check_start_problem(now)
 
     def _retire_main_child_if_login_refused(self, now: int) -> None:
-        """Only a new child reads new database credentials."""
+        """Replaces the main child while the database refuses the login. The credentials may have
+        changed, and only a new child reads them again."""
         child = self.main_child
         is_login_refused = self._pool.shared.login_refusals.refused_since_ms is not None
         if not is_login_refused or child is None or child.ready_at is None:
@@ -242,7 +253,8 @@ class Monitor:
         pool = self._pool
         isolated = [child for child in self.children if child.isolated and not child.retired]
         idle_isolated = [child for child in isolated if not child.assignments]
-        # Even during a shutdown, a child must apply the application's retry rules to failed jobs.
+        # A failed job is undecided until a child has applied the application's retry rules to it.
+        # That needs a main child even during a shutdown.
         needs_main_child = pool.undecided_failures or not pool.dispatcher.stopping
         try:
             if self.main_child is None and needs_main_child:
@@ -310,12 +322,13 @@ class Monitor:
         self._selector.request_update()
         child.process.close()
         self.children.remove(child)
-        # The log records that it has not acknowledged go to another child.
+        # Log records that the child has not confirmed as written go to another child.
         self._log_relay.record_acknowledgement(child, written_count=0)
         if child is self.main_child:
             self.main_child = None
         failed_to_start = child.hello is None and not self.stopped
-        if not child.is_exiting_or_killed or failed_to_start:
+        exit_was_expected = child.is_exiting_or_killed and not failed_to_start
+        if not exit_was_expected:
             self._on_unexpected_exit(child, exit_code, now)
         recover_batches(self._pool, child, exit_code)
 
@@ -335,8 +348,8 @@ class Monitor:
 
 
 def _has_backlog(child: ChildHandle) -> bool:
-    """Returns whether the child has jobs that wait for a running one to end, judging by the job
-    that it was sent last."""
+    """Returns whether the child has jobs that wait for a running one to end. Only the job that was
+    sent last is examined: it has not started, and its queue's concurrency is exceeded."""
     newest = next(reversed(child.assignments.values()), None)
     if newest is None or child.shared_slots.started_at(newest.slot_index):
         return False

@@ -7,8 +7,9 @@ In production, mqlite writes a job in the application's transaction, which the a
 - The test uses a rollback fixture: the session is bound to a connection whose transaction is rolled
   back after the test. Nothing is really committed, so no other connection would see the jobs.
 
-In both cases this module holds the jobs in memory. It enqueues them when the session commits, and
-drops them when it rolls back. Requests that signal a job or store a job step are held likewise.
+In both cases this module *holds* the enqueue call in memory. It *sends* the call to mqlite when the
+session commits, and drops it when the session rolls back. The same goes for calls that send a
+signal to a job, or that store the result of one of a job's steps.
 """
 
 from __future__ import annotations
@@ -71,6 +72,8 @@ class HeldJobs:
         """
         held = self._held_calls_of(_sync_session_or_connection(on))
         new_ids = {job.id for job in new_jobs}
+        # A uniqueness rule or a dependency can involve any held job. Otherwise, only held jobs with
+        # the same ids affect the result.
         may_depend_on_any_held = any(job.unique or job.after for job in new_jobs)
         with suppress(_RollBackTrial), self._mq.transaction() as trial:
             for call in held.all_calls():
@@ -233,15 +236,18 @@ def _sync_session_or_connection(on: Any) -> Any:
 
 
 def _fixture_connection_of(session: Any) -> Any:
-    """Returns the rollback fixture's connection, or None. It is recognized as the connection that
-    the session is bound to, with a transaction that the session does not own."""
-    bind: Any = getattr(session, "bind", None)
-    if not hasattr(bind, "get_nested_transaction") or not bind.in_transaction():
+    """Returns the rollback fixture's connection, or None if there is no such fixture.
+
+    With a fixture, the session is bound to a connection that is in a transaction, and the session
+    does not own that transaction.
+    """
+    connection: Any = getattr(session, "bind", None)
+    if not hasattr(connection, "get_nested_transaction") or not connection.in_transaction():
         return None
     # SQLAlchemy has no public API that says who owns the transaction.
-    connection_entry = getattr(session.get_transaction(), "_connections", {}).get(bind)
+    connection_entry = getattr(session.get_transaction(), "_connections", {}).get(connection)
     if connection_entry is None:
-        return bind
+        return connection
     _, transaction, session_commits_it = connection_entry[:3]
-    session_owns_transaction = transaction is bind.get_transaction() and session_commits_it
-    return None if session_owns_transaction else bind
+    session_owns_transaction = transaction is connection.get_transaction() and session_commits_it
+    return None if session_owns_transaction else connection

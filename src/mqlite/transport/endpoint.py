@@ -16,8 +16,9 @@ _MQLITE_SCHEMES: Final = {"mqlite": "http", "mqlites": "https"}
 _TLS_OPTIONS: Final = ("tls=true", "tls=false")
 _TOKEN: Final = re.compile(r"mqk_\w+")  # a token given by mistake instead of an endpoint
 _SECRETS: Final = re.compile(r"(?<=://)(?:[^?#]*[?#].*@.*|.*@)|[?#].*", re.DOTALL)
-"""Matches the parts of a URL that may be secret: the credentials, query and fragment. It also
-covers credentials with an unescaped "?" or "#", and a query with an "@"."""
+"""Matches the parts of a URL that may be secret: the credentials, query and fragment. If an "@"
+follows a "?" or "#", it is unclear where the credentials end. Everything after "://" then
+matches."""
 _HARMLESS_NAME: Final = re.compile(r"(?!mqk_)[A-Za-z_]{1,16}")
 """Matches an option name that an error may quote: a short word that does not start like a token."""
 _EXAMPLES: Final = "http://127.0.0.1:6754, https://mq.example.com or mqlite://token@host"
@@ -52,18 +53,19 @@ def parse_endpoint(text: str) -> Endpoint:
     userinfo, _, hostport = parts.netloc.rpartition("@")
     if parts.port is None:
         hostport = f"{hostport.removesuffix(':')}:{DEFAULT_PORT}"
-    return Endpoint(f"{scheme}://{hostport}", unquote(userinfo.partition(":")[0]))
+    token = unquote(userinfo.partition(":")[0])  # the token takes the place of the user name
+    return Endpoint(f"{scheme}://{hostport}", token)
 
 
 def without_credentials(text: str) -> str:
     """Returns the string without its user name, password or token."""
-    head, separator, tail = text.partition("://")
-    delimiter_positions = [position for position in map(tail.find, "/?#") if position >= 0]
-    authority = tail[: min(delimiter_positions)] if delimiter_positions else tail
+    scheme, separator, after_scheme = text.partition("://")
+    delimiter_positions = [position for position in map(after_scheme.find, "/?#") if position >= 0]
+    authority = after_scheme[: min(delimiter_positions)] if delimiter_positions else after_scheme
     host = authority.rpartition("@")[2]
     if not separator:
         return text.rpartition("@")[2]
-    return f"{head}{separator}{host}{tail[len(authority) :]}"
+    return f"{scheme}{separator}{host}{after_scheme[len(authority) :]}"
 
 
 def is_same_endpoint(one: str, other: str) -> bool:

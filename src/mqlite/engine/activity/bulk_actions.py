@@ -1,8 +1,17 @@
 """Retries, cancels or deletes the jobs and messages that match a filter, one page at a time.
 
-Each call of `apply_to_next_page` handles one page and returns a cursor for the next. It searches
-with the same code as `peek` and `find_jobs`, so an action applies to exactly what those two list.
-It visits messages in order of `seq`, their sequence number, which keeps FIFO groups in order.
+Each call of `apply_to_next_page` handles one page and returns a cursor for the next. The cursor
+goes through these stages:
+
+1. The finished jobs, with one stage for each state. Only a delete uses these stages.
+2. The messages, with one stage for each queue. They are visited in order of `seq`, their sequence
+   number, which keeps FIFO groups in order.
+
+The search uses the same code as `peek` and `find_jobs`, so an action applies to exactly what those
+two list.
+
+When a job fails, the jobs that were to run after it (its *dependents*) are canceled. A retry of the
+failed job either restores them, or reports that they stay canceled.
 
 An `OperationSteps` generator yields SQL to the store, which runs it and sends back the rows. A
 `TransactionPlan` yields whole operations, each of which is one transaction; see `engine/steps.py`.
@@ -48,12 +57,14 @@ T = TypeVar("T")
 
 PAGE_SIZE: Final = 500
 _MAX_QUEUES_PER_CALL: Final = 50
+"""How many queues one call of `apply_to_next_page` may search."""
 _CANCEL_REASON: Final = "canceled by a bulk action"
 _MESSAGE_STATES_BY_ACTION: Final[dict[str, Sequence[str]]] = {
     "retry": ("dead_lettered", "scheduled"),
     "cancel": ("active", "locked", "deferred", "scheduled"),
     "delete": MESSAGE_STATES,
 }
+"""The states of the messages to which each action can apply."""
 
 # The no-ops in these statements (unary `+`, `+ 0` and `|| ''`) keep the query planner from choosing
 # a worse index.
@@ -90,7 +101,7 @@ class _ProgressTally(msgspec.Struct):
     examined: int = 0
     changed: int = 0
     restore_outcomes: list[dependents.RestoreOutcome] = []
-    """What became of the *dependents* of retried jobs: the later jobs that a failure canceled."""
+    """Which dependents of the retried jobs were restored, and which stay canceled."""
 
     def to_progress(self, next_cursor: BulkCursor | None) -> BulkProgress:
         outcomes = self.restore_outcomes
@@ -169,8 +180,8 @@ def _delete_page_of_jobs(
         _delete_jobs_without_message,
         job_id_by_seq=job_id_by_seq,
         dry_run=dry_run,
-        # Retrying a failed job may restore canceled jobs, or need the results of completed ones.
-        # Keep those, unless the user is deleting canceled jobs too.
+        # A later retry of a failed job may restore canceled jobs, or need the results of completed
+        # jobs. Keep such jobs, unless the user has asked to delete canceled jobs.
         keep_if_needed_for_retry="canceled" not in selection.finished_job_states(),
     )
     deleted_counts = yield from _run_in_chunks(delete, [*job_id_by_seq])
@@ -205,17 +216,18 @@ def _delete_jobs_without_message(
 def _apply_to_page_of_messages(
     action: str, selection: BulkFilter, cursor: BulkCursor, dry_run: bool
 ) -> TransactionPlan[BulkProgress]:
-    """Handles one page of a queue's messages. If a queue has few messages and none of them matches,
+    """Handles one page of a queue's messages. If that reaches the end of the queue without a match,
     the same call goes on to the next queue."""
     queues: list[tuple[int, str]] = yield _queues_from(cursor.queue_id, selection.queue)
     states = selection.message_states_among(_MESSAGE_STATES_BY_ACTION[action])
     tally = _ProgressTally()
     if not states:
         return tally.to_progress(next_cursor=None)
-    # `with_diagnostics` makes `peek` fill in each message's `hold` and `failure_group`.
+    # The filtering in `_matching_seqs` needs details that `peek` adds only `with_diagnostics`.
     criteria = replace(selection.peek_filter, states=states, with_diagnostics=True)
     for queues_visited, (queue_id, queue_name) in enumerate(queues):
-        if tally.changed or tally.examined >= PAGE_SIZE or queues_visited == _MAX_QUEUES_PER_CALL:
+        has_done_enough = tally.changed > 0 or tally.examined >= PAGE_SIZE
+        if has_done_enough or queues_visited == _MAX_QUEUES_PER_CALL:
             return tally.to_progress(cursor.at_queue(queue_id))
         from_seq = cursor.resume_seq if queue_id == cursor.queue_id else 0
         page: PeekedMessages = yield from browse.peek(queue_name, criteria, from_seq, PAGE_SIZE)
@@ -228,8 +240,8 @@ def _apply_to_page_of_messages(
                 tally.restore_outcomes.append((yield _preview_dependents(seqs, restore)))
         elif seqs:
             if restore:
-                # A failure can postpone canceling its dependents until after its commit. Run such
-                # pending work first, so that the retry finds them.
+                # The dependents of a job that has just failed might not be canceled yet. Finish
+                # that pending work first, so that the retry finds them and can restore them.
                 yield job_retry.settle_follow_ups()
             change = partial(
                 _apply_to_messages, action, queue_id, states, restore_dependents=restore
@@ -237,7 +249,8 @@ def _apply_to_page_of_messages(
             for changed, restore_outcome in (yield from _run_in_chunks(change, seqs)):
                 tally.changed += changed
                 tally.restore_outcomes.append(restore_outcome)
-        if 0 < page.next_from_seq <= cursor.highest_seq:
+        queue_has_more_pages = 0 < page.next_from_seq <= cursor.highest_seq
+        if queue_has_more_pages:
             return tally.to_progress(cursor.at_queue(queue_id, resume_seq=page.next_from_seq))
     return tally.to_progress(next_cursor=None)
 
@@ -261,7 +274,7 @@ def _matching_seqs(
         for message in page
         if message.seq_number <= highest_seq
         and selection.includes(message)
-        # A retry skips messages that have never failed, which have no failure group.
+        # A retry skips messages that have never failed. Their `failure_group` is empty.
         and (action != "retry" or message.failure_group)
     ]
     if seqs and selection.workflow_job_id:
@@ -280,7 +293,7 @@ def _preview_dependents(
     seqs: Sequence[int], restore_dependents: bool
 ) -> OperationSteps[dependents.RestoreOutcome]:
     """Returns the dependents that would stay canceled after a retry of these messages. With
-    `restore_dependents`, it reports none."""
+    `restore_dependents`, the result is empty."""
     rows = [] if restore_dependents else (yield Statement(SELECT_FAILED_JOBS, (json.dumps(seqs),)))
     failed_job_ids = {id_ for (id_,) in rows}
     return (yield from dependents.mark_dependents_left_canceled(failed_job_ids, dry_run=True))
@@ -330,7 +343,7 @@ def _retry(
         outcome = yield from job_retry.restore_dependents_and_waits(seq_by_job_id)
     else:
         outcome = yield from dependents.mark_dependents_left_canceled(seq_by_job_id)
-    # `create_steps` runs that operation as part of the current transaction.
+    # `create_steps` makes `deliver_now` run in the current transaction, instead of in its own.
     yield from delayed.deliver_now(queue.name, [ref.seq for ref in scheduled]).create_steps()
     return len(redriven) + len(scheduled), outcome
 
@@ -365,14 +378,14 @@ def _run_in_chunks(
     """Applies `change` to a page's `seqs`, in chunks that each fit into one transaction. Returns
     the result of each chunk."""
 
-    def next_chunk(size: int) -> Operation[tuple[int, T]]:
+    def make_chunk(size: int) -> Operation[tuple[int, T]]:
         return bulk_chunk(change, seqs[:size])
 
     results = []
     chunk_size = len(seqs)
     while seqs:
         count_and_result, chunk_size = yield from chunks.run_chunk_shrinking_on_full_disk(
-            next_chunk, chunk_size
+            make_chunk, chunk_size
         )
         handled_count, result = count_and_result
         results.append(result)

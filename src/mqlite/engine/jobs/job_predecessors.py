@@ -1,7 +1,8 @@
 """Connects new jobs to their predecessors, the jobs that they must run after (`OutJob.after`).
 
-Jobs that are connected in this way form a workflow. This module locks the stored predecessors of a
-batch, and computes each new job's position in its workflow, which `job_insertion` then writes.
+Jobs that are connected in this way form a workflow. When a batch of jobs is enqueued, this module
+locks those predecessors that are already in the database. It then computes each new job's position
+in its workflow, which `job_insertion` writes.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -30,8 +31,9 @@ MARK_FOLLOWED: Final = Sql.write("""
     UPDATE mqlite_jobs SET followed = 1 WHERE job_id IN (SELECT value FROM json_each(?))
     RETURNING job_id, phase, workflow, step
 """)
-"""Locks predecessors, and sets their `followed` flag, so that their end starts or cancels the jobs
-after them. Returns each id with the fields of its `WorkflowPosition`; `step` is the depth."""
+"""Locks predecessors, and sets their `followed` flag. When a job with that flag ends, the jobs that
+wait for it are started or canceled. Returns each id with the fields of its `WorkflowPosition`; the
+column `step` is the depth."""
 PROTECT_PREDECESSORS: Final = Sql.for_key_share("""
     SELECT job_id, phase, workflow, step FROM mqlite_jobs
      WHERE job_id IN (SELECT value FROM json_each(?))
@@ -68,8 +70,8 @@ def lock_stored_predecessors(
         earlier_ids.add(job.id)
     if not predecessor_ids:
         return {}
-    # An application's own PostgreSQL transaction may stay open for long, and must not stop the
-    # predecessors from ending. It leaves the marking until after its commit.
+    # An application's own PostgreSQL transaction may stay open for long. Setting `followed` would
+    # lock the predecessors, which could not end meanwhile. So the flag is set after the commit.
     in_app_transaction = yield IN_APP_TRANSACTION
     sql = PROTECT_PREDECESSORS if in_app_transaction else MARK_FOLLOWED
     rows = yield Statement(sql, (json.dumps([*predecessor_ids]),))
@@ -118,10 +120,11 @@ def _store_merge(
     new_jobs: Sequence[OutJob],
     stored_predecessors: Mapping[str, WorkflowPosition],
 ) -> OperationSteps[None]:
-    """Gives the stored jobs of merged workflows their new workflow number, which locks them.
+    """Writes the new workflow number to the stored jobs of the merged workflows.
 
-    An application's transaction must not take those locks, and another transaction may hold one. In
-    both cases this records a follow-up instead, which links the jobs after the commit.
+    That needs a lock on each of those jobs. An application's transaction must not take such locks,
+    and any other transaction may find a job already locked. In both cases, this records a follow-up
+    instead: a request to run `workflows.link_to_predecessors` after the commit.
     """
     in_app_transaction = yield IN_APP_TRANSACTION
     if not in_app_transaction:

@@ -1,7 +1,8 @@
-"""Builds a query for when each kind of timed maintenance work is next due.
+"""Finds out when each kind of timed maintenance work, such as expiring leases, is next due.
 
-A store polls with this query if it gets no notification of the deadlines that other processes set.
-It sets its maintenance timers from the result.
+A store keeps a timer for each kind of work. Other processes add deadlines too, for example by
+leasing a message. A store that is not notified of those deadlines polls the database with the query
+that is built here, and sets its timers from the result.
 """
 
 from __future__ import annotations

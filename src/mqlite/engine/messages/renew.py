@@ -1,7 +1,8 @@
 """Renews the lease of one message, or those of a batch.
 
-A `Lease` is a claimed message's sequence number and lock token. It is *live*, and can be renewed,
-until its deadline. The lease of a job worker stays live after that, until maintenance reclaims it.
+A `Lease` is a received message's sequence number and lock token. It can be renewed while it is
+*live*. An ordinary lease is live until its deadline. A worker's lease stays live after its
+deadline, until maintenance takes the message back from the worker.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -80,6 +81,7 @@ SELECT_TOKENS: Final = Sql.no_lock("""
     SELECT seq, lock_token, locked_until FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'
 """)
+"""Selects the token and deadline of those of the given messages that are leased."""
 
 
 class Renewal(RenewResult, frozen=True):
@@ -146,11 +148,12 @@ def renew_batch(queue_name: str, leases: Sequence[Lease]) -> OperationSteps[Rene
     new_deadline = now + queue.config.lock_duration_ms
     statement = Statement(RENEW_BATCH, (new_deadline, json.dumps(leases_with_token), queue.id, now))
     worker_leases = [(seq, token) for seq, token in leases_with_token if is_worker_token(token)]
-    # Workers' leases can need a further statement. Otherwise the store can commit with this one.
+    # `FinalStatement` lets the store send the commit along with the statement. That is not possible
+    # with workers' leases, which can need the second statement below.
     rows = yield (statement if worker_leases else FinalStatement(statement))
     deadlines = {(seq, token): deadline for seq, token, deadline in rows}
     # A worker's lease that was not renewed may belong to a job that was canceled while running.
-    # That job must count toward its concurrency limit for as long as the worker still runs it.
+    # While the worker still runs it, the job must keep its slot (its share of a concurrency limit).
     lost_worker_seqs = [seq for seq, token in worker_leases if (seq, token) not in deadlines]
     yield from job_limits.extend_slots_on_hold(lost_worker_seqs, new_deadline)
     if deadlines:
@@ -164,8 +167,9 @@ def still_held(
 ) -> OperationSteps[Renewals]:
     """Reads which leases are still held, without renewing them.
 
-    Workers use this while a locked database prevents renewals. The store lets no worker's lease
-    expire before `expiry_postponed_until`, so each is reported to last at least that long.
+    Workers use this while a locked database prevents renewals. During that time the store postpones
+    the expiry of workers' leases until `expiry_postponed_until`. So each lease is reported to last
+    at least that long.
     """
     queue = yield from require_queue(queue_name)
     rows = yield Statement(SELECT_TOKENS, (json.dumps([seq for seq, _ in leases]), queue.id))

@@ -25,19 +25,17 @@ def require_importable(task: base.Task[..., Any]) -> None:
 
 
 def refuse_huge_arguments(args: Any, kwargs: Any) -> None:
-    """Rejects huge arguments before Django normalizes them, which takes many times the memory of
-    their JSON.
-
-    The size is only an estimate, because Django encodes some types differently. So the estimate is
-    allowed to reach twice the limit; the exact size is checked later.
-    """
+    """Raises MessageTooLarge for huge arguments. Call it before Django normalizes them, which takes
+    many times the memory of their JSON. The exact size is checked later."""
+    # First a cheap check of the strings and bytes, because encoding them takes memory too.
     check_estimated_size((args, kwargs), lambda: DEFAULT_MAX_MESSAGE_BYTES)
     try:
         size = len(msgspec.json.encode((args, kwargs)))
     except (TypeError, ValueError, OverflowError):
         return  # Django decides which types are accepted
+    # Django encodes some types differently, so `size` is inexact. Allow it to be twice the limit.
     if size > 2 * DEFAULT_MAX_MESSAGE_BYTES:
-        check_size(size, DEFAULT_MAX_MESSAGE_BYTES)
+        check_size(size, DEFAULT_MAX_MESSAGE_BYTES)  # raises
 
 
 def _is_same_function(imported: Any, enqueued: Any) -> bool:

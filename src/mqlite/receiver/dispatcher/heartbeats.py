@@ -1,8 +1,12 @@
 """Sends a worker's heartbeats, which report that it is alive, its running jobs and its statistics.
 
 A heartbeat goes out at a fixed interval, and sooner if the worker's status changes. The response
-can tell the worker to drain, which means to shut down gracefully. A `Claim` is one leased message,
-and a `Batch` holds the claims for one handler call.
+can tell the worker to drain, which means to shut down gracefully.
+
+The statistics are sent as *samples*, which sum up the recent handler calls of each task. A set of
+samples stays *unconfirmed*, and is sent again, until a heartbeat that carries it succeeds.
+
+A `Claim` is one leased message, and a `Batch` holds the claims for one handler call.
 """
 
 from __future__ import annotations
@@ -50,7 +54,7 @@ class ReportedDispatcher(Protocol):
     """The parts of a dispatcher (`run_loop.Dispatcher`) that heartbeats read and control."""
 
     groups: Sequence[LaneGroup]
-    """One entry for each process that runs handlers."""
+    """The queues and the capacity of each process that runs handlers."""
     lanes: dict[str, QueueLane]
     """The state of each queue, by queue name."""
 
@@ -84,8 +88,9 @@ class _StartedMessage(NamedTuple):
     message: BaseMessage
 
 
-def _period_s() -> float:
-    """Returns the heartbeat interval, minus the time by which the next check may be late."""
+def _send_interval_s() -> float:
+    """Returns how long after a heartbeat the next one is due. This is a little less than
+    `HEARTBEAT_INTERVAL_MS`, because a due heartbeat is only sent at the next check."""
     return HEARTBEAT_INTERVAL_MS / 1000 - _CHECK_INTERVAL_S
 
 
@@ -108,7 +113,8 @@ class Heartbeats:
         self._worker_stamp = WorkerStamp(
             id=self._new_worker_id(), epoch_ms=clock.now() - clock.elapsed()
         )
-        """The worker's id, and the offset from `clock.elapsed()` to the database's time."""
+        """The worker's id, and in `epoch_ms` the offset from `clock.elapsed()` to the database's
+        time. All queues share this object, and so see later changes to it."""
         for group in dispatcher.groups:
             for lane in group.lanes.values():
                 lane.worker_stamp = self._worker_stamp
@@ -127,8 +133,8 @@ class Heartbeats:
         self._timer.wake()
 
     def _new_worker_id(self) -> str:
-        name = "".join(c for c in self._host if c.isascii() and c.isprintable())[:100]
-        return f"{name}:{os.getpid()}:{secrets.token_hex(3)}"
+        host_name = "".join(c for c in self._host if c.isascii() and c.isprintable())[:100]
+        return f"{host_name}:{os.getpid()}:{secrets.token_hex(3)}"
 
     def send_final_heartbeat(self) -> None:
         if self._enabled:
@@ -175,10 +181,10 @@ class Heartbeats:
         )
         now_s = time.monotonic()
         # Storing samples takes a dozen SQL statements, and a heartbeat without them only one. So
-        # samples are sent once per period, and not with every change of the status.
+        # samples are sent once per interval, and not with every change of the status.
         with_samples = bool(self._samples.unsent) and (last or now_s >= self._samples_due_s)
         if with_samples:
-            self._samples_due_s = now_s + _period_s()
+            self._samples_due_s = now_s + _send_interval_s()
         is_due = last or with_samples or now_s >= self._heartbeat_due_s
         if is_due or status != self._last_sent_status:
             self._try_send(running_jobs, status, with_samples=with_samples, last=last)
@@ -193,8 +199,8 @@ class Heartbeats:
     ) -> None:
         """Sends a heartbeat, and records its success or failure."""
         try:
-            # A heartbeat carries only one set of samples. Resend the unconfirmed set first, so that
-            # the last heartbeat can carry the new one.
+            # A heartbeat carries only one set of samples. If an earlier set is still unconfirmed,
+            # send it separately, so that the last heartbeat can carry the newest samples.
             if last and self._samples.unconfirmed:
                 self._send(running_jobs, draining=True, stopped=False)
             if with_samples:
@@ -207,7 +213,7 @@ class Heartbeats:
         else:
             self._last_sent_status = status
             self._last_send_failed = False
-            self._heartbeat_due_s = time.monotonic() + _period_s()
+            self._heartbeat_due_s = time.monotonic() + _send_interval_s()
             if self._login_refusals is not None:
                 self._login_refusals.record_success()
 
@@ -250,8 +256,8 @@ class Heartbeats:
             )
         )
         self._samples.confirm_sent()
-        # Correct the clock offset. The database read its clock after we sent the request and before
-        # we got the response, which gives a lower and an upper bound.
+        # The database read its clock between our request and its response. That gives a lower and
+        # an upper bound for the offset between the two clocks. Move our offset into that range.
         min_offset = reply.now_ms - self._clock.elapsed()
         max_offset = reply.now_ms - requested_at
         stamp = self._worker_stamp

@@ -1,8 +1,11 @@
 """Runs a worker's handlers in this process, within its concurrency limits.
 
 The dispatcher receives messages and passes them to `LocalExecutor` as batches. A `Batch` holds the
-leased messages (claims) for one handler call. The executor *admits* a batch once the limits allow
-it to run: it passes the batch to a thread, or to the event loop if the handler is async.
+messages for one handler call, each wrapped in a `Claim` that tracks its lease. The batch's `lane`
+has the name and settings of its queue.
+
+The executor *admits* a batch once the limits allow it to run: it passes the batch to a thread, or
+to the event loop if the handler is async.
 """
 
 from __future__ import annotations
@@ -62,6 +65,7 @@ class LocalExecutor:
     runs_in_dispatcher_process: Final = True
     is_awaiting_process_exit: Final = False
     listener: AttemptListener
+    """Is told when each handler call starts and ends, and gets the outcomes of its messages."""
 
     def __init__(
         self,
@@ -93,7 +97,6 @@ class LocalExecutor:
             handler.lane: _QueueAdmission(handler, shared_thread_pool or HandlerThreadPool(self))
             for handler in queue_handlers
         }
-        """The key is a batch's `lane`, which identifies its queue and has the queue's settings."""
         self._admitted_batches: set[Batch] = set()
         self._blocked_queues: dict[_QueueAdmission, None] = {}
         """The queues whose next batch is held up only by `max_running`. The dict is an ordered set,
@@ -178,14 +181,16 @@ class LocalExecutor:
             results = [batch.forced_error] * len(batch.claims)
         outcomes = self.queue_handler_for(batch).resolve_outcomes(batch, results)
         for result in results:
-            # Outcomes are `Exception`s too, so this finds only the likes of SystemExit.
+            # An error such as SystemExit stops the worker. Outcomes never do, because their classes
+            # derive from `Exception`.
             if not isinstance(result, Exception | asyncio.CancelledError):
                 self.listener.stop_with_error(result)
         self.listener.submit_outcomes(batch, outcomes)
         return True
 
     def interrupt(self, batch: Batch) -> None:
-        """Asks the handler to end: its messages now appear lost to it, and its task is canceled."""
+        """Asks the handler to end. From now on, the handler may not settle (complete, abandon and
+        so on) its messages. If it is async, its task is canceled too."""
         for claim in batch.claims:
             claim.set_taken_from_handler()
         if self._task_runner is not None:

@@ -21,13 +21,13 @@ _MAX_ROW_BYTES: Final = 4_990_000
 """The server limits a row to 5,000,000 bytes. The margin is for integer columns and the record's
 header."""
 _MAX_TEXT_BYTES: Final = 1024 * 1024
-"""The limit for a row's text fields, as JSON. A message is stored in two rows, and the texts of
-both must fit into one response together with its body."""
+"""The limit for a row's text fields, as JSON. A message is stored in two rows. To return the
+message, the server must fit the text fields of both rows, and the body, into one response."""
 
 
 def _check_size(row: Sequence[Any]) -> None:
     """Raises MessageTooLarge for a row that the server would refuse, or could store but never
-    return. Such a message would block the head of its queue forever."""
+    return. A message that cannot be returned would block the messages behind it forever."""
     texts = [each for each in row if isinstance(each, str)]
     size = sum(map(utf8_length, texts)) + sum(len(each) for each in row if isinstance(each, bytes))
     if size > _MAX_ROW_BYTES or len(msgspec.json.encode(texts)) > _MAX_TEXT_BYTES:
@@ -39,7 +39,8 @@ def _check_size(row: Sequence[Any]) -> None:
 
 
 def insert_queries(step: Insert) -> list[Query]:
-    """Returns as many multi-row INSERTs as the step's rows need. Raises MessageTooLarge."""
+    """Returns the statements that insert `step.rows`, several rows in each. Raises
+    MessageTooLarge."""
     for row in step.rows:
         _check_size(row)
     row_chunks = [
@@ -54,7 +55,7 @@ def insert_queries(step: Insert) -> list[Query]:
 
 def inserted_keys(results: Sequence[QueryResult]) -> list[int]:
     """Returns the primary keys of the inserted rows, in the order of insertion. RETURNING may list
-    them in any order, but they are assigned in ascending order, so sorting restores it."""
+    the keys in any order. The server assigns them in ascending order, so they only need sorting."""
     return sorted(key for result in results for (key,) in result.rows())
 
 

@@ -1,9 +1,11 @@
 """A libSQL store's cache of the catalog, which is the set of queues and topics.
 
 Any process may change the catalog, which makes the caches of the others outdated. To detect that,
-the database holds a catalog version: a random string that every change replaces. The server
-compares it with the cache's version in the same round trip as the statements that rely on the
-cache. It also checks the number of the last migration, in case a newer mqlite has changed the
+the database holds a catalog version: a random string that every change replaces.
+
+A transaction sends its statements to the server in one or more requests. If it has used the cache,
+it puts a check of the cache's version in front of its next request, which needs no extra round
+trip. The check also covers the number of the last migration, in case a newer mqlite has changed the
 schema.
 """
 
@@ -25,8 +27,8 @@ SELECT_VERSIONS: Final = Query(f"SELECT {CATALOG_VERSION_SQL}, {_LAST_MIGRATION}
 _CHECK_VERSIONS: Final = f"""
     SELECT json(CASE WHEN {CATALOG_VERSION_SQL} = ? AND {_LAST_MIGRATION} = ? THEN '0' ELSE 'outdated' END)
 """
-"""Takes the expected catalog version and migration. If either differs, this fails on purpose with
-malformed JSON, which stops the rest of its batch."""
+"""Takes the expected catalog version and migration. If either differs, `json('outdated')` fails as
+malformed JSON. That error is intended: it stops the remaining statements of the request."""
 
 
 class OutdatedCatalogCache(Exception):
@@ -95,7 +97,7 @@ class TransactionCatalogCache:
         self._cache = (
             shared.latest if use_shared_cache else VersionedCatalogCache(catalog_version=None)
         )
-        self._used_cache = False
+        self._relies_on_cache = False
         """Whether the transaction has read or added an entry, and so depends on the version."""
         self._version_checked = False
         """Whether the server has confirmed or reported the version."""
@@ -105,12 +107,12 @@ class TransactionCatalogCache:
 
     def get_by_name(self, name: str) -> Queue | Topic | None:
         entry = self._cache.get_by_name(name)
-        self._used_cache |= entry is not None
+        self._relies_on_cache |= entry is not None
         return entry
 
     def get_queue_by_id(self, id_: int) -> Queue | None:
         entry = self._cache.get_queue_by_id(id_)
-        self._used_cache |= entry is not None
+        self._relies_on_cache |= entry is not None
         return entry
 
     def remember(self, entry: Queue | Topic) -> None:
@@ -118,7 +120,7 @@ class TransactionCatalogCache:
         # before it read this entry. Such an entry is therefore not cached.
         if not self._read_only:
             self._cache.remember(entry)
-            self._used_cache = True
+            self._relies_on_cache = True
 
     def invalidate(self, name: str) -> None:
         if not self._changed_catalog:
@@ -135,7 +137,7 @@ class TransactionCatalogCache:
     @property
     def needs_version_check(self) -> bool:
         """Whether an entry was used, and the server has not confirmed the version yet."""
-        return self._used_cache and not self._version_checked
+        return self._relies_on_cache and not self._version_checked
 
     def version_check_queries(
         self, *, begins_transaction: bool, ends_transaction: bool
@@ -151,8 +153,8 @@ class TransactionCatalogCache:
             return [Query(_CHECK_VERSIONS, versions, error_on_failure=OutdatedCatalogCache)]
         if self._version_checked:
             return []
-        # No entry was used yet. A write that continues may use some later, so it reads the current
-        # version now, and then switches to the cache for that version.
+        # No cached entry was used yet. If a write transaction stays open after this request, it may
+        # use one later. So read the current version now, and then switch to that version's cache.
         is_continuing_write = not self._read_only and not ends_transaction
         return [SELECT_VERSIONS] if is_continuing_write else []
 
@@ -160,7 +162,7 @@ class TransactionCatalogCache:
         """Records the result of the query from `version_check_queries`. Raises SchemaMismatch."""
         # If no entry was used, the query was `SELECT_VERSIONS`, and the row has the versions.
         # Otherwise it was `_CHECK_VERSIONS`, whose success is all that matters.
-        if not self._used_cache:
+        if not self._relies_on_cache:
             catalog_version, last_migration = row
             self._cache = self._shared.advance_to(catalog_version, last_migration)
         self._version_checked = True

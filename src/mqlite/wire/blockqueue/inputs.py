@@ -28,7 +28,9 @@ from mqlite.wire.blockqueue.fields import (
 T = TypeVar("T")
 
 _COUNT_VALUES_ABOVE_BYTES: Final = 64 * 1024
+"""Only a body above this size is checked against `_MAX_VALUES`."""
 _MAX_VALUES: Final = 200_000
+"""The most JSON values that a body may contain."""
 
 _RetryDelay = Annotated[
     GoDuration, describe_field("Delay before redelivery. By default the retry policy's.")
@@ -260,7 +262,7 @@ def decode_body(decoder: msgspec.json.Decoder[T], body: bytes | bytearray) -> T:
     try:
         return decoder.decode(body)
     except msgspec.ValidationError:
-        # The cause may be a null field, so try again without nulls.
+        # The structs do not accept null. Perhaps that was the cause, so try again without nulls.
         target_type: Any = decoder.type
         try:
             decoded: T = msgspec.convert(_without_nulls(msgspec.json.decode(body)), target_type)
@@ -280,7 +282,7 @@ def _estimate_value_count(body: bytes | bytearray) -> int:
     without_escapes = body.replace(b"\\\\", b"").replace(b'\\"', b"")
     string_count = without_escapes.count(b'"') // 2
     if string_count > _MAX_VALUES:
-        return string_count
+        return string_count  # already too many
     # Splitting at the quotes gives pieces that are alternately outside and inside of strings.
     outside_strings = b"".join(without_escapes.split(b'"')[::2])
     return sum(map(outside_strings.count, (b",", b"[", b"{")))

@@ -58,9 +58,10 @@ def list_deliveries(
     """
     queue = yield from require_backing_queue(topic, subscription)
     states = ("dead_lettered",) if dead else (*WAITING_STATES, "locked")
-    # `find_seqs` takes index ranges with a value to look up in each. A state's range needs none.
+    # Search the parts of the indexes that hold messages in these states. `find_seqs` takes an
+    # argument for each part, and "" means that the part needs none.
     sources = dict.fromkeys(state_ranges.index_ranges(states), "")
-    # The one number beyond `limit` shows whether another page follows.
+    # Ask for one more than `limit`, to learn whether another page follows.
     seqs = yield from find_seqs(queue, sources, before - 1, limit + 1, newest_first=True)
     rows, covered_count = yield from read_page(SELECT_LISTED, seqs[:limit], reserve_memory)
     entries = []

@@ -45,11 +45,12 @@ SELECT_UNNEEDED_HANDLERS: Final = Sql.no_lock(f"""
         SELECT a.seq FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
          WHERE d.job_id = mqlite_jobs.job_id AND a.phase || '' = 'failed' LIMIT 1) IS NULL
 """)
-"""Selects the given failure handlers that have no failed predecessor."""
+"""Selects those of the given failure handlers that have no failed predecessor."""
 SELECT_WORKFLOWS: Final = Sql.no_lock(
     "SELECT DISTINCT workflow FROM mqlite_jobs WHERE job_id IN (SELECT value FROM json_each(?))"
 )
-"""A *workflow* is a set of jobs connected by dependencies."""
+"""Selects the workflows of the given jobs. A *workflow* is a set of jobs connected by
+dependencies."""
 _IS_IN_WORKFLOW: Final = "j.followed + j.step > 0"
 """True if the job has a dependent (`followed`) or a predecessor (`step` is its depth). The index of
 workflows covers only such jobs, so a query needs this condition to use it."""
@@ -59,8 +60,8 @@ SELECT_PENDING_DEPENDENCIES: Final = Sql.no_lock(f"""
      WHERE j.workflow IN (SELECT value FROM json_each(?))
        AND {_IS_IN_WORKFLOW} AND j.waiting_for > 0 AND j.if_failed = 0
 """)
-"""Selects the predecessor's and the dependent's id for each dependency of a waiting job in these
-workflows, except for failure handlers."""
+"""Selects a pair (predecessor's id, dependent's id) for each dependency of a waiting job in the
+given workflows. Dependents that are failure handlers are left out."""
 LOCK_MESSAGES: Final = Sql.skip_locked(
     f"SELECT queue_id, {MESSAGE_REF_COLUMNS} FROM mqlite_messages WHERE {_SEQ_IN_LIST} ORDER BY seq"
 )
@@ -72,7 +73,8 @@ _FROM_PREDECESSORS: Final = """
 _UNFINISHED_PREDECESSOR_COUNT: Final = (
     f"(SELECT count(*) {_FROM_PREDECESSORS} AND a.forget_at + 0 = 0)"
 )
-"""`forget_at`, the time at which a job may be deleted, is 0 until the job ends."""
+"""Counts the predecessors that have not ended. `forget_at`, the time at which a job may be deleted,
+is 0 until the job ends."""
 SELECT_PREDECESSOR_STATES: Final = Sql.no_lock(f"""
     SELECT seq, waiting_for - {_UNFINISHED_PREDECESSOR_COUNT},
            CASE WHEN if_failed = 0 THEN (
@@ -108,8 +110,11 @@ class LockedDependent(NamedTuple):
 def lock_dependents(
     job_ids: Collection[str], kinds: IfFailedRange
 ) -> OperationSteps[list[LockedDependent]]:
-    """Locks and returns the waiting dependents of these jobs. A dependent that another transaction
-    has locked is skipped, and is updated after the commit."""
+    """Locks and returns the waiting dependents of these jobs.
+
+    A dependent that another transaction has locked is left out. For such a dependent, this records
+    a follow-up: a request to update it after the current transaction has committed.
+    """
     if not job_ids:
         return []
     rows = yield Statement(SELECT_DEPENDENTS, (json.dumps([*job_ids]), *kinds))

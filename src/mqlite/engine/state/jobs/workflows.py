@@ -38,16 +38,19 @@ link a parent to a child job that it waits for."""
 LOCK_JOBS: Final = Sql.skip_locked_no_delete(
     f"SELECT seq, workflow FROM mqlite_jobs WHERE {_SEQ_IN_LIST}"
 )
+"""Locks the given jobs. Jobs that another transaction has locked are skipped."""
 MARK_HAS_DEPENDENTS: Final = Sql.write(
     f"UPDATE mqlite_jobs SET followed = 1 WHERE {_SEQ_IN_LIST} AND followed = 0"
 )
 LOCK_MEMBERS: Final = Sql.skip_locked_no_delete(
     f"SELECT seq FROM mqlite_jobs WHERE {_IS_IN_LISTED_WORKFLOW}"
 )
+"""Locks the jobs of the given workflows, and likewise skips those that are already locked."""
 COUNT_MEMBERS: Final = Sql.no_lock(
     f"SELECT count(*) FROM mqlite_jobs WHERE {_IS_IN_LISTED_WORKFLOW}"
 )
 RENUMBER: Final = Sql.write(f"UPDATE mqlite_jobs SET workflow = ? WHERE {_IS_IN_LISTED_WORKFLOW}")
+"""Moves the jobs of the given workflows to another workflow."""
 
 
 class _DependencyRow(NamedTuple):
@@ -102,8 +105,9 @@ def link_to_predecessors(
     """Marks the predecessors of these jobs as having dependents, and merges their workflows. This
     runs after the commit of an enqueue that could not lock the predecessors itself.
 
-    A predecessor may have ended without seeing the new job, so each job is then unblocked or
-    canceled as needed. Returns the messages of the canceled jobs, which the caller must delete.
+    A predecessor may have ended in the meantime, without updating the new job that waits for it. So
+    this also checks each job's predecessors again, and unblocks or cancels the job as needed.
+    Returns the messages of the canceled jobs, which the caller must delete.
     """
     if not job_ids:
         return {}
@@ -123,11 +127,11 @@ def link_to_predecessors(
 
     predecessor_seqs = {each.predecessor_seq for each in linkable}
     yield ExecuteMany(MARK_HAS_DEPENDENTS, [(json.dumps([*predecessor_seqs]),)])
-    union = WorkflowUnion()
+    merged_workflows = WorkflowUnion()
     for each in linkable:
-        union.merge(workflow_by_seq[each.seq], workflow_by_seq[each.predecessor_seq])
+        merged_workflows.merge(workflow_by_seq[each.seq], workflow_by_seq[each.predecessor_seq])
     job_id_by_seq = {each.seq: each.job_id for each in linkable}
-    if not (yield from union.try_renumber({*workflow_by_seq.values()})):
+    if not (yield from merged_workflows.try_renumber({*workflow_by_seq.values()})):
         ids_to_retry.update(job_id_by_seq.values())
 
     canceled, skipped_seqs = yield from job_propagation.recount_predecessors([*job_id_by_seq])

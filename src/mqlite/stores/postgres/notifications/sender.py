@@ -1,7 +1,9 @@
-"""Sends wake-ups to other processes, in batches and from a background thread.
+"""Wakes the waiting receivers of other processes with PostgreSQL's NOTIFY, for example after a
+message was sent.
 
-A thread that has committed only adds a wake-up code to a set, so it never waits for the NOTIFY.
-`channels.py` describes the codes.
+A *wake-up code* says whom to wake: "7" wakes one receiver of queue 7, and "-7" wakes all waiters on
+the id 7. A thread that has committed only adds its code to a set, so it never waits for the NOTIFY.
+A background thread sends the collected codes in batches.
 """
 
 from __future__ import annotations
@@ -38,7 +40,8 @@ class NotificationSender:
         stopped: threading.Event,
     ) -> None:
         self.must_interrupt_listener = False
-        """Whether to notify `private_channel`, which ends the wait of this process's listener."""
+        """Whether to wake this process's listener, the thread that waits for notifications. A
+        notification on `private_channel` does that."""
         self.has_work = InterruptibleEvent()
         """Wakes `run`. Set it after setting `must_interrupt_listener` or `stopped`."""
         self._common_channel = common_channel

@@ -1,11 +1,12 @@
 """Sets disk space aside, so that consumers can drain the queues on a full disk.
 
 Receiving and completing a message are writes, too. So a reserve file next to the database occupies
-some space, and is deleted ("released") when such a write finds the disk full. Sends are then
-refused until the file is restored.
+some space, and is deleted ("released") when such a write finds the disk full. Sending new messages
+is then refused until the file is restored.
 
 A commit only appends to SQLite's write-ahead log (WAL). The database file grows later, when a
-checkpoint copies the WAL into it, so this module also keeps space for that pending growth.
+checkpoint copies the WAL into it. This module also keeps space for that *pending growth*. The
+reserve *absorbs* it up to a limit, which means that the growth needs no other free space.
 """
 
 from __future__ import annotations
@@ -43,11 +44,12 @@ class DiskReserve:
     _pending_growth_bytes: int
     """How much the database file will grow at the next checkpoint."""
     _send_budget_bytes: int
-    """The space that is left for sends. Each send lowers this until the next `measure_disk`."""
+    """The estimated space that is left for sends. `measure_disk` sets it, and each send lowers
+    it."""
 
     def __init__(self, database: Path | None, *, is_only_process: bool = True) -> None:
-        """`database` is None for a database in memory, which never runs out of space. `is_only_process` means
-        that no other process has the database open."""
+        """`database` is None for a database in memory, which never runs out of space.
+        `is_only_process` means that no other process has the database open."""
         self.creation_error = ""
         """Why the reserve file cannot be created, if the cause is not a full disk."""
         self.largest_refused_send_bytes = 0
@@ -72,7 +74,7 @@ class DiskReserve:
         self.is_disk_low = self.refuses_sends or self._send_budget_bytes < _LOW_DISK_BYTES
 
     def _measure_send_budget_bytes(self) -> int:
-        """Returns the space that is left for sends. It is negative if space is missing."""
+        """Returns the space that is left for sends. A negative number says how much is missing."""
         # The disk must hold the whole reserve, and the growth that the reserve cannot absorb.
         excess_growth = max(0, self._pending_growth_bytes - self.max_absorbable_growth_bytes)
         needed_on_disk = self._target_bytes + excess_growth + _NEVER_ALLOCATED_BYTES
@@ -129,8 +131,8 @@ class DiskReserve:
 
     @property
     def max_absorbable_growth_bytes(self) -> int:
-        """The pending growth that may rely on the reserve's space. The remaining quarter of the
-        reserve is for the consumers' own writes."""
+        """How much pending growth the reserve can absorb: three quarters of its size. The remaining
+        quarter is for the consumers' own writes."""
         return self._target_bytes * 3 // 4
 
     @property
@@ -143,12 +145,13 @@ class DiskReserve:
         `deleting` data may also use the space that is kept for deletions."""
         reserved_bytes = self._file.size_bytes()
         free_bytes = self._disk.free_bytes()
-        kept_bytes = 0 if deleting else min(_KEPT_FOR_DELETIONS_BYTES, self._target_bytes // 2)
-        return growth_bytes <= min(
-            reserved_bytes + free_bytes // _COPIES_ON_DISK,
-            reserved_bytes + free_bytes - kept_bytes,
-            self._disk.bytes_below_size_limit() - kept_bytes,
+        kept_for_deletions = (
+            0 if deleting else min(_KEPT_FOR_DELETIONS_BYTES, self._target_bytes // 2)
         )
+        room_beside_wal_copy = reserved_bytes + free_bytes // _COPIES_ON_DISK
+        room_on_disk = reserved_bytes + free_bytes - kept_for_deletions
+        room_below_size_limit = self._disk.bytes_below_size_limit() - kept_for_deletions
+        return growth_bytes <= min(room_beside_wal_copy, room_on_disk, room_below_size_limit)
 
     def would_keep_half_of_reserve(self, growth_bytes: int) -> bool:
         """Whether half of the reserve's space would remain after this growth. A job's large result
@@ -196,8 +199,8 @@ class DiskReserve:
         return self._free_and_reserved_bytes() < self._target_bytes
 
     def reserve_pending_growth(self) -> None:
-        """Extends the reserve file to the size of the pending growth. This holds the space for the
-        next checkpoint, which the WAL could otherwise take first."""
+        """Extends the reserve file to cover the pending growth. Otherwise the WAL could use up the
+        space that the next checkpoint needs."""
         with self._file_lock:
             wanted_bytes = min(self._pending_growth_bytes, self._target_bytes)
             if not self.creation_error and self._file.size_bytes() < wanted_bytes:

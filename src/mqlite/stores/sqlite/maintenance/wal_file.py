@@ -21,9 +21,10 @@ from mqlite.runtime.interrupts import reraise_if_interrupt
 
 # The format is described at https://sqlite.org/fileformat2.html#walformat.
 _HEADER: Final = struct.Struct(">8xI4x8s8x")
-"""The page size, and the salt, which changes whenever the WAL is reset."""
+"""Unpacks two fields of the WAL's header: the page size and the *salt*, a value that changes
+whenever the WAL is reset."""
 _FRAME_HEADER: Final = struct.Struct(">8x8s8x")
-"""The salt under which the frame was written."""
+"""Unpacks one field of a frame's header: the WAL's salt at the time the frame was written."""
 
 _SYNC_FILE_RANGE_WRITE: Final = 2
 """Linux's flag for starting to write dirty pages, without waiting for them."""
@@ -37,8 +38,8 @@ def wal_has_reached(wal: Path, size_bytes: int) -> bool:
     has the same salt as the WAL's header.
     """
     try:
-        # This is `file = FileIO(wal)`, except that Python runs no signal handler after it. A
-        # KeyboardInterrupt before the `with` would leave the file open.
+        # After `file = FileIO(wal)`, Python could raise KeyboardInterrupt before the `with`,
+        # which would leave the file open. It runs no signal handler after unpacking a `map`.
         (file,) = map(FileIO, (wal,))
         with file:
             page_size, salt = _HEADER.unpack(file.read(_HEADER.size))
@@ -49,7 +50,8 @@ def wal_has_reached(wal: Path, size_bytes: int) -> bool:
         return False
     except OSError as error:
         reraise_if_interrupt(error)
-        return not isinstance(error, FileNotFoundError)  # if in doubt, checkpoint
+        # A missing WAL is empty. After any other error, say yes, so that the caller checkpoints.
+        return not isinstance(error, FileNotFoundError)
 
 
 def sync_wal(wal: Path) -> None:
