@@ -143,6 +143,7 @@ def choose_broker_address(endpoint: str | None, token: str | None) -> BrokerAddr
         and endpoint is not None
         and not is_same_endpoint(endpoint, environment_endpoint)
     ):
+        # `--endpoint` names a different broker. Warn, unless its URL has a token of its own.
         if not holds_token(endpoint):
             streams.warn(
                 "MQLITE_TOKEN is not sent to this endpoint, which is not the one MQLITE_ENDPOINT"
@@ -194,7 +195,8 @@ def open_existing_database(database: str | None = None) -> AbstractContextManage
     database = database or database_from_env()
     if problem := _missing_file_message(database):
         raise CommandError(problem)
-    # On libSQL, `visit` turns off this process's maintenance, so that a read-only token suffices.
+    # `visit` says that this process exits soon. On libSQL it then runs no maintenance, so a
+    # read-only token suffices.
     return embedded_handle(database, visit=True)
 
 

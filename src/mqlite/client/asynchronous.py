@@ -40,8 +40,9 @@ from mqlite.wire.responses import BrokerStatus
 T = TypeVar("T")
 
 _MAX_CONCURRENT_ATTEMPTS: Final = 64
-"""Long polls are exempt from this limit, because they would occupy the slots for a long time. Lease
-renewals are exempt because they must not wait for a slot."""
+"""The most HTTP requests in progress at once; further ones wait. Long polls do not count, because
+they would make the others wait for a long time. Lease renewals do not count, because they must not
+wait."""
 _IDLE_CHECK_SECONDS: Final = 0.05
 """After this long without a request, check for closed connections before reusing one."""
 _UNDO_TIME_LIMIT_S: Final = 5.0
@@ -94,8 +95,8 @@ class AsyncClient(BaseBrokerClient, AsyncMQ):
                 checks.validate_text(request.queue, "queue")
                 return await self._batcher.send(request)  # type: ignore[return-value]
             if isinstance(request, Receive) and request.receive_attempt_id:
-                # The client may still be undoing an earlier receive with the same id. Wait, or it
-                # could undo this receive too.
+                # The client may still be undoing an earlier receive with the same id. Wait for that
+                # to finish, or it could undo this receive too.
                 await self._connections.wait_for_undos()
             return await self._run_unbatched(request)
         finally:

@@ -127,8 +127,11 @@ class ClientCall(Generic[T]):
 
 
 def _make_undoable(receive: Receive) -> ClientCall[None]:
-    """Returns the call that undoes a receive. The broker recognizes a receive by its attempt id,
-    both to retry and to undo it, so this gives the receive an id if it has none."""
+    """Returns the call that undoes a receive, by releasing its messages.
+
+    Gives the receive an attempt id if it has none. The broker needs that id to recognize the
+    receive when the client retries or undoes it.
+    """
     is_id_generated = not receive.receive_attempt_id
     if is_id_generated:
         receive.receive_attempt_id = os.urandom(16).hex()
@@ -136,8 +139,9 @@ def _make_undoable(receive: Receive) -> ClientCall[None]:
         CancelReceive(
             queue=receive.queue,
             receive_attempt_id=receive.receive_attempt_id,
-            # Undo the receive even if it was retried. That is safe only with a generated id: with
-            # the application's own id, the retry may have come from another client.
+            # `repeated` undoes the receive even if it was retried. That is safe with a generated
+            # id, which only this client knows. If the application chose the id, another client may
+            # have sent the retry, and may be working on the messages.
             repeated=is_id_generated,
         )
     )

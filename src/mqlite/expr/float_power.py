@@ -9,7 +9,11 @@ import math
 
 
 def float_power(base: float, exponent: float) -> float:
-    """Splits the exponent into a whole part and a fraction, and multiplies the two powers."""
+    """Splits the exponent into a whole part and a fraction, and multiplies the two powers.
+
+    As in Go, the exponent is split at the nearest whole number. For example,
+    `x ** 2.25` is `x ** 2 * x ** 0.25`, but `x ** 2.75` is `x ** 3 * x ** -0.25`.
+    """
     special = _special_power(base, exponent)
     if special is not None:
         return special
@@ -23,9 +27,7 @@ def float_power(base: float, exponent: float) -> float:
             return 1.0
         return 0.0 if (abs(base) < 1) == (exponent > 0) else math.inf
     fractional_power = _fractional_power(base, fraction)
-    # For a fraction above one half, `_fractional_power` has used the exponent `fraction - 1`.
-    # Adding 1 to the whole part makes up the difference.
-    if fraction > 0.5:
+    if fraction > 0.5:  # `_fractional_power` has then used `fraction - 1`
         whole += 1.0
     mantissa, scale = _integer_power(base, int(whole), fractional_power)
     if exponent < 0:
@@ -65,8 +67,7 @@ def _power_of_zero_or_infinity(base: float, exponent: float) -> float:
 
 
 def _fractional_power(base: float, fraction: float) -> float:
-    """Returns `base ** fraction`, or `base ** (fraction - 1)` for a fraction above one half. In
-    that case the caller adds 1 to the whole part."""
+    """Returns `base ** fraction`, or `base ** (fraction - 1)` for a fraction above one half."""
     if fraction == 0:
         return 1.0
     return math.exp((fraction - 1.0 if fraction > 0.5 else fraction) * math.log(base))

@@ -59,8 +59,8 @@ JOB_TOOLS: Final = (
         build_request=build_enqueue_request,
         argument_types={"delay_ms": INTEGER, "after": array_of(STRING)},
     ),
-    # "blocked" and "limited" are job states. A limited job is held back by a limit that it shares
-    # with the other jobs that have its `limit_key`.
+    # "blocked" and "limited" are job states. A limited job is held back by a concurrency or rate
+    # limit, which all jobs with the same `limit_key` share.
     define_tool(
         jobs.GetJob,
         "Return the state of a job, its arguments, progress and attempts, and its result or "

@@ -43,8 +43,8 @@ class TaskPass:
             try:
                 return run(operation)
             except BaseException as error:
-                # The operation met a row that the application's transaction has locked. That error
-                # is not recorded, because the work is retried later.
+                # The reason "open_transaction" means that the application's transaction has locked
+                # a row that the operation needs. That is no failure, as the work is retried later.
                 if getattr(error, "reason", "") != "open_transaction":
                     self.errors.append((operation.name, error))
                 raise

@@ -1,8 +1,10 @@
 """Executes the engine's operations: the part that is the same for every database.
 
 An operation is a generator that does no I/O itself. It yields steps, such as SQL statements, and
-the driver executes each step and sends back its result. Each backend subclasses `Driver` to run the
-SQL. `engine/steps.py` documents the steps.
+the driver executes each step and sends back its result. Some steps are *effects*, such as waking a
+receiver. These must wait for the commit, so the driver only collects them.
+
+Each backend subclasses `Driver` to run the SQL. `engine/steps.py` documents the steps.
 """
 
 from __future__ import annotations
@@ -59,7 +61,8 @@ T = TypeVar("T")
 
 
 def unknown_due_time(kind: str) -> int:
-    """The default for `get_due_time`. It makes the operation query the database instead."""
+    """The default for `Driver`'s `get_due_time`. An operation that gets this answer reads the due
+    time from the database."""
     return UNKNOWN_DUE_TIME
 
 
@@ -86,8 +89,7 @@ class Driver(ABC):
     ) -> None:
         """`get_due_time` returns when a kind of maintenance work is next due."""
         self.effects: list[Effect] = [] if effects is None else effects
-        """The collected steps that must be published after the commit, such as wake-ups for
-        receivers. Several drivers can share this list."""
+        """The effects collected so far. Several drivers can share this list."""
         self.is_safe_to_retry = False
         """Whether the operation has declared that it is safe to run again."""
         self.has_disk_space: Callable[[int], bool] = lambda size: True
@@ -97,8 +99,8 @@ class Driver(ABC):
         """Whether the operation is running outside a transaction, without the write lock."""
         self.in_application_transaction = False
         """Whether the operation runs inside the application's transaction, on a store with
-        concurrent writers. It must then not lock rows that those writers need. It records such work
-        as a follow-up, to be run after the commit."""
+        concurrent writers. The operation must then not lock rows that those writers need. Instead
+        it records a follow-up: a row that asks maintenance to do the work after the commit."""
         self.expects_follow_ups: Callable[[], bool] = lambda: False
         """Returns whether such a follow-up was recorded recently."""
         self.lease_holder_id = ""
@@ -191,8 +193,8 @@ class Driver(ABC):
         )
 
     def _delete_with_receipts(self, step: DeleteWithReceipts) -> int:
-        """Writes a receipt for each message, deletes the messages, and returns their number. The
-        receipts let a retry of the request be recognized."""
+        """Deletes messages, and returns their number. First writes a receipt for each: a row by
+        which a retry of the request can tell that the request has already succeeded."""
         self._execute_statement(Statement(step.receipt_sql, step.params))
         return self._execute_and_count(ExecuteAndCount(step.sql, step.params))
 

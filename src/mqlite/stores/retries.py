@@ -37,9 +37,9 @@ def call_with_retries(
     `get_retry_delay_s` returns how long to wait after an error, or None if the error is permanent.
     `on_retry` is called before each retry.
 
-    If one attempt might have committed and the later ones fail, this raises CommitUnacknowledged,
-    because their error would wrongly imply that nothing was written. Only a refusal by the
-    operation itself, such as NotFound, is raised unchanged.
+    Normally this raises the last attempt's error. But if an earlier attempt might have committed,
+    that error would wrongly imply that nothing was written, so this raises CommitUnacknowledged
+    instead. A refusal by the operation itself, such as NotFound, is always raised unchanged.
     """
     unacknowledged: CommitUnacknowledged | None = None
     while True:

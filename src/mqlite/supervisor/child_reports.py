@@ -1,8 +1,11 @@
 """Reads what a worker's child processes report, and applies it in the supervisor process.
 
-A child runs handlers, one call for each batch of leased messages (claims). It reports in frames
-over its socket (see `protocol`), and can report a plain success through shared memory. A frame's
-`ticket` is the batch's slot index in that memory. Callers must hold the pool's lock.
+A child calls a handler once for each batch of leased messages (`claims`). It reports what happened
+in frames (the structs in `protocol`) over its socket. It can also report a plain success through
+shared memory, where each batch has a record, its slot. A frame identifies a batch by the index of
+that slot, in a field called `ticket`.
+
+Callers must hold the pool's lock.
 """
 
 from __future__ import annotations
@@ -44,7 +47,8 @@ class ChildReportReader:
         ]
         for frame in child.read(detect_close=detect_close):
             if isinstance(frame, protocol.Logged):
-                # The child logs on a separate thread, so this does not show that it can start jobs.
+                # Skip `record_message`, which takes a frame as proof that the child is responsive.
+                # This frame comes from a separate thread, which runs even if no job can start.
                 self._pool.shared.log_relay.record_acknowledgement(child, frame.count)
                 continue
             child.record_message(now)
@@ -61,7 +65,8 @@ class ChildReportReader:
             self._pool.shared.selector.request_update()
             self._monitor.wake()
         elif completions and child.retired:
-            self._monitor.wake()  # it may have finished its last job, and can then exit
+            # A retired child gets no new jobs. If these were its last, the monitor can let it exit.
+            self._monitor.wake()
 
     def _handle_other_frame(self, child: ChildHandle, frame: protocol.ToSupervisor) -> None:
         match frame:
@@ -69,6 +74,7 @@ class ChildReportReader:
                 if assignment := child.assignments.get(slot_index):
                     _record_timeout_location(assignment, frame)
             case protocol.Skipped(slot_index):
+                # The child will not run this batch.
                 if assignment := child.assignments.get(slot_index):
                     self._pool.unassign(assignment)
                     self._pool.requeue_or_release([assignment.batch], isolated=child.isolated)
@@ -83,7 +89,7 @@ class ChildReportReader:
             case protocol.SettlementEnded(lock_token, outcome, is_dead_lettered):
                 if lock_token in child.claims_being_settled:
                     claim = child.claims_being_settled.pop(lock_token)
-                    if outcome is None:
+                    if outcome is None:  # the handler's request has failed
                         claim.abort_settlement()
                     else:
                         claim.record_handler_settlement(
@@ -181,7 +187,8 @@ def _record_timeout_location(assignment: Assignment, report: protocol.TimeoutLoc
     """Handles the child's acknowledgement of a timeout, which says where the handler hangs."""
     batch = assignment.batch
     if batch.forced_error is None:
-        return  # the handler has ended meanwhile, and its slot now belongs to another batch
+        # This batch has not timed out. The one that did has ended, and its slot has been reused.
+        return
     assignment.timeout_ack_deadline_ms = NEVER
     batch.timeout_details = report.raised
     if report.raised is not None and report.raised.location:

@@ -1,8 +1,10 @@
 """The handle through which a worker's supervisor process talks to one child process.
 
-The supervisor sends the child batches, each of which holds the leased messages for one handler
-call. The handle tracks every batch as an `Assignment` until the child has reported on it. Times are
-milliseconds of the monotonic clock.
+The supervisor sends the child batches. A batch holds the leased messages (`claims`) for one handler
+call, and the handle tracks it as an `Assignment` until the child has reported on it. The two
+processes exchange frames (the structs in `protocol`) over a socket, and also share some memory.
+
+Times are milliseconds of the monotonic clock.
 """
 
 from __future__ import annotations
@@ -57,7 +59,7 @@ class Assignment:
         self.batch = batch
         self.child = child
         self.slot_index = child.shared_slots.allocate(lease_deadline(batch))
-        """The batch's slot in shared memory. Frames also identify the batch by this index."""
+        """The index of the batch's record in shared memory. Frames use it as the batch's id."""
         self.sent_at_ms = now
         self.prior_failure: Exception | None = None
         """If set, the attempt has already failed with this error in another child. This child does
@@ -79,7 +81,8 @@ class Assignment:
 
     def is_overdue(self, now: int) -> bool:
         """Returns whether the handler was asked to stop, and has run out of time to do so."""
-        # Even after a very short grace period, let the child report where the handler hangs.
+        # Wait for the child to acknowledge the timeout, even if the grace period is already over.
+        # The acknowledgement says where the handler hangs.
         ack_is_pending = self.timeout_ack_deadline_ms != NEVER
         if ack_is_pending and now < self.timeout_ack_deadline_ms:
             return False
@@ -105,8 +108,9 @@ class ChildHandle(ChildLifecycle):
     ) -> None:
         """Starts the process. Raises OSError.
 
-        A child that joins a running worker does not write the application's schedules to the
-        database, because a newer release may have updated them.
+        `joins_running_worker` means that the worker has already started up. Such a child does not
+        write the application's schedules to the database, because a newer release of the
+        application may have updated them since.
         """
         super().__init__(now)
         self.shared_slots = SharedBatchSlots()
@@ -125,7 +129,8 @@ class ChildHandle(ChildLifecycle):
         self.assignments: dict[int, Assignment] = {}
         """The batches that the child has not reported on yet, by slot index, oldest first."""
         self.claims_being_settled: dict[str, Claim] = {}
-        """The leased messages that handlers are settling themselves, by lock token."""
+        """The leased messages that handlers are settling (for example, completing) themselves, by
+        lock token."""
         self.remaining_batches = options.max_jobs or NEVER
         """How many more batches the child may be sent before it is replaced. Without a limit, this
         starts at the huge number NEVER."""

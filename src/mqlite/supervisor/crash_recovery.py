@@ -1,9 +1,15 @@
 """Deals with the jobs of a worker's child process that has died or was killed.
 
-A job that caused the child's end fails, and so does an interrupted job that must not start twice.
-If one of the other interrupted jobs might be the cause, each of them reruns in a process of its
-own. Otherwise they return to their queues. The unit is a batch: the leased messages (claims) of one
-handler call.
+The unit is a batch: the leased messages (`claims`) of one handler call. What happens to a batch
+depends on its part in the crash:
+- If its handler had not started, it waits for another child.
+- If it timed out or caused the crash, its attempt fails.
+- If it was canceled or its lease has expired, it ends without an outcome.
+- Any other running batch was merely *interrupted*, and normally returns to its queue.
+
+There are two exceptions for interrupted batches. One that must not start twice fails. And if one of
+them might have caused the crash, each of the rest reruns in a process of its own (in *isolation*),
+where another crash shows which one is at fault.
 """
 
 from __future__ import annotations
@@ -32,6 +38,7 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 _MAX_MESSAGES_TO_ISOLATE: Final = 10_000
+"""How many messages are remembered as needing a process of their own."""
 
 
 def recover_batches(pool: ChildPool, child: ChildHandle, exit_code: int) -> None:
@@ -51,7 +58,8 @@ def recover_batches(pool: ChildPool, child: ChildHandle, exit_code: int) -> None
     unstarted = []
     for assignment in [*child.assignments.values()]:
         if assignment.deferred_report is not None:
-            # The handler had returned, but left threads or processes running until now.
+            # The handler had returned, but had left threads or processes running. Its report was
+            # held back until they ended, which is now.
             assignment.deferred_report.ended = now()
             _isolate_from_now_on(pool, assignment.batch, child)
             apply_attempt_report(pool, assignment, assignment.deferred_report)
@@ -69,17 +77,18 @@ def recover_batches(pool: ChildPool, child: ChildHandle, exit_code: int) -> None
     for batch, _ in analysis.interrupted:
         batch.ended_at = now()
     if analysis.interrupted and not pool.monitor.killing_all:
-        # This makes database requests, which must not delay the caller's deadline checks.
+        # Recover them on the dispatcher's thread. That takes database requests, which must not
+        # delay this thread's checks of the other children's deadlines.
         pool.dispatcher.loop.call_soon(partial(_recover_interrupted, pool, analysis))
 
 
 def _isolate_from_now_on(pool: ChildPool, batch: Batch, child: ChildHandle) -> None:
-    """Has later attempts of the batch's messages run in a process of their own. A job that timed
-    out is exempt, unless it affected other jobs."""
+    """Marks the batch's messages, so that their later attempts run in a process of their own. A job
+    that timed out is marked only if it blocked or endangered other jobs."""
     timed_out = batch.forced_error is not None
     if timed_out and not child.overdue_handler_affected_others:
         return
-    messages_to_isolate = pool.shared.messages_to_isolate
+    messages_to_isolate = pool.shared.messages_to_isolate  # a dict used as an ordered set
     for claim in batch.claims:
         seq_number, _ = claim.lease
         messages_to_isolate[claim.queue, seq_number] = None
@@ -153,7 +162,9 @@ def _record_interrupted_attempts(mq: BaseMQ, batches: Sequence[Batch], reason: s
         for batch in batches:
             job_claims = [claim for claim in held_claims(batch) if claim.message.job_id]
             for claim in job_claims:
-                report = build_attempt_report(batch, claim.message, batch.ended_at, None)
+                report = build_attempt_report(
+                    batch, claim.message, batch.ended_at, error_details=None
+                )
                 report.reason = reason
                 seq_number, lock_token = claim.lease
                 with suppress(LockLost):

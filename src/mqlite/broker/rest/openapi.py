@@ -29,7 +29,10 @@ class _LinkSpec(NamedTuple):
     target_path_prefix: str
     """The links lead to the operations under this path."""
     path_parameters: dict[str, str]
+    """The expression for each path parameter of those operations."""
     receipt_token: str = ""
+    """The expression for a delivery's receipt token, if the response has one. Links to the
+    operations that end a delivery, such as an acknowledgement, pass it in the request body."""
 
 
 _ENDPOINTS: Final = [each for each in TABLE.endpoints if not each.path.endswith("/")]
@@ -167,7 +170,7 @@ def _build_schemas() -> tuple[dict[str, Any], dict[str, Any]]:
             field.pop("default", None)
             if "enum" in field:
                 field["type"] = "string"
-    # Only the components that request bodies use accept nulls.
+    # A client may send null for an optional field, so allow that in the components of requests.
     _, request_components = msgspec.json.schema_components(request_types)
     for name in request_components:
         _accept_nulls(components[name])

@@ -4,6 +4,9 @@ Each subscription stores its messages in a queue of its own, the backing queue. 
 if it was created explicitly or was given a schedule. Any other topic was created by its first
 subscription, and is deleted with its last.
 
+There are two sets of operations on subscriptions. mqlite's own API identifies a subscription by the
+name of its backing queue. The `/v1` HTTP API identifies it by its name within the topic.
+
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. After a change, they yield `CatalogChanged`, which invalidates the store's cached
 entry for that queue or topic.
@@ -46,8 +49,8 @@ INSERT_TOPIC: Final = Sql.write("""
     INSERT INTO mqlite_topics (uuid, name, lasting, created_at) VALUES (?, ?, ?, ?)
         ON CONFLICT (name) DO UPDATE SET lasting = max(mqlite_topics.lasting, excluded.lasting)
 """)
-"""Inserts a topic. An existing topic can become permanent (`permanent`) this way, but not the
-reverse."""
+"""Inserts a topic. The column `lasting` says whether it is permanent. If the topic exists, this can
+make it permanent, but never the reverse."""
 DELETE_TOPIC: Final = Sql.write("DELETE FROM mqlite_topics WHERE name = ?")
 DELETE_UNUSED_TOPIC: Final = Sql.write("""
     DELETE FROM mqlite_topics WHERE name = ? AND lasting = 0
@@ -166,7 +169,7 @@ def subscribe(topic: str, queue_name: str, expr: str = "") -> OperationSteps[Non
     if topic == queue_name:
         raise NameConflict("a subscription cannot have the name of its topic")
     compile_or_raise(expr)
-    check_text(expr, "expr")  # Checks the length, which compiling skips for a blank filter.
+    check_text(expr, "expr")  # Compiling does not check the length of a blank filter.
     yield MARK_SAFE_TO_RETRY
     yield from ensure_topic(topic, permanent=False)
     queue: Queue | Topic | None = yield ResolveName(queue_name)
@@ -209,8 +212,11 @@ def _find_topic_of_queue(queue: Queue) -> OperationSteps[str | None]:
 def unsubscribe(
     topic: str, queue_name: str, expected_generation: str, discard_messages: bool
 ) -> OperationSteps[None]:
-    """Deletes a backing queue and its subscription. The generation guards against deleting a newer
-    queue of the same name. Raises InvalidArgument, NotFound, QueueChanged, QueueNotEmpty."""
+    """Deletes a backing queue and its subscription.
+
+    `expected_generation` is the queue's id as the caller last saw it. It guards against deleting a
+    newer queue of the same name. Raises InvalidArgument, NotFound, QueueChanged, QueueNotEmpty.
+    """
     check_nonempty_text(topic, "topic")
     check_nonempty_text(queue_name, "name")
     queue = yield from resolve_queue(queue_name)

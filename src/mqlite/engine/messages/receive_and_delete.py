@@ -1,7 +1,7 @@
-"""The receive-and-delete mode of a claim, which deletes messages instead of leasing them.
+"""Receives messages in receive-and-delete mode, which deletes them instead of leasing them.
 
-`receive.claim` calls this. If the response never reaches the receiver, `restoring.py` inserts the
-messages again.
+`receive.claim`, the operation that takes messages from a queue, calls this. If the response never
+reaches the receiver, `restoring.py` inserts the messages again.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -52,15 +52,16 @@ def delete_ready_messages(
     """
     bytes_left = max_bytes
     round_limit = limit
-    # A round can take fewer bytes than were reserved for it. The surplus counts toward the next.
-    surplus_bytes = 0
+    # Each round reserves memory before it reads its messages, but may then use less. The next round
+    # reserves only what it needs beyond that unused amount.
+    unused_reserved_bytes = 0
     while round_limit and bytes_left > 0:
         parameters = (queue.id, now, round_limit, bytes_left)
         if reserve_memory is not None:
-            size_rows = yield Statement(SELECT_BATCH_BYTES, parameters)
+            size_rows = yield Statement(SELECT_BATCH_BYTES, parameters)  # one row with one value
             expected_bytes = int(size_rows[0][0])
-            reserve_memory(max(expected_bytes - surplus_bytes, 0))
-            surplus_bytes = max(expected_bytes, surplus_bytes)
+            reserve_memory(max(expected_bytes - unused_reserved_bytes, 0))
+            unused_reserved_bytes = max(expected_bytes, unused_reserved_bytes)
 
         rows: list[Row] = yield Statement(DELETE_BATCH, parameters)
         sort_in_claim_order(rows)
@@ -78,9 +79,9 @@ def delete_ready_messages(
         claimed.has_more = bool(rows) and all(row[MORE_READY_INDEX] for row in rows)
         used_bytes = sum([size_of(each.message) for each in deleted])
         bytes_left -= used_bytes
-        surplus_bytes -= used_bytes
-        # Request at most twice as many as this round got, so that rounds that end early do not keep
-        # scanning many candidates. A round that got nothing ends the loop.
+        unused_reserved_bytes -= used_bytes
+        # Ask for at most twice as many messages as this round got. Otherwise each of many small
+        # rounds would scan candidates for the whole batch. A round that got nothing ends the loop.
         round_limit = min(limit - len(claimed), 2 * len(rows))
     if claimed:
         yield from count_deliveries(claimed)
@@ -88,8 +89,10 @@ def delete_ready_messages(
 
 
 def _copy_attempts_and_arguments_to_jobs(messages: Sequence[MessageData]) -> ExecuteMany:
-    """Returns the step that prepares the jobs of deleted messages for being ended. Ending a job
-    normally reads these values from its message's row, which no longer exists."""
+    """Returns the step that saves each message's delivery count and the start of its body in its
+    job. Ending a job normally copies them from the message's row, but that row is already
+    deleted."""
+    # The extra byte shows later whether the body was cut off.
     rows = [
         (message.delivery_count, message.body[: MAX_ARGUMENT_BYTES + 1], message.seq_number)
         for message in messages

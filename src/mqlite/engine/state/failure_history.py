@@ -1,7 +1,7 @@
 """Records why deliveries of a message failed, and reads that history back.
 
-The history is in `mqlite_failures`, keyed by the message's sequence number (`seq`). Claims and
-successful deliveries never read it.
+The history is in `mqlite_failures`, keyed by the message's sequence number (`seq`). Receiving
+and completing a message never read it.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
@@ -31,8 +31,9 @@ MAX_FAILURES_PER_MESSAGE: Final = 100
 """How many of a message's latest failures are kept."""
 
 IS_COUNTED_FAILURE_SQL: Final = "rejected < 2"
-"""The `rejected` column is 0 for a failed delivery and 1 for a rejection. Higher values mark runs
-that did not count as attempts, such as snoozes; see `activity/uncounted_runs.py`."""
+"""The SQL condition that a row is a real failure. The `rejected` column is 0 for a failed delivery,
+and 1 if the receiver rejected the message. The table also records handler runs that did not count
+as attempts, such as snoozes. Those have higher values; see `activity/uncounted_runs.py`."""
 INSERT_FAILURE: Final = Sql.write(
     """
     INSERT INTO mqlite_failures (
@@ -94,8 +95,12 @@ def record_failures(
     *,
     rejected: bool = False,
 ) -> OperationSteps[None]:
-    """Records a failure of each message. `report` is what the worker reported about the attempt, if
-    anything. A rejection does not increase the failure count."""
+    """Records a failure of each message. A `MessageRef` has the message's `seq`, and its failure
+    count before this failure.
+
+    `report` is what the worker reported about the attempt, if anything. `rejected` means that the
+    receiver rejected the messages, which does not increase their failure counts.
+    """
     attempt_json = error_type = location = traceback = ""
     if report is not None:
         attempt_json = json.dumps(attempt_summary_values(report))

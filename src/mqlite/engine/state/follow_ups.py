@@ -1,9 +1,13 @@
-"""Records *follow-ups*: work to be done after the current transaction commits.
+"""Records *follow-ups*: rows that ask background maintenance to do some work after the current
+transaction commits.
 
-On PostgreSQL, an application's transaction can stay open for a long time. So it records a follow-up
-instead of locking a row that consumers or maintenance need. The engine's own transactions also
-record one instead of waiting for a row that another transaction has locked. A follow-up only names
-what to examine, so running one twice is harmless; `follow_up_runner` runs them.
+A transaction postpones work in two cases:
+- It is the application's transaction on PostgreSQL. That can stay open for a long time, so it must
+  not lock a row that consumers or maintenance need.
+- It is mqlite's own transaction, and would have to wait for a row that another one has locked.
+
+A follow-up has a kind, and the name of the FIFO group, limit or job to examine. It stores no
+decision, so running it twice is harmless. `follow_up_runner` runs the follow-ups.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
@@ -20,22 +24,22 @@ from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 FollowUpKind = Literal["group", "limit", "link", "followers", "superseded", "waits"]
 """The stored values of the constants below."""
 PROMOTE_GROUP_HEAD: Final = "group"
-"""Names a FIFO group: make its first message claimable."""
+"""For a FIFO group: make its first message available to receivers."""
 ASSIGN_SLOTS: Final = "limit"
-"""Names a concurrency or rate limit: let as many of its waiting jobs run as it allows."""
+"""For a concurrency or rate limit: let as many of its waiting jobs run as it allows."""
 LINK_TO_PREDECESSORS: Final = "link"
-"""Names a new job: link it to the jobs that it runs after."""
+"""For a new job: link it to the jobs that it runs after."""
 UPDATE_DEPENDENTS: Final = "followers"
-"""Names a job: unblock or cancel the jobs that run after it."""
+"""For a job: unblock or cancel the jobs that run after it."""
 CANCEL_IF_SUPERSEDED: Final = "superseded"
-"""Names a job: cancel it if a later job with the same debounce key has replaced it."""
+"""For a job: cancel it if a later job with the same debounce key has replaced it."""
 CHECK_WAITS: Final = "waits"
-"""Names a job: resume it or its parents if what they paused for has happened. If the job is
-canceled, cancel its child jobs."""
+"""For a job: resume it or its parents if what they paused for has happened. If the job is canceled,
+cancel its child jobs."""
 
 FOLLOW_UP_DUE: Final = LIMIT_SLOT_DUE
-"""The maintenance timer for follow-ups. One maintenance pass both runs them and frees the expired
-slots of job limits, so the two share a timer."""
+"""The maintenance timer for follow-ups. It is also the timer of concurrency and rate limits,
+because the same maintenance pass (one run of the task) handles both."""
 LOCKED_ROW_RETRY_MS: Final = 50
 """The delay before retrying work on a row that another transaction has locked."""
 
@@ -46,7 +50,8 @@ TRY_PASS_LOCK: Final = Sql.no_lock(
     "SELECT 1",
     postgres="SELECT pg_try_advisory_xact_lock('mqlite_follow_ups'::regclass::oid::int4, 0)",
 )
-"""On a database with a single writer, the lock is always available."""
+"""Selects whether it got the lock of that maintenance pass. Only PostgreSQL needs a real lock,
+because the other databases have a single writer."""
 
 
 def record(
@@ -70,8 +75,8 @@ def record_retry(
 
 
 def try_lock_maintenance_pass() -> OperationSteps[bool]:
-    """Tries to take the lock of the maintenance pass for follow-ups and slots. If another process
-    has it, this schedules a retry and returns False.
+    """Tries to take the lock that lets one process at a time run the pass for follow-ups and
+    limits. If another process has it, this schedules a retry and returns False.
 
     All processes are notified of the same work. Without this lock, they would all wait for the
     locks that the work needs, and so delay the consumers that need those locks too.
@@ -85,6 +90,9 @@ def try_lock_maintenance_pass() -> OperationSteps[bool]:
 
 def next_pass_time(earliest_due_at: int, now: int) -> int:
     """Returns when a maintenance pass should run again, given when its earliest remaining work is
-    due. If that work is overdue, the pass has skipped it because another transaction has locked it,
-    so the pass pauses instead of spinning."""
+    due.
+
+    Work that is already overdue was skipped, because another transaction has locked its row. The
+    next pass then starts after a short delay, to avoid a busy loop.
+    """
     return earliest_due_at if earliest_due_at > now else now + LOCKED_ROW_RETRY_MS

@@ -168,9 +168,8 @@ def _connection_for_reading(alias: str) -> Generator[Any]:
     connection.validate_no_broken_transaction()
     connection.ensure_connection()
     if django_setup.has_transaction_without_writes(connection):
-        # The open transaction has written nothing, so it has no uncommitted tasks to show. Use a
-        # separate connection: a read in that transaction would take the write lock, and block the
-        # workers.
+        # A read in the open transaction would take the write lock, and block the workers. Use a
+        # separate connection, which misses no task because the transaction has written nothing.
         raw_connection = strip_tracing_proxies(connection.connection)
         file = SqliteLocation(main_database_path(raw_connection))
         with delay_forks(), closing(open_reader(file)) as reader:
@@ -232,11 +231,14 @@ def read_queues(alias: str, schema: str) -> list[QueueInfo]:
 
 def _run_read(alias: str, schema: str, read: Operation[T]) -> T:
     """Runs one of the `@operation` generators below on Django's connection: executes the SQL
-    statements that it yields, sends it their rows, and returns its result."""
+    statements that it yields, sends it their rows, and returns its result.
+
+    Such a generator runs another operation with `yield from other(...).create_steps()`.
+    """
     with _connection_for_reading(alias) as connection:
-        joined_transaction = factory.join_transaction(connection, SystemClock(), schema)
-        assert not isinstance(joined_transaction, AsyncJoinedTransaction)
-        return joined_transaction.run(read)
+        django_transaction = factory.join_transaction(connection, SystemClock(), schema)
+        assert not isinstance(django_transaction, AsyncJoinedTransaction)
+        return django_transaction.run(read)
 
 
 @operation(read_only=True)
@@ -262,7 +264,7 @@ def _read_job(job_id: str) -> OperationSteps[StoredJob]:
     # If the job's message is gone, the peek may return a later one.
     if messages and messages[0].job_id == job_id:
         return StoredJob(job, messages[0], attempts)
-    # The message is gone: its dead letter was purged or, on PostgreSQL, the job has finished since
-    # it was read. So read the job again.
+    # The message is gone. Either its dead letter was purged, or (on PostgreSQL) the job has
+    # finished since the read above. In the second case `job` is out of date, so read it again.
     job = yield from job_tracking.get_job(job_id).create_steps()
     return StoredJob(job, message=None, attempts=attempts)

@@ -1,8 +1,8 @@
 """Implements `mq.keeping`, which renews the leases of messages until its `with` block ends.
 
-It serves applications that receive and settle messages themselves, without a worker. Each message
-is wrapped in a `Delivery` for the application. A `Claim` tracks that delivery's lease, which a
-`Renewer` extends on its own thread.
+It serves applications that receive and complete messages themselves, without a worker. The
+application gets each message back as a `Delivery`. Behind each delivery is a `Claim`, which tracks
+the lease. A `Renewer` extends the leases of all the claims on its own thread.
 """
 
 from __future__ import annotations
@@ -65,8 +65,8 @@ def _renewing_leases(
         raise InvalidArgument("messages must be locked; receive_and_delete locks none")
 
     def mark_lost(lost_claims: Sequence[Claim], how: str) -> None:
-        """Marks the claims as lost, but reports nothing: the application might have settled them
-        directly, with their lock tokens."""
+        """Called for leases that no longer exist. This reports no error, because the application
+        might have ended them itself, for example by completing a message with its lock token."""
         for claim in lost_claims:
             claim.mark_lost()
 

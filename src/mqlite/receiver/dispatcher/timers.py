@@ -1,7 +1,8 @@
 """Runs several recurring callbacks on one thread, each when its timer is due.
 
-A timer can be set by two clocks. `Clock.elapsed` counts milliseconds, and a test may stop or
-advance it. `time.monotonic` counts real seconds.
+A timer can be set by either of two clocks. `Clock.elapsed` counts milliseconds, and a test may stop
+or advance it. `time.monotonic` counts real seconds, for delays that must end even while a test has
+stopped the other clock.
 """
 
 from __future__ import annotations
@@ -145,6 +146,7 @@ class TimerScheduler:
         now_s = monotonic()
         ran_any = False
         for timer in self._timers:
+            # Queued calls run before each timer, whether or not that timer is due.
             if (
                 self._queued_calls
                 or timer.woken

@@ -1,9 +1,12 @@
 """Passes signals to other processes. A signal wakes the threads and tasks that wait for an event,
-such as the end of a job.
+such as the end of a job. The event is identified by a number, its channel.
 
-Each signal has a number, its channel. One row of `mqlite_meta` holds a text of fixed-width fields:
-the total number of signals so far, followed by the channels of the latest signals, newest first. A
-transaction updates that row when it commits. So a poll reads one row, however many callers wait.
+A transaction writes its signals to one row of `mqlite_meta` when it commits, and each process polls
+that row. So a poll reads one row, however many callers wait. The row holds a text of fixed-width
+fields: the total number of signals so far, and then the channels of the latest signals, newest
+first. For example, with spaces added:
+
+    0000000000000002 0000001f 00000a07
 """
 
 from __future__ import annotations
@@ -20,7 +23,8 @@ MAX_KEPT_SIGNALS: Final = 256
 _COUNT_DIGITS: Final = 16
 """The width of the total number, which is decimal."""
 _CHANNEL_DIGITS: Final = 8
-"""The width of a channel, which is hexadecimal and relative to the lowest, `WakeWaiters.FIRST_CHANNEL`."""
+"""The width of a channel. It is stored in hexadecimal, after subtracting the lowest channel,
+`WakeWaiters.FIRST_CHANNEL`."""
 _STORED_COUNT: Final = f"CAST(substr(value, 1, {_COUNT_DIGITS}) AS INTEGER)"
 _ADD_SIGNALS: Final = f"""
     INSERT INTO mqlite_meta (key, value) VALUES ('signals', printf('%0{_COUNT_DIGITS}d', ?1) || ?2)
@@ -58,8 +62,9 @@ class SignalReader:
         return Query(_SELECT_NEW, (self._seen_count,))
 
     def read(self, rows: Sequence[Row]) -> set[int] | None:
-        """Returns the channels signaled since the last call. Returns None if some are no longer in
-        the row, so that any channel may have been signaled."""
+        """Returns the channels signaled since the last call. Returns None if some of those signals
+        have already dropped out of the row. The caller must then assume that every channel was
+        signaled."""
         count, text = rows[0] if rows else (0, "")
         new_count = count - self._seen_count
         self._seen_count = count

@@ -1,9 +1,10 @@
 """A pool of PostgreSQL connections that loses none when a signal handler raises.
 
 A handler, such as the one for Ctrl-C, can raise between any two Python instructions, but not inside
-a C call. With a plain `x = take()`, an exception just before the assignment would lose what was
-taken. So this module writes `held.extend(map(take, ...))`, which takes and stores in a single C
-call, and its cleanup code gives back whatever is in the list `held`.
+a C call. With a plain `x = take(a, b)`, an exception just before the assignment would lose what was
+taken. So this module writes `held.extend(map(take, (a,), (b,)))`. That also calls `take(a, b)`
+once, but stores the result in the list `held` within the same C call. The cleanup code then gives
+back whatever is in `held`.
 """
 
 from __future__ import annotations
@@ -192,7 +193,8 @@ def _ignore_notification(notification: psycopg.Notify) -> None:
 
 
 def _is_alive(connection: Connection) -> bool:
-    """Whether the connection is still open, as far as that can be seen without a round trip."""
+    """Whether the connection is still open, as far as that can be seen without a round trip.
+    Closes a connection that is dead."""
     try:
         connection.pgconn.consume_input()  # reads the server's final error message, if any
         connection.pgconn.consume_input()  # reads the end of the stream, and raises

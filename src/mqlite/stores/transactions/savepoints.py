@@ -90,7 +90,8 @@ class SavepointTracker:
                 if isinstance(step, _StoredEffect):
                     pending.append(step)
                 elif isinstance(step, FinalStatement):
-                    # Unwrap the statement. It is no longer final, because the INSERT below follows.
+                    # This wrapper tells the store that no more SQL follows. Remove it, because the
+                    # INSERT below may follow.
                     step_result = yield step.step
                 else:
                     step_result = yield step
@@ -106,8 +107,8 @@ class SavepointTracker:
         """Returns an operation to run just before the commit. It yields the effects whose rows were
         not rolled back, and deletes those rows.
 
-        The id of a row that was rolled back may have been reused for a later row. That is harmless:
-        `_row_ids` is a set, so the later row is read once, as it should be.
+        After a rollback, the database may give a removed row's id to a later row. `_row_ids` is a
+        set, so the later row is still read only once.
         """
         return Operation("tell", self._read_back_effects)  # the name is only a label
 

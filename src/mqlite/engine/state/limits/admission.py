@@ -1,9 +1,12 @@
-"""Decides which jobs get the slots of a concurrency or rate limit.
+"""Decides which jobs may run under a concurrency or rate limit.
 
 Jobs with the same limit key share a number of *slots*, and a job needs one to run. A due job
-without a slot waits, hidden from claims. Free slots go to the waiting jobs by priority and then by
-age, which makes their messages claimable. Until a job starts, it can lose its slot to a job of
-higher priority, or to a job in another queue that a worker claims from first.
+without a slot waits, and workers cannot claim (receive) its message. Free slots go to the waiting
+jobs by priority and then by age. Each such job becomes a slot *holder*, and its message becomes
+claimable.
+
+Until a holder starts, it can lose its slot in two ways: to a job of higher priority, or to a job in
+another queue that a worker claims from first.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
 sequence number of its message.
@@ -29,10 +32,15 @@ def assign_slots(
 ) -> OperationSteps[None]:
     """Gives the slots of these limit keys to the jobs that should have them.
 
-    The jobs in `newly_due_seqs` have not waited, so they keep their positions in their queues. Any
-    other job that is activated gets a new position; see `entry_positions`.
+    1. Free slots go to the waiting jobs.
+    2. Unstarted holders lose their slots to waiting jobs of higher priority.
+    3. Waiting jobs in other queues get a chance to take the slots of unstarted holders.
 
-    `claiming_queue_id` is the queue that is being claimed from, or 0 outside a claim.
+    A job that had to wait for its slot gets a new position in its queue; see `entry_positions`. The
+    jobs in `newly_due_seqs` have not waited, so they keep their positions.
+
+    `claiming_queue_id` is the queue that a worker is claiming from, or 0 outside a claim. A claim
+    omits step 2.
     """
     if not (key_names := sorted({*limit_keys})):
         return
@@ -48,7 +56,7 @@ def assign_slots(
             yield from _fill_free_slots(keys_with_freed_slots, newly_due_seqs)
     multi_queue_keys = [key for key in keys if key.next_waiting_job and key.spans_queues]
     yield from _add_standbys(multi_queue_keys, newly_due_seqs, claiming_queue_id)
-    # Try again shortly for the keys that have a job whose message could not be locked.
+    # A job is skipped if its message could not be locked. Try the keys of such jobs again shortly.
     yield from follow_ups.record_retry(
         follow_ups.ASSIGN_SLOTS, [key.name for key in keys if key.skipped_seqs]
     )
@@ -60,7 +68,8 @@ def _fill_free_slots(
     """Gives out the free slots, and sets each key's `next_waiting_job` to the first job that got
     none."""
     while True:
-        # Read a job for each free slot, the skipped jobs, and one to become `next_waiting_job`.
+        # Read one job for each free slot, and one more to become `next_waiting_job`. The query also
+        # returns the jobs that were skipped earlier (`skipped_seqs`), so allow for those.
         rows_to_read: dict[LimitKeyState, int] = {}
         for key in keys:
             free_slots = key.free_slot_count(key.next_waiting_job) if key.next_waiting_job else 0
@@ -100,7 +109,7 @@ def _revoke_for_higher_priority(
     for key, unstarted in zip(contested_keys, unstarted_lists, strict=True):
         if holders := [job for job in unstarted if job.seq not in key.skipped_seqs]:
             holders_by_key[key] = holders
-    # Read one waiting job for each holder, in addition to the skipped jobs.
+    # Read one waiting job for each holder, and again allow for the skipped jobs.
     row_lists = yield from slot_queries.select_each(
         slot_queries.SELECT_WAITING,
         [(key.name, len(jobs) + len(key.skipped_seqs)) for key, jobs in holders_by_key.items()],
@@ -123,8 +132,9 @@ def _add_standbys(
     """Makes each queue's first waiting job a *standby*, if that job could use a slot that an
     unstarted job in another queue holds.
 
-    A standby is visible to claims although it has no slot. Its message has the `standby` flag,
-    which makes the claim call `standbys.reassign_slots` to decide who gets the slot.
+    Without this, the worker of one queue could be idle while the only slot goes unused in another.
+    A standby is claimable although it has no slot. Its message has the `standby` flag, which makes
+    the claim call `standbys.reassign_slots` to decide who gets the slot.
     """
     unstarted_lists = yield from slot_queries.select_unstarted_jobs(keys)
     holders_by_key = {key: jobs for key, jobs in zip(keys, unstarted_lists, strict=True) if jobs}
@@ -139,8 +149,9 @@ def _add_standbys(
         if slots_in_other_queues and key.free_slot_count(job) + slots_in_other_queues > 0:
             standbys.append((key, job))
     yield from slot_changes.activate_messages(standbys, newly_due_seqs, as_standbys=True)
-    # Flag the slot holders too: a worker that finds one of them, but prefers a standby's queue,
-    # must move the slot there. Omit the holders that the current claim is about to take.
+    # Flag the holders too, so that claiming one also calls `reassign_slots`. That call moves the
+    # slot if the worker prefers a standby's queue. Omit the holders in the queue that is being
+    # claimed from, because the current claim is about to take them.
     keys_with_standby = {key for key, _ in standbys}
     seqs_to_flag = [
         job.seq

@@ -17,8 +17,9 @@ _MANY_DEAD_ROWS: Final = 10_000
 # Selects the oldest session, prepared transaction or replication slot that holds back vacuum. The
 # result has its description, its age in seconds (NULL for a slot), and the number of dead rows.
 #
-# There is a result only if more than `$1` dead rows remain although a vacuum has run since the
-# blocker began. `missed` is the number of transaction ids that have been assigned since then.
+# There is a result only if a vacuum has run since that blocker began, and more than `$1` dead rows
+# still remain. The oldest blocker is the one with the highest `missed`: its age, counted in
+# transaction ids.
 _SELECT_VACUUM_BLOCKER: Final = """
     SELECT who, extract(epoch FROM clock_timestamp() - began)::bigint, n_dead_tup
       FROM pg_stat_all_tables AS messages, (
@@ -63,7 +64,7 @@ def vacuum(location: PostgresLocation, *, full: bool) -> None:
 
 def vacuum_warnings(connection: Connection, location: PostgresLocation) -> list[str]:
     """Returns a warning if an old transaction keeps vacuum from removing many dead rows, which slow
-    every claim. Without `pg_read_all_stats`, only our own role's transactions are visible."""
+    each receive. Without `pg_read_all_stats`, only our own role's transactions are visible."""
     blockers = connection.execute(
         qualify_tables(location.schema, _SELECT_VACUUM_BLOCKER), (_MANY_DEAD_ROWS,)
     ).fetchall()
