@@ -54,12 +54,12 @@ async def handle(call: ServerCall, *, auth: bool, ui: bool, stopping: bool) -> H
     if call.path in PUBLIC_PATHS and call.scope["method"] not in ("GET", "HEAD"):
         raise Unsupported("this path accepts only GET")
     if call.path == LIVE_PATH:
-        return HttpResponse(200, b"", None)
+        return HttpResponse(200, b"", content_type=None)
     if call.path == READY_PATH:
         if stopping:
             raise Closed("the broker is stopping")
         call.core.check_ready()
-        return HttpResponse(200, b"", None)
+        return HttpResponse(200, b"", content_type=None)
     if call.path == OPENAPI_PATH:
         return HttpResponse(
             200, openapi.openapi_json(mount_prefix(call.scope)), OPENAPI_CONTENT_TYPE

@@ -1,8 +1,8 @@
 """Shortens an MCP tool's result so that it fits into an AI agent's context.
 
 It drops uninformative values first, then truncates long fields, and finally drops items from the
-result's main list. Each measure adds a note to the result's `omitted` list, which tells the agent
-how to get the rest.
+result's main list, such as the messages of `peek`. Each measure adds a note to the result's
+`omitted` list, which tells the agent how to get the rest.
 """
 
 from __future__ import annotations

@@ -69,8 +69,8 @@ class Renew(Settlement[None]):
     """Renews one lease. Unlike `RenewBatch`, it does not return the new deadline.
 
     `attempt` reports an interrupted run of a job that restarts under the same lease. On PostgreSQL,
-    claims and renewals normally do not wait for the disk, so a crash of the server can lose them.
-    With `durable`, this renewal waits, so that the lease survives such a crash.
+    taking or renewing a lease normally does not wait for the disk, so a crash of the server can
+    lose the lease. With `durable`, this renewal waits, so that the lease survives such a crash.
     """
 
     attempt: AttemptReport | None = None
@@ -151,9 +151,11 @@ def abandon(
     try:
         dead_lettered: bool = yield request
     except Unsupported:
+        # An older broker has no failure history, so retry without the error text. That cannot help
+        # if there is no such text, or if the request also has a report of the attempt.
         if not error or attempt:
             raise
-        request.error = ""  # an older broker has no failure history, so retry without the error
+        request.error = ""
         dead_lettered = yield request
     return dead_lettered
 
@@ -211,9 +213,9 @@ def complete_batch(
     settled: list[SettleResult] = []
     # The batch can be split only if there is one result for each message. Otherwise send it whole,
     # and leave it to the engine or broker to validate the lengths.
-    for part in (
-        _request_slices(encoded_results) if len(encoded_results) == len(items) else [slice(None)]
-    ):
+    can_split = len(encoded_results) == len(items)
+    parts = _request_slices(encoded_results) if can_split else [slice(None)]
+    for part in parts:
         settled += yield CompleteBatch(
             queue=queue, messages=items[part], results=encoded_results[part], attempts=reports[part]
         )
@@ -228,7 +230,7 @@ def _encoded_result(value: Any) -> msgspec.Raw | None:
 
 def _request_slices(results: Sequence[msgspec.Raw | None]) -> list[slice]:
     """Returns the slices into which a batch is split, so that the results of each slice fit into
-    one request. A batch is not split if no result exceeds the default size limit,
+    one request. A batch is split only if one of its results exceeds the default size limit,
     `DEFAULT_MAX_RESULT_BYTES`."""
     sizes = [0 if each is None else len(each) for each in results]
     if max(sizes, default=0) <= DEFAULT_MAX_RESULT_BYTES:

@@ -151,14 +151,13 @@ def test_filter(
         [checked_message] = checks.build_out_messages([message])
         now: int = yield READ_CLOCK
         fields = {name: getattr(checked_message, name) for name in OutMessage.__struct_fields__}
-        sample = SampleMessage(
-            **fields,
-            enqueued_at_ms=now
-            if enqueued_at is None
-            else to_epoch_ms(normalize_time(enqueued_at, "enqueued_at"), "enqueued_at", now),
-            visible_at_ms=0
-            if visible_at is None
-            else to_epoch_ms(normalize_time(visible_at, "visible_at"), "visible_at", now),
-        )
+        enqueued_ms, visible_ms = now, 0
+        if enqueued_at is not None:
+            enqueued_at = normalize_time(enqueued_at, "enqueued_at")
+            enqueued_ms = to_epoch_ms(enqueued_at, "enqueued_at", now)
+        if visible_at is not None:
+            visible_at = normalize_time(visible_at, "visible_at")
+            visible_ms = to_epoch_ms(visible_at, "visible_at", now)
+        sample = SampleMessage(**fields, enqueued_at_ms=enqueued_ms, visible_at_ms=visible_ms)
     outcome: FilterTest = yield TestFilter(expr=expr, message=sample)
     return outcome

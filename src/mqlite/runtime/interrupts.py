@@ -45,7 +45,7 @@ def try_acquire(lock: threading.Lock, timeout: float = 0) -> bool:
 
 
 def reraise_if_interrupt(error: OSError) -> None:
-    """Re-raises the error if a signal handler raised it, and ignores one from a system call.
+    """Re-raises the error if a signal handler raised it. Does nothing if a system call did.
 
     A signal handler may raise TimeoutError, which is an OSError too, but has no `errno`.
     """
@@ -79,22 +79,26 @@ class InterruptibleEvent(threading.Event):
         self._gate.acquire(blocking=False)
 
     def wait(self, timeout: float | None = None) -> bool:
-        # Block until `set` releases the gate. A timeout of -1 means no limit.
+        # Block until `set` releases the gate; a timeout of -1 means no limit. Acquiring the gate
+        # locks it again. So if the event is still set then, release the gate for the next waiter.
         if (
             not self._is_set
             and try_acquire(self._gate, -1 if timeout is None else timeout)
             and self._is_set
         ):
-            self.set()  # wake the next waiter too
+            self.set()
         return self._is_set
 
 
 def run_in_new_thread(call: Callable[[], object]) -> None:
     """Runs `call` in a new `threading.Thread`, where no signal handler can interrupt it.
 
-    Invoke it as `_thread.start_new_thread(run_in_new_thread, (call,))`. That starts two threads.
-    The first, a raw one, takes only a single C call to start, so no interrupt can prevent it. It
-    starts the second, because a raw thread that logs stays in `threading.enumerate()` forever.
+    Invoke it as `_thread.start_new_thread(run_in_new_thread, (call,))`. That starts two threads:
+
+    1. A raw `_thread` thread runs this function. Starting it is a single C call, which an interrupt
+       cannot leave half done.
+    2. This function starts a `threading.Thread` for `call`. The raw thread should not run `call`,
+       because a raw thread that logs stays in `threading.enumerate()` forever.
     """
     try:
         new_daemon_thread(call, "mqlite-call").start()

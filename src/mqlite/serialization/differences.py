@@ -69,8 +69,8 @@ def _equal_or_incomparable(sent: Any, received: Any) -> bool:
         if sent == received:
             return True
         if isinstance(sent, datetime) and isinstance(received, datetime):
-            # Compare timestamps, because `==` is always False between a time in the hour that
-            # repeats at a clock change and a time in another zone.
+            # When clocks are set back, one hour occurs twice. Python never considers a time in that
+            # hour equal to a time in another zone, so compare the timestamps.
             return sent.timestamp() == received.timestamp()
         return bool(sent != sent and received != received)  # both are NaN
     except (TypeError, ValueError, ArithmeticError):  # as for NumPy arrays
@@ -80,12 +80,14 @@ def _equal_or_incomparable(sent: Any, received: Any) -> bool:
 def _paired_parts(sent: Any, received: Any) -> list[tuple[str, Any, Any]] | None:
     """Pairs up the items or fields of two containers. Returns None if they cannot be paired.
 
-    Each result is (path segment, sent part, received part).
+    Each result is (path segment, sent part, received part). The segment of a mapping's entry is
+    always "[...]", without the key.
     """
     if isinstance(sent, Mapping) and isinstance(received, Mapping):
         if len(sent) != len(received):
+            # Entries were lost or added, so they can be matched only by key.
             return [("[...]", value, received.get(key, _MISSING)) for key, value in sent.items()]
-        # Keys that were converted to strings are matched by position.
+        # JSON may have converted a key to a string. If a key is not found, match by position.
         pairs = zip(sent.items(), received.values(), strict=True)
         return [
             ("[...]", value, received.get(key, at_same_position))

@@ -1,4 +1,7 @@
-"""Publishes the effects of a committed transaction: wake-ups, due times and message events.
+"""Publishes the effects of a committed transaction.
+
+An effect announces something that the transaction has done. Publishing it wakes waiting receivers,
+records when maintenance is next due, or counts a message event for the metrics.
 
 If the store commits a transaction itself, the committing thread publishes the effects directly. If
 an application commits on its own connection, the effects are stored in the table `mqlite_effects`
@@ -72,7 +75,7 @@ class EffectPublisher:
         it is 0, unless the last call was interrupted."""
 
     def publish(self, effects: Sequence[Effect]) -> None:
-        """Publishes the effects of one transaction. `engine/steps.py` describes each kind."""
+        """Publishes the effects of one transaction. `engine/effects.py` describes each kind."""
         events: list[CountMessageEvent] = []
         ready_counts: dict[int, int] = {}
         for effect in effects:

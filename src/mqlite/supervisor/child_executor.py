@@ -38,7 +38,8 @@ class ChildBatch(Batch):
     __slots__ = ("pending_thread_calls", "slot_index", "thread_count_at_start")
 
     slot_index: int
-    """The batch's slot in shared memory. Frames also identify the batch by this index."""
+    """The index of the batch's entry (its slot) in the memory that is shared with the supervisor.
+    What the two processes send over their socket also identifies the batch by this index."""
     thread_count_at_start: int
     """The number of threads in the process when the handler started."""
     pending_thread_calls: set[Future[Any]]
@@ -58,7 +59,7 @@ class ChildClaim(Claim):
     slot_index: int
 
     def __init__(self, message: BaseMessage, clock: Clock) -> None:
-        # Ignore the handle's `clock`: the supervisor's deadlines refer to the system clock.
+        # Ignore the given `clock`, because the supervisor's deadlines refer to the system clock.
         super().__init__(message, _system_clock)
 
     @property
@@ -99,7 +100,8 @@ class ChildExecutor(LocalExecutor):
     link: SupervisorLink
 
     def finish_attempt(self, batch: Batch, results: Sequence[HandlerResult]) -> bool:
-        """`results` holds what the handler returned or raised for each message."""
+        """Reports the end of a handler call. `results` holds what the handler returned or raised
+        for each message. Returns False if the end was already reported, as after a timeout."""
         if self.link.is_in_forked_process:
             # The handler has forked, and has now returned in the forked process.
             os._exit(_exit_status_of_fork(results[0]))

@@ -70,8 +70,11 @@ class Origin:
         lines = [f"{name}: {value}" for name, value in {"Host": parts.netloc, **headers}.items()]
         # Build a %-format string that takes a request's path and body length. A literal "%" in the
         # URL or the headers must be doubled.
-        escaped = [each.replace("%", "%%") for each in (f"POST {parts.path}", "\r\n".join(lines))]
-        self._head_template = "{}%s HTTP/1.1\r\n{}\r\nContent-Length: %d\r\n\r\n".format(*escaped)
+        base_path = parts.path.replace("%", "%%")
+        fixed_headers = "\r\n".join(lines).replace("%", "%%")
+        self._head_template = (
+            f"POST {base_path}%s HTTP/1.1\r\n{fixed_headers}\r\nContent-Length: %d\r\n\r\n"
+        )
 
     def encode_request(self, path: str, body: bytes) -> tuple[bytes, ...]:
         """Returns a POST request as the byte strings to write. A small request is a single string,

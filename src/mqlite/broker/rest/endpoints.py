@@ -76,7 +76,7 @@ class RestReply(msgspec.Struct, frozen=True):
 
     def to_response(self) -> HttpResponse:
         if self.status == NO_CONTENT:
-            return HttpResponse(self.status, b"", None, self.headers)
+            return HttpResponse(self.status, b"", content_type=None, headers=self.headers)
         return HttpResponse(
             self.status, _encode(outputs.Data(self.data)) + b"\n", JSON_CONTENT_TYPE, self.headers
         )

@@ -61,13 +61,17 @@ def run_supervised(
     """Runs the handlers in child processes. Starts over with new children if the application
     changes, or if the database refuses the credentials.
 
+    `relay` is a logging handler that passes this process's records to a child, because only the
+    children have the application's logging configuration.
+
     Returns None, without running anything, if only one process can use the database.
     """
     supervisor = Supervisor(options, processes, relay)
     refused_login: _RefusedLogin | None = None
     while True:
-        # A first child normally stores the application's schedules. If it only starts to read new
-        # credentials, it must not: it could overwrite the schedules of a newer release.
+        # The first child normally writes the application's schedules to the database. After a
+        # refused login, `worker_is_running` prevents that write, because a newer release of the
+        # application may have updated the schedules meanwhile.
         child = start_child(options, relay, worker_is_running=refused_login is not None)
         assert child.hello is not None
         address = msgspec.convert(child.hello.store, StoreAddress)
@@ -79,7 +83,7 @@ def run_supervised(
             stop_unused_child(child)
             raise refused_login.error
         # Without a path or URL, this process must import the application to connect. That also
-        # loads its logging configuration, so log records need no longer be relayed to a child.
+        # loads the application's logging configuration, so the relay is no longer needed.
         if not address.location:
             logging.root.removeHandler(relay)
         try:

@@ -1,6 +1,7 @@
 """Reads the state and result of jobs, records progress, and cancels jobs.
 
-A job is a row of `mqlite_jobs` and a message, which share one sequence number, `seq`.
+A job is a row of `mqlite_jobs` and a message, which share one sequence number, `seq`. A job may
+have *predecessors*: other jobs that it runs after.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. `FinalStatement` lets the store commit together with a statement.
@@ -40,8 +41,8 @@ _STATE_SQL: Final = """
     CASE WHEN j.phase <> 'open' THEN j.phase WHEN m.state = 'active' THEN 'queued'
          WHEN m.state = 'locked' THEN 'running' ELSE m.state END
 """
-"""A job's public state. The `phase` column holds it, except that 'open' leaves it to the state of
-the job's message."""
+"""A job's public state. It is the `phase` column, unless that is 'open'. The state then follows
+from the state of the job's message."""
 _FIELD_SQL: Final = {
     "id": "j.job_id",
     "queue": "j.queue_name",
@@ -58,7 +59,7 @@ _FIELD_SQL: Final = {
     "finished_at_ms": "j.finished_at",
     "limit_key": "j.limit_key",
     "waiting_for": "j.waiting_for",
-    "step": "j.step",  # the depth in its workflow: above 0 only if it runs after other jobs
+    "step": "j.step",  # the depth in its workflow: above 0 only if it has predecessors
 }
 """The SQL for each field of `Job` that both listings and single lookups return."""
 JOB_COLUMNS: Final = ", ".join(_FIELD_SQL.values())
@@ -73,7 +74,7 @@ SELECT_JOBS: Final = Sql.no_lock(f"""
 SELECT_PREDECESSORS: Final = Sql.no_lock(
     "SELECT after_id FROM mqlite_dependencies WHERE job_id = ? AND place >= 0 ORDER BY place"
 )
-"""Selects the ids of a job's predecessors, the jobs that it runs after."""
+"""Selects the ids of a job's predecessors, in order."""
 COUNT_UNFINISHED_CHILDREN: Final = Sql.no_lock("""
     SELECT count(*) FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE d.job_id = ? AND d.place < 0 AND a.forget_at + 0 = 0
@@ -89,12 +90,13 @@ LOCK_UNFINISHED_MESSAGE: Final = Sql.for_update(f"""
 LOCK_CANCELED_AND_CLEAR_KEY: Final = Sql.write(
     "UPDATE mqlite_jobs SET former_key = '' WHERE seq = ? AND phase = 'canceled' RETURNING seq"
 )
-"""Locks a job if it is still canceled, and clears the unique key that was saved for a retry."""
+"""Locks a job if it is still canceled. Also clears `former_key`, the job's unique key, which was
+saved so that a retry could give it back."""
 SELECT_INTERRUPTED: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_jobs WHERE queue_id = ? AND lease_until > ? AND lease_until > 0
 """)
-"""Selects a queue's jobs that were canceled while running. Their `lease_until` is when their lease
-would have ended; it is 0 for all other jobs."""
+"""Selects a queue's interrupted jobs, which are those that were canceled while running. Their
+`lease_until` is when their lease would have ended; it is 0 for all other jobs."""
 SELECT_INTERRUPTED_IN_QUEUES: Final = Sql.no_lock("""
     SELECT j.job_id FROM mqlite_queues AS q CROSS JOIN mqlite_jobs AS j ON j.queue_id = q.id
      WHERE q.name IN (SELECT value FROM json_each(?)) AND q.deleted_at IS NULL
@@ -156,8 +158,10 @@ def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
 def cancel_job(job_id: str, reason: str) -> OperationSteps[Job]:
     """Cancels a job, even a running one. Raises InvalidArgument, NotFound.
 
-    A job that has already ended keeps its state. But if it was canceled because a predecessor
-    failed, a retry of that predecessor will no longer restore it.
+    A job that has already ended keeps its state, but the call can still matter. When a job fails,
+    the jobs that run after it are canceled automatically. Their messages are kept, so that a retry
+    of the failed job can restore them. Canceling such a job here deletes its kept message, so the
+    job stays canceled.
     """
     check_name(job_id, "id")
     message_rows = yield Statement(LOCK_UNFINISHED_MESSAGE, (job_id,))
@@ -174,8 +178,8 @@ def cancel_job(job_id: str, reason: str) -> OperationSteps[Job]:
     job = yield from get_job(job_id).create_steps()
     has_predecessors = job.step > 0
     if had_ended and has_predecessors and job.state == "canceled":
-        # Delete the message that was kept for restoring the job. Lock the job first, because a
-        # concurrent retry may be restoring it. If that has happened, start over.
+        # Lock the job before deleting its kept message, because a concurrent retry of a predecessor
+        # may be restoring the job. If the job is no longer canceled, start over.
         is_still_canceled = yield Statement(LOCK_CANCELED_AND_CLEAR_KEY, (job.seq_number,))
         if not is_still_canceled:
             return (yield from cancel_job(job_id, reason).create_steps())

@@ -1,11 +1,12 @@
 """Recognizes the leases of workers, by a mark in their lock tokens.
 
-A worker renews its leases automatically. They differ from the leases of a plain receive in three
-ways:
+A lease gives one receiver a message until a deadline, and its lock token identifies it. A worker
+renews its leases automatically. They differ from the leases of a plain receive in three ways:
 
-- They can still be renewed, and their messages completed, after their deadline. That ends when
-  maintenance reclaims them.
-- They are not reclaimed while a locked database prevents renewals.
+- After the deadline, the worker can still renew the lease or complete the message, until background
+  maintenance takes the message back.
+- Maintenance does not take the message back while the worker cannot renew because the database is
+  locked.
 - A job that is canceled while it runs still counts toward its concurrency limit, until the worker
   has stopped it.
 """
@@ -21,7 +22,7 @@ _MARK: Final = "w"
 
 
 def add_worker_mark(token: str) -> str:
-    """Returns the token with the worker's mark in it."""
+    """Returns the token with one character replaced by the mark."""
     return token[: _MARK_POSITION - 1] + _MARK + token[_MARK_POSITION:]
 
 
@@ -30,8 +31,8 @@ def is_worker_token(token: str) -> bool:
 
 
 def held_by_worker_sql(table_prefix: str = "") -> str:
-    """Returns the SQL condition that a message has a worker's lease. `table_prefix` is a table alias with
-    its dot, such as "m."."""
+    """Returns the SQL condition that a message has a worker's lease. `table_prefix` is a table
+    alias with its dot, such as "m."."""
     return f"substr({table_prefix}lock_token, {_MARK_POSITION}, 1) = '{_MARK}'"
 
 

@@ -83,14 +83,17 @@ def _has_mqlite_tables(raw_connection: sqlite3.Connection) -> bool:
 
 
 def _configure_locking(connection: Any, file: str) -> None:
+    """Makes the connection's transactions take the write lock early."""
     from mqlite.stores.sqlite.connection_state import mark_engine_configured
     from mqlite.stores.sqlite.transactions import connection_setup, django_setup, django_write_lock
 
     connections = sys.modules["django.db"].connections
-    # Tell mqlite that this process has connections that lock early, even while none is open.
-    # Django's connection handler stands in for the SQLAlchemy engine that the function expects.
+    # Record that this process's connections are configured for mqlite, even while none is open.
+    # The function was written for a SQLAlchemy engine, but also works with Django's `connections`.
     mark_engine_configured(connections)
     setattr(connection, _FILE_ATTRIBUTE, file)
+    # An alias is an entry of Django's DATABASES setting, and several can name the same file. The
+    # context lets this connection share the write lock with those of the other aliases.
     default_context = django_write_lock.AliasContext(
         file=Path(file),
         is_queue_alias=False,

@@ -1,8 +1,9 @@
 """Runs a worker's async handlers as asyncio tasks.
 
-The executor applies the concurrency limits, and then passes the runner a `Batch`: the leased
-messages (claims) for one handler call. The runner creates one task for each batch. It cancels the
-task on request, or when all of the batch's leases are lost.
+The runner belongs to an *executor*, which applies the worker's concurrency limits. When a handler
+may start, the executor passes the runner a `Batch`: the leased messages (`claims`) for one handler
+call. The runner creates one task for each batch. It cancels the task on request, or when all of the
+batch's leases are lost.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class HandlerTaskRunner:
         self._task_by_batch: dict[Batch, asyncio.Task[None] | None] = {}
         """The value is None while the task is being created."""
         self._loop_will_check_ready = False
-        """If True, `put` need not wake the event loop."""
+        """Whether the event loop will look at `ready` anyway, so that `put` need not wake it."""
         self._is_starting_tasks = False
 
     def put(self, batch: Batch) -> None:
@@ -112,6 +113,7 @@ class HandlerTaskRunner:
 
     async def _call_handler(self, batch: Batch) -> None:
         if not self._executor.listener.begin_attempt(batch):
+            # The handler must not run, for example because the leases have expired meanwhile.
             self._finish(batch, results=[])
             return
         current_batch.set(batch)

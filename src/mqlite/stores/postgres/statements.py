@@ -24,14 +24,14 @@ _TRY_LOCK_GROUP: Final = f"AND (line IS NULL OR {key_locks.try_engine_lock_sql(_
 _ROW_LOCK_CLAUSES: Final[dict[LockMode, str]] = {
     "for_update": " FOR UPDATE",
     "skip_locked": " FOR UPDATE SKIP LOCKED",
-    "try_update": " FOR NO KEY UPDATE SKIP LOCKED",
-    "keep": " FOR KEY SHARE",
+    "try_update": " FOR NO KEY UPDATE SKIP LOCKED",  # for rows that are updated, but not deleted
+    "keep": " FOR KEY SHARE",  # only protects the rows from deletion
 }
 _TABLE_NAME: Final = re.compile(r"(?<![\w\".])(mqlite_\w+)")
 
 
 class RenderedStatement(NamedTuple):
-    """A statement's final text, and what the runner must know about its locks."""
+    """A statement's final text, and what the store must know about its locks to run it."""
 
     sql: str
     advisory_key: LockKeySpec | None
@@ -39,6 +39,8 @@ class RenderedStatement(NamedTuple):
     is_exclusive: bool
     """Whether all other writing transactions must be locked out."""
     may_wait_for_row_lock: bool
+    """Whether the statement might have to wait for a row that an application's own transaction has
+    locked. Such a transaction can stay open for a long time."""
     uses_jobs_table: bool
 
 
@@ -95,10 +97,10 @@ def render_insert(
     guard_query: str,
     is_single_row: bool,
 ) -> str:
-    """Returns an INSERT for rows that are sent as `columns.Columns`. It returns their new keys.
+    """Returns an INSERT for rows that are sent as `columns.Columns`.
 
-    `guard_query` is "", or a query with the one parameter `$1`. If that query finds no row, the
-    statement inserts nothing.
+    The statement returns the keys of the new rows. `guard_query` is "", or a query with the one
+    parameter `$1`. If that query finds no row, the statement inserts nothing.
     """
     insert = columns.build_insert_sql(
         insert_prefix,

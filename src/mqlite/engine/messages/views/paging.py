@@ -31,9 +31,9 @@ from mqlite.types.limits import ReserveMemory
 SEQ_SORT_EXPRESSIONS: Final = dict.fromkeys(INDEX_RANGE_CONDITIONS, "seq") | {"locked": "+seq"}
 """For the index range of each message state, the SQL expression that sorts it by sequence number.
 
-Locked (leased) messages are indexed only by their deadline, which keeps claims cheap. So reading
-them by sequence number needs a sort, but few are locked at a time. The unary plus stops the planner
-from scanning the whole table to avoid that sort.
+Locked (leased) messages are indexed only by their deadline, which keeps receives cheap. So reading
+them by sequence number needs a sort, but few are locked at a time. With a plain `seq`, SQLite's
+query planner could scan the whole table to avoid that sort. Writing `+seq` prevents that.
 """
 FAILED_CONDITIONS: Final = {
     "dead_lettered": INDEX_RANGE_CONDITIONS["dead_lettered"],
@@ -55,14 +55,15 @@ class _Source(NamedTuple):
 
 _SOURCES: Final = {
     "retrying": _Source(FAILED_CONDITIONS["retrying"], "seq"),
-    # One source for each message state, except that active messages are spread over two.
+    # One source for each message state. Active messages are in two indexes, so they have two.
     **{
         name: _Source(INDEX_RANGE_CONDITIONS[name], sort_expression)
         for name, sort_expression in SEQ_SORT_EXPRESSIONS.items()
     },
     # One FIFO group. The argument is the group id.
     "line": _Source("line = ?", "seq"),
-    # The messages with one message id, which is the argument.
+    # The messages with one message id, which is the argument. The index on ids leaves out empty
+    # ones, and is used only if the query does too.
     "id": _Source("message_id = ? AND message_id <> ''", "+seq"),
 }
 
@@ -86,8 +87,8 @@ SELECT_LATEST: Final = {
 
 
 def _union_of(statements: Mapping[str, Sql]) -> str:
-    """Returns one statement that reads all sources. With a statement for each, a message could move
-    to another source in between and be missed."""
+    """Returns one statement that reads all sources. With a separate statement for each source, a
+    message that moves to another source between two statements could be missed."""
     selects = [f"SELECT seq FROM ({sql.text}) AS in_{name}" for name, sql in statements.items()]
     return " UNION ALL ".join(selects)
 

@@ -85,6 +85,7 @@ class SqliteJoinedTransaction:
         except sqlite3.Error as error:
             raise _translate_error(error, self._app_connection.library) from error
         if not operation.read_only:
+            # Tell waiting receivers that a commit is coming, and keep the write-ahead log small.
             wal_limit.announce_send_and_limit_wal(self._app_connection)
         return result
 
@@ -121,15 +122,16 @@ class SqliteJoinedTransaction:
         runner = SqliteRunner(cursor, self._clock, NullNameCache())
         try:
             cursor.execute("SAVEPOINT mqlite_joined")
-            # Write first. After a deferred BEGIN, a read would start a snapshot that cannot write
-            # once another connection commits. A write waits for the lock instead.
+            # Take the write lock first, because a plain BEGIN does not take it. A read would start
+            # a snapshot, from which the transaction cannot write once another connection commits.
             cursor.execute(TAKE_WRITE_LOCK)
             result = runner.run(operation)
             pending_effects = runner.take_effects()
             if pending_effects:
                 text = effects.encode(pending_effects)
-                # The process that publishes these effects warns of connections that run their own
-                # checkpoints, which is unsafe on some SQLite versions. The prefix prevents that.
+                # On some SQLite versions, it is unsafe for this connection to run its own
+                # checkpoints. The process that publishes the effects therefore warns, unless this
+                # prefix says that the connection leaves checkpoints to mqlite.
                 if wal_limit.delegates_checkpoints_to_mqlite(self._connection):
                     text = DELEGATES_CHECKPOINTS_PREFIX + text
                 cursor.execute(INSERT_EFFECTS, (text,))

@@ -1,7 +1,12 @@
 """Group commit: the writer thread runs many waiting operations in one transaction.
 
-Each waiting operation is a `Ticket` in the `Backlog`, a FIFO queue. The ticket also receives the
-operation's result or error, which the writer thread later delivers to the caller.
+An operation is one unit of database work, such as a send. Sharing a transaction saves a commit for
+each of them. A waiting operation is wrapped in a `Ticket`, and the tickets wait in the `Backlog`, a
+FIFO queue. This module stores each result or error in its ticket, and the writer thread later
+delivers it to the caller.
+
+Sends are special when the disk is nearly full: the last free space is reserved for other
+operations, so that consumers can still empty the queues. Only sends have a nonzero size.
 """
 
 from __future__ import annotations
@@ -30,13 +35,16 @@ MAX_GROUP_DURATION_S: Final = 0.02
 
 _ANY_SIZE: Final = 2**63
 """A size limit for `Backlog.take_operation` that every ticket meets."""
-_TICKET_CLASS_WITHOUT_CALLER: Final = Ticket
-"""A ticket of exactly this class, not a subclass, is cleanup that no caller waits for. Since no one
-would retry it, it runs even after its deadline."""
+_CLEANUP_TICKET_CLASS: Final = Ticket
+"""A caller that waits for a result uses a subclass of `Ticket`. A plain `Ticket` is cleanup work
+that no caller waits for. Since no one would retry it, it runs even after its deadline."""
 
 
 class GroupCommitter(Committer):
-    """Commits queued operations together. Each of them still succeeds or fails individually."""
+    """Commits queued operations together. Each of them still succeeds or fails individually.
+
+    The base class has the methods that begin, commit and roll back, and that run one operation.
+    """
 
     def run_group(self, backlog: Backlog, taken: list[Ticket]) -> None:
         """Runs a group of tickets from the backlog in one transaction, and stores their outcomes in
@@ -47,7 +55,7 @@ class GroupCommitter(Committer):
         """
         if self._try_run_first_outside_group(backlog, taken):
             return
-        if self._reserve.needs_checkpoint:  # the disk is nearly full
+        if self._reserve.needs_checkpoint:  # the disk is nearly full; a checkpoint can free space
             self.disk_full_recovery.checkpoint()
         try:
             if self._try_begin() is BUSY:
@@ -55,7 +63,7 @@ class GroupCommitter(Committer):
                 self._retry_while_busy(
                     self._try_begin, deadline=inf, is_wanted=lambda: bool(backlog.waiting)
                 )
-        except CallerGone:
+        except CallerGone:  # no ticket is waiting any more
             return
         except sqlite3.Error as error:
             self.rollback()
@@ -80,8 +88,11 @@ class GroupCommitter(Committer):
                         ticket.error = error
 
     def _try_run_first_outside_group(self, backlog: Backlog, taken: list[Ticket]) -> bool:
-        """Tries to spare the first operation a transaction, if it often needs none, like a receive
-        from an empty queue. Returns False if it is still in the backlog, for the group."""
+        """Tries to run the backlog's first operation without a transaction. Some operations often
+        need none, such as a receive, which writes nothing if its queue is empty.
+
+        Returns False if the operation is still in the backlog, and must run in the group.
+        """
         first = backlog.first()
         operation = None if first is None else first.operation
         if first is None or operation is None or not operation.try_without_write_lock:
@@ -94,7 +105,8 @@ class GroupCommitter(Committer):
                 self._run_outside_group(ticket)
             return True
 
-        # An operation that is expected to write is better off in the group.
+        # An operation that is expected to write is better off in the group. That is a send, or a
+        # receive from a queue that probably has messages.
         is_send = operation.estimated_bytes != 0
         if is_send or self._consume_messages_expected_hint(operation):
             return False
@@ -128,10 +140,12 @@ class GroupCommitter(Committer):
         """Runs one ticket, and stores its result or error. Raises TransactionLost to make
         `run_group` roll back and retry each ticket outside the group."""
         is_send = ticket.size_bytes != 0
-        is_in_group = self._attempt_in_progress
+        is_in_group = self._attempt_in_progress  # only a group has begun its transaction by now
         if is_in_group and is_send and self._reserve.needs_measurement_for(ticket.size_bytes):
-            raise TransactionLost  # the disk may be too full, and only a checkpoint can free space
-        if ticket.deadline <= monotonic() and type(ticket) is not _TICKET_CLASS_WITHOUT_CALLER:
+            # The send exceeds the estimated free disk space. A checkpoint frees space and measures
+            # it again, but can run only outside a transaction.
+            raise TransactionLost
+        if ticket.deadline <= monotonic() and type(ticket) is not _CLEANUP_TICKET_CLASS:
             ticket.error = Unavailable(
                 "the operation timed out before it started", reason="overloaded"
             )
@@ -143,7 +157,7 @@ class GroupCommitter(Committer):
             raise
         except BaseException as error:
             if isinstance(error, sqlite3.Error) and is_disk_full(error) and not is_send:
-                # Outside the group, it can use the disk space that is reserved for consumers.
+                # Outside the group, the operation can use the space that is reserved for consumers.
                 raise TransactionLost from error
             ticket.error = as_unavailable_error(error) or error
 
@@ -153,7 +167,9 @@ class GroupCommitter(Committer):
         self._run_outside_group(ticket)
 
     def _run_outside_group(self, ticket: Ticket) -> None:
-        min_wait_s = DEFAULT_LOCK_TIMEOUT_S if type(ticket) is _TICKET_CLASS_WITHOUT_CALLER else 0
+        """Runs and commits one ticket by itself. Cleanup work may already be past its deadline, so
+        it gets extra time to wait for the write lock."""
+        min_wait_s = DEFAULT_LOCK_TIMEOUT_S if type(ticket) is _CLEANUP_TICKET_CLASS else 0
         deadline = max(ticket.deadline, monotonic() + min_wait_s)
         run = partial(
             self.run_in_own_transaction, deadline=deadline, is_wanted=lambda: ticket.is_wanted
