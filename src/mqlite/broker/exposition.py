@@ -53,8 +53,9 @@ def histogram(
     lines = _header_lines("histogram", name, help_text)
     pattern = _label_format(labels)
     for values, distribution in samples:
-        pairs = pattern % tuple(map(_escaped, values))
-        labels_before_le, braced_labels = (f"{pairs},", f"{{{pairs}}}") if pairs else ("", "")
+        label_text = pattern % tuple(map(_escaped, values))
+        labels_before_le = f"{label_text}," if label_text else ""
+        braced_labels = f"{{{label_text}}}" if label_text else ""
         lines += [
             f'{name}_bucket{{{labels_before_le}le="{bucket.le:g}"}} {bucket.count}'
             for bucket in distribution.buckets

@@ -2,6 +2,9 @@
 
 There are two APIs: mqlite's own (`rpc.py`), and `/v1` (`rest/`). Each provides routes, whose
 handlers get a `ServerCall` and return an `HttpResponse`.
+
+The broker limits the number and the size of the requests and responses in progress. That limit is
+the *budget*. Each call records what it has taken from the budget, and returns it when it ends.
 """
 
 from __future__ import annotations
@@ -59,10 +62,11 @@ class FastPathRoute(HttpRoute, frozen=True, kw_only=True):
 
     try_submit: Callable[[ServerCall, Any, ResultSink], bool]
     """Submits the decoded request to the database. The result later goes to the `ResultSink`, which
-    resembles a future. Returns False, and submits nothing, if the request needs a task."""
+    resembles a future. Returns False, and submits nothing, if the request must take the normal
+    path: `handle` in an asyncio task."""
     to_response: Callable[[ServerCall, Any, Any], HttpResponse | None]
-    """Builds the response from the call, the decoded request and that result. Returns None if the
-    request needs a task after all."""
+    """Builds the response from the call, the decoded request and the database's result. Returns
+    None if the request must take the normal path after all."""
 
 
 class RouteFinder(Protocol):
@@ -95,7 +99,6 @@ class ServerCall(msgspec.Struct):
     # The services, which all requests share.
     core: OpenDatabase
     budget: RequestBudget
-    """Limits the number and the size of all requests and responses in progress."""
     poll_runner: LongPollRunner
     monitoring: Monitoring
 
@@ -108,7 +111,8 @@ class ServerCall(msgspec.Struct):
     started_at_s: float
     """The `time.perf_counter()` at which handling began."""
     is_only_request: bool = False
-    """Whether no concurrent request is expected, so that waiting for a group commit is useless."""
+    """Whether no concurrent request is expected. It is then useless to wait for other writes that
+    could share this request's commit."""
 
     # The result of authentication.
     authenticated_at_s: float | None = None

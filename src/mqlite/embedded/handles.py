@@ -93,16 +93,21 @@ class _Handle:
         return BorrowedHandle(self.opened)
 
     def _finish_request(self, result: Any) -> Any:
-        """Converts the engine's result to the one that users get. Each lease in it gets a deadline
-        on the monotonic clock, which is immune to changes of the wall time."""
-        # Only the results of receives and renewals have this method. An `isinstance` check would
-        # load their classes' modules, which are imported lazily.
+        """Converts the engine's result to the one that users get.
+
+        Only results with leases change. The engine gives the end of a lease in wall-clock time,
+        which can jump. So each lease also gets a deadline on the monotonic clock.
+        """
+        # Results with leases, those of receives and renewals, are recognized by a method that only
+        # they have. An `isinstance` check would load the modules of their classes, which are
+        # imported lazily.
         has_leases = hasattr(result, "check_leases_after_commit")
         if not has_leases:
             return result
         if isinstance(result, RenewResult):  # A single renewal returns None, as it does over HTTP.
             return None
         clock = self.opened.clock
+        # Adding this offset converts a wall-clock time to a monotonic one.
         monotonic_offset_ms = clock.elapsed() - clock.now()
         if isinstance(result, receive.ClaimedMessages):
             return Received(
@@ -147,12 +152,16 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
     @property
     def _needs_round_trips(self) -> bool:
         """Whether the database is on a server."""
-        # Only the stores for servers merge concurrent operations, which saves round trips.
+        # Only a store that talks to a server merges concurrent operations, so that flag tells us.
         return self.core.store.merges_operations
 
     def _watch_queues(self, wake: Callable[[], object]) -> tuple[Embedded, StoreWakeups]:
-        """Returns the handle through which a worker's loop must receive, and a `StoreWakeups`. That
-        object calls `wake` when one of the worker's queues may have new messages."""
+        """Sets up a worker's notifications, and returns two objects:
+
+        - The handle through which the worker's loop must receive. It tells the second object which
+          queues to watch.
+        - A `StoreWakeups`, which calls `wake` when one of those queues may have new messages.
+        """
         from mqlite.embedded.worker_wakeups import StoreWakeups  # only workers need it
 
         wakeups = StoreWakeups(self.core.store, wake)

@@ -81,19 +81,25 @@ class StatsHistory:
         events_by_time: Mapping[int, EventsByQueue],
         write_totals: WriteTotals,
     ) -> None:
-        """Adds a sample for each time in `events_by_time`, the last of which is `now`.
+        """Adds a sample for each time in `events_by_time`. The last of those times is `now`; any
+        others are earlier minutes whose events are being filled in.
 
         `message_counts` describes the queues at `now`, so the earlier samples get only events. It
         is None if the database could not be read.
         """
         mean_write_us = self._take_mean_write_us(write_totals)
         current_queues = message_counts.queues if message_counts else None
+
+        # The total over all queues.
         for sample_time, events in events_by_time.items():
             if sample_time == now:
                 self._total.add(now, events.values(), current_queues, mean_write_us)
             else:
                 self._total.add(sample_time, events.values())
+
+        # The individual queues.
         if message_counts is None:
+            # We do not know which queues exist, so only extend the series that we already have.
             for queue_id, series in self._series_by_queue_id.items():
                 series.add(now, [events_by_time[now].get(queue_id, {})])
             return
@@ -118,6 +124,7 @@ class StatsHistory:
     ) -> None:
         """Drops the series of deleted queues, and starts one for each queue that has had an event,
         up to the limit."""
+        # Add the ids of the queues with new events, and forget the ids of deleted queues.
         self._ids_with_events = existing_queues.keys() & self._ids_with_events.union(*new_events)
         tracked = {
             queue_id: series

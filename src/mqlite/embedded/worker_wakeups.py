@@ -1,7 +1,9 @@
 """Notifies a worker's loop of new messages and canceled jobs, without a thread that waits for them.
 
-The store keeps a list of waiters for each queue, and wakes only one waiter for each new message. A
-wake-up must therefore never be dropped. It goes through these steps:
+A receiver that wants to be notified registers a *waiter* object with the store (the database
+layer). For each new message, the store wakes only one of the queue's waiters. If that receiver
+ignored the wake-up, the message would wait while other receivers sleep. So a wake-up is always
+either used or passed on:
 
 1. The store wakes the worker's waiter, which marks the queue as woken and wakes the worker's loop.
 2. The loop collects the woken queues with `take_woken_queues`.
@@ -21,7 +23,7 @@ from mqlite.stores.store import Store
 from mqlite.stores.waiters import ThreadWaiter
 
 _NO_QUEUE: Final = 0
-"""The queue id of a waiter that receives no messages."""
+"""The queue id for the waiter that watches for canceled jobs, which belongs to no queue."""
 
 
 class _CallbackEvent:
@@ -91,7 +93,8 @@ class StoreWakeups:
     def claimable_by_queue(self, queues: Collection[str]) -> dict[str, bool]:
         """Returns whether each queue has a claimable message, using one statement. Queues that do
         not exist are omitted."""
-        # As around a claim, register waiters so that no later message is missed.
+        # A message may arrive right after this read. To be woken for it, register waiters in the
+        # same way as before and after a claim.
         for queue in queues:
             self.before_claim(queue)
         states = self._store.run(readiness.queue_states([*queues]))
@@ -102,7 +105,7 @@ class StoreWakeups:
                 # does not claim it.
                 waiter = self._waiter_by_queue[state.name]
                 self._unused_wakeups[state.name] = waiter
-                waiter.woken = True
+                waiter.woken = True  # `unregister` passes on only a woken waiter's wake-up.
         return {state.name: bool(state.next_delivery) for state in states}
 
     def take_cancellation_flag(self, queues: Collection[str]) -> bool:

@@ -23,7 +23,8 @@ from mqlite.engine.steps import OperationSteps, Statement, operation
 
 _MAX_ROWS_SHOWN: Final = 5
 
-# SQL fragments that both the checks and the repairs use.
+# SQL fragments that both the checks and the repairs use. They rely on the table aliases of the
+# statements that include them, such as `s` for a subscription and `j` for a job.
 _EXPECTED_FIFO_GROUP: Final = (
     "(CASE WHEN q.ordering_mode = 'strict_fifo' THEN '' ELSE m.group_id END)"
 )
@@ -41,6 +42,7 @@ _IS_UNUSED_IMPLICIT_TOPIC: Final = """lasting = 0
 """A topic that was created implicitly, for a subscription, has `lasting = 0`. It should go away
 with its last subscription."""
 _IS_STILL_IN_QUEUE: Final = "seq IN (SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = f.seq)"
+"""The row `f` of `mqlite_finished` records a finished delivery, but its message still exists."""
 _LOCKED_WITHOUT_LEASE: Final = "state = 'locked' AND (lock_token IS NULL OR locked_until = 0)"
 _UNLOCKED_WITH_LEASE: Final = "state <> 'locked' AND (lock_token IS NOT NULL OR locked_until <> 0)"
 _WAITS_FOR_UNUSED_LIMIT: Final = """phase = 'limited'
@@ -102,7 +104,8 @@ _JOB_CHECKS: Final = {
     "a message has lost its job": """
         SELECT seq FROM mqlite_messages AS m WHERE job_id <> '' AND NOT EXISTS (
             SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = m.seq AND j.job_id = m.job_id)""",
-    # The list has the valid pairs of a job's phase and its message's state.
+    # A job's row has a coarse state of its own, `phase`. The list has the valid pairs of that phase
+    # and the state of the job's message, which is 'gone' if there is no message.
     "a job is not in the state of its message": """
         SELECT j.job_id FROM mqlite_jobs AS j
           LEFT JOIN mqlite_messages AS m ON m.seq = j.seq AND m.job_id = j.job_id
@@ -118,6 +121,7 @@ _JOB_CHECKS: Final = {
          WHERE forget_at = 0 AND waiting_for > 0 AND waiting_for <> (
             SELECT count(*) FROM mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
              WHERE d.job_id = j.job_id AND d.place >= 0 AND a.forget_at = 0)""",
+    # A slot that is in use has its job's sequence number in `seq`, and NULL in `free_at`.
     "a slot is held by a job that is neither queued nor running": """
         SELECT id FROM mqlite_slots AS s WHERE seq IS NOT NULL AND free_at IS NULL AND NOT EXISTS (
             SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_messages AS m ON m.seq = j.seq
@@ -139,7 +143,8 @@ _CHECKPOINT_CHECKS: Final = {
 # that is its key exists.
 _CHECKS_BY_REQUIRED_TABLE: Final = {
     "mqlite_messages": _MESSAGE_CHECKS,
-    "mqlite_failures": _TOPIC_CHECKS,  # A schema with this table also has those of topics.
+    # `mqlite_failures` only indicates the schema's age: if it exists, so do the tables of topics.
+    "mqlite_failures": _TOPIC_CHECKS,
     "mqlite_jobs": _JOB_CHECKS,
     "mqlite_checkpoints": _CHECKPOINT_CHECKS,
 }

@@ -23,8 +23,11 @@ TTL_EXPIRY_DUE: Final = "expiry"
 SCHEDULE_RUN_DUE: Final = "run"
 """A cron schedule is due."""
 LIMIT_SLOT_DUE: Final = "slot"
-"""A concurrency or rate limit lets another job run. The same maintenance pass also runs the work
-that transactions have postponed until after their commit, so that work uses this kind too."""
+"""A concurrency or rate limit lets another job run.
+
+This kind has a second use: a transaction has postponed some work until after its commit. One
+maintenance pass handles both.
+"""
 DUE_KINDS: Final = (
     LEASE_EXPIRY_DUE,
     SCHEDULED_MESSAGE_DUE,
@@ -78,16 +81,20 @@ class WakeWaiters(_Effect, frozen=True, tag="Signal"):
     """Wakes all threads and tasks that wait on a numbered channel. Each then checks again for its
     condition, such as the end of a job.
 
-    Receivers wait in the same table, with their queue's id as the number. So the channels of this
-    effect are the 2**32 numbers from `FIRST_CHANNEL` on, which is above any queue id. The libSQL store
-    records a channel as a 32-bit offset from there.
+    The store keeps all waiters in one table, by number. The numbers have three ranges:
+
+    - Below `FIRST_CHANNEL`: queue ids, on which receivers wait. This effect does not use them.
+    - From `FIRST_CHANNEL`: ordinary channels.
+    - From `FIRST_RARE_CHANNEL`: channels that are rarely woken. They are separate so that a process
+      that waits only on these need not be notified about the ordinary ones.
+
+    The last two ranges have 2**32 channels together, because the libSQL store records a channel as
+    a 32-bit offset from `FIRST_CHANNEL`.
     """
 
     FIRST_CHANNEL: ClassVar[int] = 2**32
     RARE_CHANNEL_COUNT: ClassVar[int] = 2**20
     FIRST_RARE_CHANNEL: ClassVar[int] = FIRST_CHANNEL + 2**32 - RARE_CHANNEL_COUNT
-    """The highest channels are set aside for rare wake-ups, so that a store can spare their waiters
-    the notifications about frequent ones."""
 
     channel: int
 

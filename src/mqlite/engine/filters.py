@@ -1,10 +1,11 @@
-"""Compiles and caches the filters of subscriptions, and prepares their inputs and work budgets.
+"""Compiles and caches the filters of subscriptions, and prepares what they need to run.
+
+A filter is an expression that decides whether a subscription gets a message. It runs with a
+`Budget`, which limits its time and its work, counted in abstract units. The filter raises when
+either runs out.
 
 Importing the filter language, `mqlite.expr`, takes longer than importing the rest of the package,
 so it is imported only when the first filter is used.
-
-A `Budget` limits the work units and the seconds that filters may use; a filter raises when either
-runs out.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ _ERRORS_WITHOUT_VALUES: Final = re.compile(
 )
 """Matches the errors that quote no value from the message, and so are safe to log."""
 _CONVERSION_ERROR: Final = re.compile(r"(invalid operation: (?:int|float))\(.*", re.DOTALL)
-"""Matches a failed `int(...)` or `float(...)`, whose error quotes the value."""
+"""Matches a failed `int(...)` or `float(...)`. The error quotes the value, so only the part before
+the parenthesis is logged."""
 _MISSING_FIELD_ERROR: Final = re.compile(r"cannot fetch (\w+) from \S+$")
 """Matches the error for a missing field. The field's name may come from the message, so it is safe
 to log only if it also appears in the filter."""
@@ -55,7 +57,7 @@ class FilterCompileError(Exception):
 
 
 class InvalidFilter:
-    """A placeholder for a filter that does not compile."""
+    """Stands in for a filter that does not compile. Running it raises the compiler's error."""
 
     def __init__(self, reason: str) -> None:
         self.reason = reason
@@ -67,9 +69,9 @@ class InvalidFilter:
 def compile_or_placeholder(expr: str) -> Filter | InvalidFilter:
     """Compiles a filter, using a cache. An oversized filter is compiled without the cache, so that
     it does not stay in memory."""
-    return (
-        _compile_cached(expr) if len(expr) <= MAX_TEXT_BYTES else _compile_cached.__wrapped__(expr)
-    )
+    if len(expr) <= MAX_TEXT_BYTES:
+        return _compile_cached(expr)
+    return _compile_cached.__wrapped__(expr)  # `__wrapped__` bypasses the cache.
 
 
 @lru_cache(_CACHE_SIZE)
@@ -125,8 +127,10 @@ def dry_run(expr: str, message: OutMessage | None, enqueued_at: int, visible_at:
     if message is None:
         return FilterTest(valid=True, ran=False, matched=False)
     try:
-        sample = build_filter_input(message, enqueued_at, visible_at)
-        matched = compiled_filter.matches(sample, build_filter_budget([message], filter_count=1))
+        filter_input = build_filter_input(message, enqueued_at, visible_at)
+        matched = compiled_filter.matches(
+            filter_input, build_filter_budget([message], filter_count=1)
+        )
     except Exception as error:
         return FilterTest(valid=True, error=_full_error_text(error), ran=True, matched=False)
     return FilterTest(valid=True, ran=True, matched=matched)
@@ -145,7 +149,8 @@ def loggable_error_text(error: Exception, expr: str) -> str:
     position = f" ({error.line}:{error.column})" if error.line else ""
     message = _CONVERSION_ERROR.sub(r"\1(…)", error.message)
     missing_field = _MISSING_FIELD_ERROR.match(message)
-    if (missing_field and missing_field[1] in expr) or _ERRORS_WITHOUT_VALUES.match(message):
+    field_name_is_from_filter = missing_field and missing_field[1] in expr
+    if field_name_is_from_filter or _ERRORS_WITHOUT_VALUES.match(message):
         return message + position
     return f"failed{position}: try it with a sample to see why"
 

@@ -52,11 +52,11 @@ def get_member(budget: Budget, base: Value, key: Value) -> Value:
         # In a map of strings, a missing key reads as the empty string.
         return base.get(_string_key(key), "")
     if is_array(base):
-        return _item(base, key)
+        return _array_item(base, key)
     if base_type is AnyMap:
         return base.get(key)
     if base_type is str:
-        return _byte(budget, base, key)
+        return _string_byte(budget, base, key)
     if type(key) is str:
         if base_type is EnvValue and base.has(key):
             return base.read(key)
@@ -79,7 +79,7 @@ def _string_key(key: Value) -> str:
     )
 
 
-def _position(key: Value, length: int) -> int:
+def _checked_position(key: Value, length: int) -> int:
     """Converts an index to a position from the start. A negative index counts from the end. Raises
     EvaluationError if the index is out of range."""
     index = to_int(key)
@@ -89,18 +89,18 @@ def _position(key: Value, length: int) -> int:
     return position
 
 
-def _item(base: Value, key: Value) -> Value:
-    item = base[_position(key, len(base))]
+def _array_item(base: Value, key: Value) -> Value:
+    item = base[_checked_position(key, len(base))]
     return Uint8(item) if type(base) is bytes else item
 
 
-def _byte(budget: Budget, base: str, key: Value) -> Uint8:
+def _string_byte(budget: Budget, base: str, key: Value) -> Uint8:
     """Indexes a string by byte, as Go does."""
     if base.isascii():
-        return Uint8(ord(base[_position(key, len(base))]))
+        return Uint8(ord(base[_checked_position(key, len(base))]))
     budget.charge_scan(base)
     data = encode_go_string(base)
-    return Uint8(data[_position(key, len(data))])
+    return Uint8(data[_checked_position(key, len(data))])
 
 
 def slice_of(budget: Budget, base: Value, stop: Value, start: Value) -> Value:
@@ -213,13 +213,13 @@ def _check_arguments(budget: Budget, signature: Signature, arguments: tuple[Valu
     if len(arguments) != len(signature.parameters):
         raise EvaluationError("reflect: Call with wrong number of input arguments")
     for wanted, value in zip(signature.parameters, arguments, strict=True):
-        if not _fits(wanted, value):
+        if not _argument_fits(wanted, value):
             raise EvaluationError(f"reflect: Call using {go_type_name(value)} as type {wanted}")
         if isinstance(value, str):
             budget.charge_work(len(value))
 
 
-def _fits(wanted: Type, value: Value) -> bool:
+def _argument_fits(wanted: Type, value: Value) -> bool:
     if wanted.kind == "integer":
         return is_int(value)
     return isinstance(value, _PARAMETER_CLASSES[wanted.kind])

@@ -1,5 +1,9 @@
-"""Regular expressions for the `matches` operator, with Go's syntax and error messages, on top of
-RE2."""
+"""Regular expressions for the `matches` operator of filter expressions.
+
+The RE2 library does the matching. The filter language comes from Go, so this module gives RE2 Go's
+syntax and error messages. It also keeps each search within the `Budget`, which limits the work and
+time of one evaluation.
+"""
 
 from __future__ import annotations
 
@@ -44,9 +48,9 @@ _STEP_FRACTION = 0.2
 
 # The work that is charged to the budget for every search, and additionally for a search in steps.
 _SEARCH_COST = 4
-_STEPS_COST = 2000
+_STEPPED_SEARCH_COST = 2000
 
-_STEPS_MAX_MEMORY_BYTES = 32 * 1024 * 1024
+_STEPPED_SEARCH_MAX_MEMORY_BYTES = 32 * 1024 * 1024
 """The memory that RE2 may use for a search in steps."""
 
 
@@ -88,8 +92,8 @@ class Pattern:
         for its new bytes. An ordinary compiled pattern would not do: RE2 falls back to a slower
         engine for it when the cache of states seems ineffective.
         """
-        budget.charge_work(_STEPS_COST + self._instructions)
-        pattern_set = re2.Set.SearchSet(_options(_STEPS_MAX_MEMORY_BYTES))
+        budget.charge_work(_STEPPED_SEARCH_COST + self._instructions)
+        pattern_set = re2.Set.SearchSet(_options(_STEPPED_SEARCH_MAX_MEMORY_BYTES))
         pattern_set.Add(self._source)
         pattern_set.Compile()
         step_bytes = int(_STEP_FRACTION * budget.allowed_seconds / self._seconds_per_byte) + 1
@@ -103,13 +107,13 @@ class Pattern:
         return found is not None
 
 
-def _options(memory: int | None = None) -> re2.Options:
+def _options(max_memory_bytes: int | None = None) -> re2.Options:
     options = re2.Options()
     options.log_errors = False
     # Only the existence of a match matters.
     options.never_capture = True
-    if memory:
-        options.max_mem = memory
+    if max_memory_bytes:
+        options.max_mem = max_memory_bytes
     return options
 
 
@@ -144,22 +148,23 @@ def _refuse_non_go_syntax(pattern: str) -> None:
     position, in_brackets = 0, False
     while position < len(pattern):
         if pattern.startswith("\\Q", position) and not in_brackets:
+            # Everything from `\Q` to `\E` is literal text.
             end = pattern.find("\\E", position)
             position = len(pattern) if end < 0 else end + 2
         elif pattern.startswith("\\C", position):
             raise PatternError("error parsing regexp: invalid escape sequence: `\\C`")
         elif pattern[position] == "\\":
-            position += 2
+            position += 2  # Skip the escaped character too.
         elif in_brackets:
-            # Skip a class such as `[:alpha:]`, whose bracket does not end the enclosing set.
-            # Such classes are short, so 16 characters are enough to find the end.
-            end = (
+            # A `]` ends the set, unless it belongs to a named class such as `[:alpha:]`. So skip
+            # such a class as a whole. The names are short: 16 characters suffice to find the end.
+            class_end = (
                 pattern.find(":]", position, position + 16)
                 if pattern.startswith("[:", position)
                 else -1
             )
             in_brackets = pattern[position] != "]"
-            position = position + 1 if end < 0 else end + 2
+            position = position + 1 if class_end < 0 else class_end + 2
         elif pattern[position] == "[":
             in_brackets = True
             # Skip the bracket and a negation. A `]` directly after them is a literal character,

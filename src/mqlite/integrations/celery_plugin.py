@@ -1,7 +1,8 @@
-"""Registers the `mqlite+...` URLs in programs that do not import mqlite.
+"""Makes Celery understand `mqlite+...` broker URLs, even in a program that never imports mqlite.
 
-kombu has no entry point for transports. Before a program's first send it loads only the entry
-points of serializers, so this module is registered as a serializer.
+Celery's messaging library, kombu, has no entry point through which a package could add a transport.
+The only entry points that it loads before the first send are those of serializers. So this module
+poses as a serializer, and registers the transport when it is imported.
 
 Every program that imports Celery therefore loads this module, while Celery is only partly imported.
 So it imports almost nothing, and leaves the rest to `mqlite.integrations.celery`, which is loaded
@@ -17,18 +18,21 @@ from importlib import import_module
 from typing import Any, Final
 
 SERIALIZER: Final = (None, None, "application/x-mqlite-unused")
-"""The placeholder for the entry point. It has no encoder or decoder, so no message can use it."""
+"""The fake serializer that the entry point names. It has no encoder or decoder, so no message can
+use it."""
 
 _INTEGRATION: Final = "mqlite.integrations.celery"
-"""That package imports this module, so it is loaded lazily by name."""
+"""The package with the real integration. It imports this module, so we load it lazily, by name."""
 
 start_directory = ""
-"""The current directory when Celery was imported; empty if it had been deleted."""
+"""The current directory when Celery was imported, or "" if that directory had been deleted. It is
+the fallback for resolving a relative database path."""
 
 
 def watch_django_connections() -> None:
-    """Configures each new Django connection to a SQLite file that Celery uses too. This must start
-    with the project's first request, even if that sends no task."""
+    """Arranges that each new Django connection gets mqlite's locking settings, if Celery uses the
+    same SQLite file. The first web request already needs them, even if it sends no task, so this
+    cannot wait until one of the URLs is used."""
     if "django" in sys.modules:
         from django.db.backends.signals import connection_created
 

@@ -1,7 +1,7 @@
-"""A pool of random strings, refilled in batches.
+"""Hands out random strings, which it generates in batches to save calls of `os.urandom`.
 
-`urandom` releases the GIL. While the writer thread is busy, reacquiring it takes longer than all
-the rest of a publish or a claim.
+Each such call releases the GIL. While the writer thread is busy, getting the GIL back takes longer
+than all the rest of a publish or a receive.
 """
 
 from __future__ import annotations

@@ -46,6 +46,7 @@ class LineHandler(logging.StreamHandler[TextIO]):
     def __init__(self, prefix: str = "") -> None:
         super().__init__(sys.stderr)
         self.own_formatter = _JobFormatter(f"{prefix}%(asctime)s %(levelname)s %(message)s")
+        """The original formatter, so that callers can tell whether it has been replaced."""
         self.setFormatter(self.own_formatter)
         self._prefix = prefix
         self._cached_timestamp = 0, ""
@@ -68,27 +69,32 @@ class LineHandler(logging.StreamHandler[TextIO]):
 def sanitize(record: logging.LogRecord) -> bool:
     """Puts the record's message, and the text of each exception in its traceback, on one line
     without control characters. It returns True, so that as a logging filter it drops no record."""
-    with suppress(Exception):  # the handler reports a message that cannot be formatted
+    with suppress(Exception):  # If formatting fails, the handler will report that later.
         message = record.getMessage()
         if not message.isprintable():
             record.msg, record.args = escape_to_one_line(message), ()
     if record.exc_info and (error := record.exc_info[1]) is not None:
         trace = TracebackException(type(error), error, record.exc_info[2], lookup_lines=False)
-        if _flatten(trace):
-            record.exc_text = "".join(trace.format()).removesuffix("\n")  # formatters reuse this
+        if _escape_exception_texts(trace):
+            # A formatter uses `exc_text`, if it is set, instead of formatting the traceback.
+            record.exc_text = "".join(trace.format()).removesuffix("\n")
     return True
 
 
-def _flatten(trace: TracebackException) -> bool:
-    """Makes each exception of the chain or group format as one line. Returns whether any
-    changed."""
+def _escape_exception_texts(trace: TracebackException) -> bool:
+    """Changes `trace` so that the text of each exception is formatted as one line without control
+    characters. This includes causes, contexts and members of exception groups. Returns whether any
+    text needed escaping."""
     changed, pending = False, [trace]
     while pending:
-        each = pending.pop()
-        pending += filter(None, (each.__cause__, each.__context__, *(each.exceptions or ())))
-        text = "".join(each.format_exception_only()).removesuffix("\n")
+        exception = pending.pop()
+        pending += filter(
+            None, (exception.__cause__, exception.__context__, *(exception.exceptions or ()))
+        )
+        text = "".join(exception.format_exception_only()).removesuffix("\n")
         if not text.isprintable():
             changed, lines = True, [f"{escape_to_one_line(text)}\n"]
-            # The traceback module has no public way to change the text of an exception.
-            vars(each)["format_exception_only"] = lambda lines=lines, **_: lines
+            # The traceback module has no public way to change the text of an exception. So
+            # replace the method that formats the text, on this one object.
+            vars(exception)["format_exception_only"] = lambda lines=lines, **_: lines
     return changed

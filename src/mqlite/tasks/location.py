@@ -181,9 +181,12 @@ class HandleFactory:
                 )
             return self.open
         if cli_endpoint:
+            # The command names a broker. The app can add only its token.
             if self._token and not cli_token:
                 return partial(mqlite.connect, cli_endpoint, token=self._token)
             return None
+        # Neither names a broker, so the worker opens a database. The app must open it if the app
+        # has options, or if relative paths refer to another directory than the current one.
         has_own_options = self.schema != DEFAULT_SCHEMA or self._token or self._max_result_bytes
         if has_own_options or self._base_directory != current_directory():
             return self._open_own_database

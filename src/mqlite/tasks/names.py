@@ -47,7 +47,8 @@ def _packages_of_script(function: Callable[..., Any]) -> list[str]:
 
 
 class _ModuleExecution(NamedTuple):
-    """One execution of a module. A reload keeps the namespace, but replaces the spec."""
+    """Identifies one execution of a module's code, by the module's globals and its `__spec__`. A
+    reload keeps the same globals, but replaces `__spec__`."""
 
     namespace: dict[str, Any]
     spec: object
@@ -71,7 +72,13 @@ class _ModuleExecution(NamedTuple):
 
 
 class Declaration:
-    """A callable, and the module executions that defined it and declared it as a task."""
+    """Records where a task came from, so that a later task of the same name can be compared with
+    it.
+
+    Two modules are involved. The *source* module contains the function's `def`. The *declaring*
+    module is the one whose top-level code turns the function into a task. They differ if, for
+    example, `app.py` imports a function and then calls `app.task(function)`.
+    """
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self._function = function
@@ -79,6 +86,7 @@ class Declaration:
         self._code = getattr(inner, "__code__", None)
         self._source_module = _ModuleExecution.of(getattr(inner, "__globals__", {}))
         """The execution of the module that contains the function's `def`."""
+        # Find the nearest top-level code on the call stack.
         frame: FrameType | None = sys._getframe()
         while frame is not None and frame.f_code.co_name != "<module>":
             frame = frame.f_back

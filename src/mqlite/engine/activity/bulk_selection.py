@@ -1,9 +1,14 @@
 """Describes which jobs and messages a bulk action applies to, and how far the action has got.
 
-A bulk action retries, cancels or deletes many of them, one page at a time; `bulk_actions.py` runs
-it. A job is a message with an extra row that tracks its state. That row outlives the message, so a
-finished job must be selected separately. Jobs and messages have different names for their states,
-and a filter accepts both.
+A bulk action retries, cancels or deletes many jobs and messages, one page at a time;
+`bulk_actions.py` runs it.
+
+A job is a message plus a row in the table of jobs. When the job finishes, its message may be
+deleted while that row stays. So an action searches in two places: the table of jobs for finished
+jobs, and the queues for everything else.
+
+A filter accepts the state names of both jobs and messages. For example, a "running" job has a
+"locked" message.
 """
 
 from __future__ import annotations
@@ -25,10 +30,11 @@ _MESSAGE_STATES_BY_JOB_STATE: Final[dict[str, Sequence[str]]] = {
     "blocked": ("deferred",),  # The job waits for other jobs.
     "limited": ("deferred", "active"),  # The job waits for a concurrency or rate limit.
 }
-"""The states that a job's message can be in. Job states that have the same name for a message are
-omitted."""
+"""For a job state, the states that the job's message can be in. A state that is not listed, such as
+"scheduled", needs no translation."""
 _FINISHED_JOB_STATES: Final = ("completed", "failed", "canceled")
 _FIRST_STAGE: Final = -len(_FINISHED_JOB_STATES)
+"""The value of `BulkCursor.stage` at the start of an action."""
 
 
 class BulkFilter(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,10 +61,11 @@ class BulkFilter(msgspec.Struct, frozen=True, kw_only=True):
         return [state for state in allowed_states if state in selected or not selected]
 
     def includes(self, message: PeekedMessage) -> bool:
-        """Checks a message that a search by `peek_filter` and message state has found.
+        """Returns whether a message that the search has found is really selected.
 
-        Such a search can find too much. It also finds messages without a job, and "active" and
-        "deferred" each cover several job states.
+        The search uses only `peek_filter` and message states, so it can find too much. For example,
+        a filter for "blocked" jobs searches the "deferred" messages. Those also include "limited"
+        jobs, and messages without a job.
         """
         if self.jobs_only and not message.job_id:
             return False
@@ -77,9 +84,10 @@ class BulkFilter(msgspec.Struct, frozen=True, kw_only=True):
 
     def finished_job_states(self) -> Sequence[str]:
         """Returns the selected states in which a job has finished and may have no message left."""
-        # A job's own row can be searched only by task and error. Other conditions need a message.
+        # The table of jobs can be searched only by task (subject) and error. Any other condition
+        # is about the message, so a job without a message cannot match it.
         other_conditions = replace(self.peek_filter, subject="", error="")
-        if other_conditions.is_search:
+        if other_conditions.is_search:  # whether any condition is set
             return ()
         job_states = [JOB_STATE_BY_MESSAGE_STATE.get(state, state) for state in self.states]
         if self.jobs_only:
@@ -93,15 +101,17 @@ class BulkFilter(msgspec.Struct, frozen=True, kw_only=True):
 class BulkCursor(NamedTuple):
     """Says where a bulk action continues. Clients get it as text, and send it back.
 
-    An action goes through stages: first one for each of `_FINISHED_JOB_STATES`, and then one for
-    the messages of each queue.
+    An action goes through numbered stages, in ascending order:
+
+    - Stages -3, -2 and -1 visit the completed, failed and canceled jobs. These numbers are indexes
+      into `_FINISHED_JOB_STATES`, counted from its end.
+    - From 0 on, the number is a queue id. The stage visits the messages of the first queue that has
+      this id or a higher one.
     """
 
     highest_seq: int
     """The highest sequence number when the action began. The action ignores later messages."""
     stage: int = _FIRST_STAGE
-    """A negative index into `_FINISHED_JOB_STATES`, or else the lowest id of the queues that
-    remain."""
     resume_seq: int = 0
     """The sequence number at which to continue within the stage, or 0 at its start."""
 

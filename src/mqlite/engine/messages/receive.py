@@ -1,7 +1,8 @@
 """Claims the next ready messages of a queue for a receiver.
 
 In peek-lock mode, a claim leases the messages: the receiver gets a lock token for each, and must
-settle the message before a deadline. In receive-and-delete mode, it deletes them immediately.
+settle (for example, complete) the message before a deadline. In receive-and-delete mode, the claim
+deletes the messages immediately.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -102,9 +103,11 @@ def claim(
     - `remote`: the receiver is an HTTP client, so its leases outlive this process.
     - `for_worker`: the receiver is a job worker. Its leases stay valid after their deadline, until
       maintenance reclaims them.
-    - `max_last_deliveries`: how many of the messages may be on their last allowed delivery.
-    - `served_queues`: all queues of the receiver, if it has several. With `strict_order`, it always
-      tries them in that order. Both help to choose between jobs that share a limit across queues.
+    - `max_last_deliveries`: a queue limits how often a message is delivered. At most this many
+      messages of the batch may be on their last allowed delivery.
+    - `served_queues`: all queues of the receiver, if it has several. This helps to choose which job
+      may run when jobs in different queues share a concurrency or rate limit.
+    - `strict_order`: the receiver always tries `served_queues` in the given order.
 
     Raises NotFound, InvalidArgument, and any error from `reserve_memory`; then nothing is claimed.
     """
@@ -127,7 +130,8 @@ def claim(
             yield MessagesReady(queue.id, count=1)
             return claimed
 
-    # Enforcing `max_last_deliveries` costs two extra round trips, so avoid it where possible.
+    # Checking `max_last_deliveries` after the claim costs two extra round trips. The check can be
+    # dropped if every delivery is a last one, or if none is.
     if max_last_deliveries is not None and queue.config.max_delivery_count == 1:
         limit = min(limit, max_last_deliveries)  # every delivery is a last one
         max_last_deliveries = None
@@ -150,14 +154,16 @@ def claim(
         # commit. Run it now, because a program that commits and then claims must see the effects.
         yield from follow_up_runner.run_due(wait_for_lock=True).create_steps()
 
-    # The token identifies this process, so that its leases can be reclaimed when it ends.
+    # A local receiver's lock token includes a mark that identifies this process, so that its leases
+    # can be reclaimed when the process ends.
     process_mark = None if remote else (yield GET_PROCESS_MARK)
     token = lease_tokens.new_lease_token(process_mark)
     if for_worker:
         token = worker_leases.add_worker_mark(token)
     deadline = now + (lease_ms or queue.config.lock_duration_ms)
-    # If no statement follows a successful claim, the store can commit with the claim's statement.
-    ends_operation = not attempt_id and max_last_deliveries is None
+    # Whether leasing the messages is this operation's last statement. If so, it is yielded as a
+    # `FinalStatement`, which lets the store commit in the same round trip.
+    lease_is_last_statement = not attempt_id and max_last_deliveries is None
 
     # Take the messages. If that gets none, remove any obstacle and try again.
     for try_number in range(_MAX_TRIES):
@@ -167,17 +173,22 @@ def claim(
             )
         elif limit == 1:
             yield from _lease_one(
-                queue, claimed, now, deadline, token, reserve_memory, ends_operation
+                queue, claimed, now, deadline, token, reserve_memory, lease_is_last_statement
             )
         else:
             yield from _lease_several(
-                queue, claimed, limit, now, deadline, token, reserve_memory, ends_operation
+                queue, claimed, limit, now, deadline, token, reserve_memory, lease_is_last_statement
             )
         if claimed:
             break
         claimant = standbys.Claimant(for_worker, served_queues, strict_order)
         should_retry = yield from _remove_obstacles(
-            queue, limit, now, claimant, is_first_try=try_number == 0, ends_operation=ends_operation
+            queue,
+            limit,
+            now,
+            claimant,
+            is_first_try=try_number == 0,
+            lease_is_last_statement=lease_is_last_statement,
         )
         if not should_retry:
             break
@@ -203,13 +214,13 @@ def _lease_one(
     deadline: int,
     token: str,
     reserve_memory: ReserveMemory | None,
-    ends_operation: bool,
+    lease_is_last_statement: bool,
 ) -> OperationSteps[None]:
     """Leases the next message until `deadline`, and adds it to `claimed`. One body is small enough
     to be read before its memory is reserved."""
     statement = Statement(LEASE_ONE, (deadline, token, queue.id, now))
     # If `reserve_memory` raises, the lease must be rolled back, so it must not be committed yet.
-    can_commit = ends_operation and reserve_memory is None
+    can_commit = lease_is_last_statement and reserve_memory is None
     rows: list[Row] = yield (FinalStatement(statement) if can_commit else statement)
     if not rows:
         return
@@ -234,7 +245,7 @@ def _lease_several(
     deadline: int,
     token: str,
     reserve_memory: ReserveMemory | None,
-    ends_operation: bool,
+    lease_is_last_statement: bool,
 ) -> OperationSteps[None]:
     """Like `_lease_one`, for up to `limit` messages. It reserves memory before reading them."""
     batch_parameters = (queue.id, now, limit, MAX_RESPONSE_BYTES)
@@ -244,7 +255,7 @@ def _lease_several(
     # The statement completes each message's token with a suffix from its sequence number.
     token_prefix = token[:-TOKEN_SUFFIX_CHARS]
     statement = Statement(LEASE_BATCH, (deadline, token_prefix, *batch_parameters))
-    rows: list[Row] = yield (FinalStatement(statement) if ends_operation else statement)
+    rows: list[Row] = yield (FinalStatement(statement) if lease_is_last_statement else statement)
     if not rows:
         return
     sort_in_claim_order(rows)
@@ -262,7 +273,7 @@ def _remove_obstacles(
     claimant: standbys.Claimant,
     *,
     is_first_try: bool,
-    ends_operation: bool,
+    lease_is_last_statement: bool,
 ) -> OperationSteps[bool]:
     """Deals with the reason why a claim took nothing, and returns whether to try the claim again.
 
@@ -273,20 +284,25 @@ def _remove_obstacles(
     - A follow-up is due: postponed work of an earlier transaction, which can make messages ready.
     """
     check = Statement(SELECT_OBSTACLES, (queue.id, now, limit, now))
-    can_commit = ends_operation and is_first_try
+    can_commit = lease_is_last_statement and is_first_try
     [(highest_standby_flag, follow_up_id)] = yield (FinalStatement(check) if can_commit else check)
+    # The flag is None if no message is ready, 1 if one of the next messages is a standby, and 0
+    # otherwise.
     has_ready_messages = highest_standby_flag is not None
     if highest_standby_flag:
         rows = yield Statement(LOCK_NEXT_READY_ROWS, (queue.id, now, limit))
         standby_seqs = [seq for seq, is_standby in rows if is_standby]
         if standby_seqs:
+            # Decide which of the jobs that share the limit may run.
             yield from standbys.reassign_slots(queue, standby_seqs, limit, claimant)
             return True
+    # Only a standby justifies more than one retry.
     if not is_first_try:
         return False
     if follow_up_id:
         yield from follow_up_runner.run_due(wait_for_lock=True).create_steps()
-    # A message can be ready now because another transaction has run the follow-ups in the meantime.
+    # Retry if there was a follow-up. Also retry if a message has become ready since the claim,
+    # which happens when another transaction runs the follow-ups first.
     return follow_up_id is not None or has_ready_messages
 
 

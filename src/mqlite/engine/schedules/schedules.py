@@ -1,5 +1,5 @@
-"""Creates, changes and lists cron schedules. The module `runs` sends their messages when they are
-due.
+"""Creates, changes and lists cron schedules. Each time that a schedule is due is a *run*, and the
+module `runs` then sends the schedule's message.
 
 A schedule's target is the queue or topic that it sends to. The public `Schedule` has the target's
 name in its `queue` field, and its `id` is a UUID that encodes the row's id.
@@ -89,6 +89,7 @@ DELETE_QUEUED_RUNS: Final = Sql.write("""
     DELETE FROM mqlite_runs WHERE status = 'queued'
        AND schedule_id IN (SELECT id FROM mqlite_schedules WHERE target = ? AND name = coalesce(?, name))
 """)
+"""Deletes the waiting runs of the schedules that `DELETE_SCHEDULES` deletes."""
 DELETE_SCHEDULES: Final = Sql.write(
     "DELETE FROM mqlite_schedules WHERE target = ? AND name = coalesce(?, name)"
 )

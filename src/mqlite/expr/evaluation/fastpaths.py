@@ -1,10 +1,13 @@
 """Fast paths for the most common filter operations, as in `properties["a"] == "b"`: reading a
 member of a variable, and comparing a value with a string literal.
 
-The compiler normally turns an operation into an `Apply`, which calls a general function on the
-values of its operands. The subclasses here build specialized closures instead, which skip the
-checks whose result is known at compile time. In an unusual case, such as an index out of range,
-they fall back to the general function.
+The compiler turns an expression into a tree of `Executable` objects. Each of them can build an
+`Evaluator`: a closure that computes its value. The usual executable for an operation is `Apply`,
+whose closure calls a general function on the values of the operands.
+
+The subclasses of `Apply` here build specialized closures, which skip the checks whose result is
+known at compile time. In an unusual case, such as an index out of range, they fall back to the
+general function.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ from .executables import (
 def try_fast_member_access(node: Member, base: Executable, key: Executable) -> Executable | None:
     """Returns a fast executable for `variable[key]`, where the key is a constant and the variable
     is a map of strings or an array of strings. Returns None for any other access."""
+    # `node.optional` means that the access is written with `?.`.
     if node.optional or not isinstance(base, Variable) or not isinstance(key, Constant):
         return None
     if node.base.type == STRING_MAP and type(key.value) is str:

@@ -1,8 +1,10 @@
-"""Enforces the deadlines of leases and handlers.
+"""Enforces a receiver's deadlines: the ends of leases, and the timeouts of handlers.
 
-The checks run on the dispatcher's watchdog thread. That thread sends no database requests, so a
-slow database cannot delay them. A `Claim` is one leased message, and a `Batch` holds the claims for
-one handler call.
+The dispatcher is the part of a receiver that fetches messages and hands them to handlers. These
+checks run on its watchdog thread. That thread sends no database requests, so a slow database cannot
+delay them.
+
+A `Claim` is one leased message, and a `Batch` holds the claims for one handler call.
 """
 
 from __future__ import annotations
@@ -21,7 +23,11 @@ PREFETCH_WAIT_MS: Final = 100
 
 
 class DeadlineWatch:
-    """Detects expired leases, handler timeouts, and messages that wait too long for a handler."""
+    """Detects expired leases, handler timeouts, and messages that wait too long for a handler.
+
+    Each of the two checks is the callback of a timer. It gets the current time, and returns the
+    time at which it should run again.
+    """
 
     def __init__(
         self,
@@ -43,7 +49,7 @@ class DeadlineWatch:
 
     def _check_leases(self, now: int) -> int:
         """Reports the leases that have expired. Returns when the next one expires."""
-        # Skip the claims that are already lost, settled or being settled.
+        # Skip the claims whose lease is already lost, or whose outcome is being or has been stored.
         leased = [claim for claim in self._inflight.held_claims() if claim.state is ClaimState.HELD]
         self._report_lost([claim for claim in leased if claim.deadline <= now], "expired")
         return min((claim.deadline for claim in leased if claim.deadline > now), default=NEVER)
@@ -56,8 +62,12 @@ class DeadlineWatch:
         return min(next_release_at, next_timeout_at)
 
     def _release_long_waiting(self, batches: Sequence[Batch], now: int) -> int:
-        """Releases all batches without a free handler, once the oldest has waited too long. Returns
-        when to check again."""
+        """Gives messages back to their queues if they have waited too long to start. Returns when
+        to check again.
+
+        The oldest unstarted batch sets the deadline. At that time, all prefetched batches (those
+        for which no handler is free) are released together.
+        """
         claim_times = [batch.claimed_at for batch in batches if batch.began_at is None]
         release_at = min(claim_times, default=NEVER) + PREFETCH_WAIT_MS
         if release_at > now:
@@ -79,11 +89,12 @@ class DeadlineWatch:
             if began_at is None or not batch.timeout_ms:
                 continue
             if self._timed_out_start_times.get(batch) == began_at:
-                continue
+                continue  # already interrupted
             timeout_at = began_at + batch.timeout_ms
             if timeout_at <= now:
                 self._timed_out_start_times[batch] = began_at
-                batch.lane.group.executor.time_out(batch)
+                executor = batch.lane.group.executor  # runs this batch's handler
+                executor.time_out(batch)
             else:
                 next_timeout_at = min(next_timeout_at, timeout_at)
         return next_timeout_at

@@ -1,4 +1,9 @@
-"""Checks and migrates the schema of a remote libSQL database."""
+"""Checks and migrates the schema of a remote libSQL database.
+
+Several processes may try to migrate at once, and a worker of an older mqlite may still be using the
+database. `HranaClient` talks to the server (Hrana is libSQL's protocol), and a `Stream` is one
+connection to it. Deadlines are in seconds on the monotonic clock.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +33,8 @@ _SELECT_TABLES: Final = Query("SELECT name FROM sqlite_master WHERE type = 'tabl
 _WORKERS_MIGRATION: Final = 11
 """The migration that created the table of workers."""
 _SHARING_MIGRATION: Final = 13
-"""The migration that lets several processes share a database. An older mqlite assumes that it is
-the only user, so `migrate` refuses to apply this one while an older worker runs."""
+"""The migration that lets several processes share a database. An mqlite from before it assumes that
+it is the only user, so `migrate` refuses to apply it while such a worker runs."""
 _SELECT_HEARTBEATS: Final = f"""
     SELECT worker_id, seen_at FROM mqlite_workers
      WHERE stopped = 0 AND abs(seen_at - {SERVER_TIME_MS_SQL}) < ?
@@ -61,11 +66,13 @@ def migrate(
         return pending_migrations(applied, location)
 
     pending = find_pending()
+
+    # Refuse to migrate a database that an older mqlite is using as its only user.
     if pending and pending[0].version <= _SHARING_MIGRATION:
         applied_count = pending[0].version - 1
         wait_started = monotonic()
         worker_running = _worker_is_running(server, applied_count, deadline)
-        deadline += monotonic() - wait_started  # waiting for a heartbeat does not use up the time
+        deadline += monotonic() - wait_started  # The wait does not count against the deadline.
         if worker_running:
             # A worker of the current version may have migrated the database during the wait.
             pending = find_pending()
@@ -74,6 +81,8 @@ def migrate(
                     f"a worker of an older version of mqlite uses {location}, which must be "
                     "upgraded: stop all of that version's processes first"
                 )
+
+    # Apply the migrations.
     while pending:
         try:
             Stream(server).execute(

@@ -53,11 +53,12 @@ class SharedWriteLock:
         """Takes exclusive access, which lasts until the caller releases `lock` through
         `lock_handle`.
 
-        The handle records whether it holds the lock. It may do so even if this raises, so the
-        caller must always release it.
+        `lock_handle.held` says whether the lock was acquired. It can be true even if this method
+        raises, so the caller must always release the handle.
         """
-        # This is `lock.acquire(True, timeout)`. With `map`, an exception from a signal handler
-        # cannot come between acquiring the lock and recording that.
+        # This means `lock_handle.held = lock.acquire(True, timeout)`. After a plain call, Ctrl-C
+        # could arrive before the assignment, and the lock would never be released. Unpacking a
+        # `map` makes the call without giving signal handlers that chance to run.
         (lock_handle.held,) = map(self.lock.acquire, (True,), (max(0.0, deadline - monotonic()),))
         if not lock_handle.held:
             raise _timeout_error()

@@ -61,9 +61,10 @@ class HeldTransaction(ABC):
     release_resources: Callable[[], None]
     """Releases the transaction's lock or connection unconditionally.
 
-    This is an attribute instead of a method, so that on the main thread it can be a C function. A
-    signal handler can raise on entry to a Python function, which would skip the release. No handler
-    runs before a C function that is called first in a `finally` block.
+    Ctrl-C must not be able to skip the release. On the main thread, a signal handler can raise on
+    entry to any Python function, before its first line. That cannot happen to a C function that is
+    the first call in a `finally` block. So this is an attribute, which can hold a C function,
+    instead of a method.
     """
 
     @property
@@ -112,8 +113,9 @@ class BackendTransaction(HeldTransaction):
         self.store = store
         self._meter = meter
         self._savepoints = SavepointTracker()
-        """Once the caller's SQL uses savepoints, this keeps the effects in a table instead of in
-        memory, so that a rollback to a savepoint discards them too."""
+        """Watches the caller's SQL for savepoints. A rollback to a savepoint must also discard the
+        effects since that savepoint. So after the first one, effects are kept in a table instead of
+        in memory."""
         self._began_at = perf_counter()
 
     def run(self, operation: Operation[T]) -> T:
@@ -190,8 +192,8 @@ class BackendTransaction(HeldTransaction):
     def _commit(self, collect_effects: Operation[None] | None) -> Sequence[Effect]:
         """Commits, and returns the effects that are still to be published.
 
-        If the operation `collect_effects` is given, it runs just before the commit. It reads back the effects
-        that `_savepoints` has stored in the database.
+        If the operation `collect_effects` is given, run it just before the commit. It reads back
+        the effects that `_savepoints` has stored in the database.
         """
 
     @abstractmethod

@@ -1,9 +1,16 @@
-"""The SQL that locks a key: a text that names something which may have no row to lock, such as a
-FIFO group or a deduplication id.
+"""The SQL that locks a *key*: a text such as the name of a FIFO group or a deduplication id.
 
-A lock lasts until its transaction ends. An application's transaction can stay open for long, and
-must not block unrelated keys meanwhile. So a key can need up to three locks, which `KeyLocks`
-describes.
+A key may have no row of its own to lock, so this module locks something in its place, until the
+transaction ends. There are three types of lock, and one key can need all of them:
+
+- An *engine lock* is an exclusive advisory lock, chosen by the key's hash. There are only 1,024, so
+  unrelated keys can share one. That is acceptable in mqlite's own transactions, which are short. An
+  application's transaction can stay open for long, so it never takes one.
+- A *row lock* is on a row of the table `mqlite_locks` that stands for the key. It blocks no other
+  key and needs no shared memory, so an application's transaction may hold it.
+- A *legacy lock* is the advisory lock that mqlite 0.2 takes exclusively. That version may still run
+  during an upgrade. We take the lock in shared mode, which excludes 0.2 without making our own
+  transactions wait for each other.
 """
 
 from __future__ import annotations
@@ -15,31 +22,27 @@ from mqlite.engine.statements import LockKind
 
 
 class KeyLocks(NamedTuple):
-    """A set of locks, as the keys that need each of the three types of lock."""
+    """A set of locks. Each field has the keys that need one type of lock."""
 
     legacy_lock_keys: frozenset[str] = frozenset()
-    """A legacy lock is an advisory lock that mqlite 0.2 takes exclusively. That version may still
-    run during an upgrade. We take the lock in shared mode, which excludes its processes without
-    making our own transactions wait for each other."""
     engine_lock_keys: frozenset[str] = frozenset()
-    """An engine lock is an exclusive advisory lock. Unrelated keys can hash to the same one, so
-    only the engine's own short transactions take it, never an application's."""
     row_lock_keys: frozenset[str] = frozenset()
-    """A row lock is on a row of `mqlite_locks`. It covers one key, and needs no shared memory."""
 
     @classmethod
     def for_keys(cls, kind: LockKind, keys: Iterable[str], *, in_app_transaction: bool) -> KeyLocks:
         """Returns the locks that keys of this kind need."""
         key_set: frozenset[str] = frozenset(keys)
-        # An application's transaction never locks these two kinds, so they need no row lock.
+        # Only mqlite's own transactions lock these two kinds, so an engine lock is enough.
         if kind in ("engine", "named"):
             return cls(legacy_lock_keys=key_set, engine_lock_keys=key_set)
         row_keys = frozenset(row_lock_key(kind, key) for key in key_set)
-        # For a job's unique key, the unique index already stops a duplicate from version 0.2.
+        # A job's unique key needs no legacy lock: a unique index already keeps version 0.2 from
+        # inserting a duplicate.
         if kind == "unique":
             return cls(row_lock_keys=row_keys)
-        # A send to a FIFO group must also keep the engine from changing which message is first in
-        # that group. An application must not hold an engine lock, so its send goes without one.
+        # A send to a FIFO group also takes the engine lock, so that no other transaction changes
+        # which message is first in the group. The exception is a send in an application's
+        # transaction, which must never hold an engine lock.
         engine_keys = key_set if kind == "group_send" and not in_app_transaction else frozenset()
         return cls(legacy_lock_keys=key_set, engine_lock_keys=engine_keys, row_lock_keys=row_keys)
 
@@ -99,13 +102,14 @@ LOCK_ROWS: Final = """
     SELECT DISTINCT hashtextextended(name, 0) FROM unnest($3::text[]) AS name ORDER BY 1
         ON CONFLICT (hash) DO UPDATE SET hash = excluded.hash WHERE false
 """
-"""Takes the row locks for the keys in `$3`. `WHERE false` locks an existing row without rewriting
-it."""
+"""Takes the row locks for the keys in `$3`. Inserting a missing row locks it. If the row exists,
+`DO UPDATE` locks it, and `WHERE false` avoids rewriting it."""
 LOCK_ROWS_THEN_ADVISORY: Final = f"""
     WITH locked AS ({LOCK_ROWS} RETURNING 1) {LOCK_ADVISORY} WHERE (SELECT count(*) FROM locked) >= 0
 """
-"""Takes the locks of `LOCK_ROWS` and `LOCK_ADVISORY`. The WHERE clause forces the row locks to come
-first, because a transaction must not wait for them while it holds an engine lock."""
+"""Takes the locks of `LOCK_ROWS`, and then those of `LOCK_ADVISORY`. A transaction must not wait
+for a row lock while it holds an engine lock. The WHERE clause is always true, and only forces this
+order."""
 TRY_ENGINE_LOCKS: Final = (
     f"SELECT 1 FROM unnest($1::text[]) AS name WHERE NOT {try_engine_lock_sql('name')}"
 )

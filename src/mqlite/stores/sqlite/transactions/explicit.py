@@ -3,6 +3,8 @@
 It runs on the store's only writer connection, and holds that connection's lock until it ends. So
 there is one such transaction at a time, and all other writes wait for it. The base class,
 `BackendTransaction`, has the public methods, and calls the private ones that are defined here.
+
+Two parts of the store help: `Writer` owns the lock, and `Committer` begins, commits and rolls back.
 """
 
 from __future__ import annotations
@@ -43,8 +45,8 @@ class SqliteTransaction(BackendTransaction):
     ) -> None:
         super().__init__(factory.store, factory.meter)
         self.connection = factory.connection
-        # The base class calls this to release the lock, which works even if a signal handler
-        # raises.
+        # The base class calls this to release the lock. It is a C function, so that Ctrl-C cannot
+        # stop it before it starts.
         self.release_resources = lock_handle.undo_and_release
         self._enable_check_constraints = factory.enable_check_constraints
         self._committer = factory.committer
@@ -83,7 +85,7 @@ class SqliteTransaction(BackendTransaction):
         try:
             return self._committer.run_in_open_transaction(operation)
         except TransactionLost as lost:
-            # After this error, undoing only the operation is not enough.
+            # After this error the whole transaction must be rolled back, not only the operation.
             cause = lost.__cause__
             assert cause is not None
             self._abort(cause)
@@ -104,10 +106,10 @@ class SqliteTransaction(BackendTransaction):
         self._enable_check_constraints()
         return self.connection.executemany(sql, rows)
 
-    def _commit(self, last_operation: Operation[None] | None) -> Sequence[Effect]:
+    def _commit(self, collect_effects: Operation[None] | None) -> Sequence[Effect]:
         self._close_cursors()
-        if last_operation is not None:
-            self._run(last_operation)
+        if collect_effects is not None:
+            self._run(collect_effects)
         self._committer.commit()  # also publishes the effects (wake-ups), so we return none
         self.warn_if_open_too_long()
         return ()
@@ -116,6 +118,8 @@ class SqliteTransaction(BackendTransaction):
         try:
             self._close_cursors()
         finally:
+            # This rolls back. If an interrupted commit has already succeeded, it publishes that
+            # commit's effects instead.
             self._committer.finish_interrupted_attempt()
         self.warn_if_open_too_long()
 
@@ -127,7 +131,7 @@ class SqliteTransaction(BackendTransaction):
 
     def _external_end_cause(self) -> str | None:
         """Describes what has ended the transaction unexpectedly, or returns None."""
-        # If an interrupt has left half of an operation in it, the transaction cannot continue.
+        # A transaction also counts as ended if an interrupt has left an operation half done.
         ended = not self.connection.in_transaction or self._committer.has_partial_operation
         return "an SQL statement or an error" if ended else None
 
