@@ -186,7 +186,8 @@ else:
     }
     _MODULES = {name: module for module, names in _NAMES.items() for name in names.split()}
     __all__ = sorted(_MODULES)
-    # Programs can reach these released modules as attributes, but mqlite no longer imports them.
+    # Earlier releases imported these modules, so programs may use them as attributes, as in
+    # `mqlite.jobs`. They too are loaded on first use.
     _MOVED = ("activity", "jobs", "keys", "model", "schedules", "values")
 
     def __getattr__(name: str) -> object:

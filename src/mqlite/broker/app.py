@@ -69,7 +69,11 @@ _INTERNAL_ERROR: Final = MqliteError("internal server error")
 
 
 class Broker:
-    """Serves HTTP APIs from one open database, `core`, on one event loop."""
+    """Serves the HTTP APIs on one event loop. `core` is the open database that they use.
+
+    To bound its memory, the broker counts the requests and responses in progress against a budget.
+    It refuses new requests while that budget is full.
+    """
 
     def __init__(
         self,
@@ -156,8 +160,9 @@ class Broker:
         return self._draining or self.core.closing
 
     def drain(self) -> None:
-        """Refuses new operations and ends the long polls, which return what they have claimed. Must
-        be called on the broker's event loop."""
+        """Refuses new operations, and ends the long polls (requests that wait for messages), which
+        respond with any messages that they already have. Must be called on the broker's event
+        loop."""
         self._draining = True
         self.poll_runner.stopper.stop_all()
 
@@ -276,9 +281,10 @@ class Broker:
         Raises Unavailable if the budget is full.
         """
         call.release_request_budget()
-        if len(response.body) > _LARGE_RESPONSE_BYTES or call.cached_reservation is not None:
-            # The operation that releases the response's leased messages stays in memory as long as
-            # the response, so its size counts too.
+        has_reserved_bytes = call.cached_reservation is not None
+        if len(response.body) > _LARGE_RESPONSE_BYTES or has_reserved_bytes:
+            # If the response never reaches the client, `undo` returns its messages to their queue.
+            # `undo` stays in memory as long as the response, so its size counts too.
             undo = call.undo_if_undelivered
             undo_bytes = undo.estimated_bytes if undo else 0
             call.reservation.resize(len(response.body) + undo_bytes)

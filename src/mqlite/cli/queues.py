@@ -260,7 +260,7 @@ def test_filter(session: CommandSession, expr: str, **option_values: Any) -> Non
 
 def _sample_message(option_values: dict[str, Any]) -> OutMessage | None:
     """Returns the sample message that the command line describes, or None if it has no body and no
-    message option_values."""
+    message options."""
     if all(value in (None, ()) for value in option_values.values()):
         return None
     body_words = () if option_values["body"] is None else (option_values["body"],)

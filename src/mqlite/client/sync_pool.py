@@ -71,8 +71,8 @@ class BrokerConnectionPool:
         return outcome
 
     def send_undo(self, attempt: Attempt) -> None:
-        """Sends the request that undoes an interrupted receive, and ignores the outcome. It uses a
-        new connection, so it also works after `close`."""
+        """Sends the request that returns the messages of an interrupted receive to their queue, and
+        ignores the outcome. It uses a new connection, so it also works after `close`."""
         connection = HttpClientConnection(self._origin)
         connection.timeout = attempt.timeout_s
         try:
@@ -86,13 +86,13 @@ class BrokerConnectionPool:
 
     def sleep_unless_closed(self, seconds: float) -> Closed | None:
         """Sleeps before a retry. If the client is closed meanwhile, immediately returns a Closed
-        error. It does not raise it, because the retry rules may have a more specific error to
-        raise."""
+        error. The error is returned instead of raised, because the caller may have a more specific
+        one to raise."""
         return client_closed_error() if self._closed.wait(seconds) else None
 
     def close(self) -> None:
-        """Refuses new attempts, aborts long polls and renewals, and waits for other threads'
-        remaining attempts."""
+        """Refuses new attempts, and aborts those that wait for messages or renew leases. Then waits
+        for the attempts of other threads to end."""
         forks.reset_if_forked_and_get_pid()
         with self._lock:
             self._closed.set()
@@ -193,6 +193,7 @@ class _RunningAttempt:
     def __init__(self, aborted_on_close: bool) -> None:
         self.connection: HttpClientConnection | None = None
         self.aborted_on_close = aborted_on_close
+        """Whether `close` should abort the attempt, instead of letting it finish."""
         self.thread_id = threading.get_ident()
         self.in_progress_lock = new_lock()
         """Held until the attempt ends."""

@@ -1,9 +1,11 @@
 """Runs a request on a database that this process has opened.
 
-`dispatch` serves sync callers, and `dispatch_async` serves async callers and the broker. They have
-code paths of their own for sends, enqueues, receives and other long polls. Any other request is
-looked up in `request_tables.py`, and becomes an operation (one transaction) or a plan (a generator
-of several operations).
+`dispatch` serves sync callers, and `dispatch_async` serves async callers and the broker. Both
+handle sends, enqueues, receives and other long polls (requests that wait) themselves. They look up
+any other request in `request_tables.py`, which turns it into an operation (one transaction) or a
+plan (a generator of several operations).
+
+A receive *claims* messages: it locks them for the caller for a limited time, which is their lease.
 """
 
 from __future__ import annotations
@@ -65,8 +67,8 @@ _NEEDS_BACKGROUND_THREADS: Final = frozenset(
     )
 )
 """Requests that create a lease or give a schedule a due time. The store's maintenance thread must
-later expire the lease or run the schedule. A sync handle starts the store's threads lazily, so
-`dispatch` starts them for these requests."""
+later expire the lease or run the schedule. `mqlite.open` leaves the store's threads to be started
+when needed, so `dispatch` starts them for these requests."""
 
 
 class CallContext(Protocol):
@@ -74,7 +76,7 @@ class CallContext(Protocol):
 
     @property
     def long_polls(self) -> LongPollStopper:
-        """Lets the handle or the broker end the call's long poll early."""
+        """Lets the queue object or the broker end the call's long poll early."""
 
     @property
     def reserve_memory(self) -> ReserveMemory | None:
@@ -91,7 +93,7 @@ class CallContext(Protocol):
 
 
 class LocalContext:
-    """The `CallContext` of a handle that `mqlite.open` or `mqlite.open_async` has returned."""
+    """The `CallContext` of a queue object from `mqlite.open` or `mqlite.open_async`."""
 
     reserve_memory: Final = None
     is_remote: Final = False
@@ -112,11 +114,13 @@ def dispatch(
     context: LocalContext,
     deliver: Callable[[Any], T],
 ) -> T:
-    """Runs a request, and returns what `deliver` returns for the request's result.
+    """Runs a request, passes its result to `deliver`, and returns what `deliver` returns.
 
-    `deliver` is a callback so that a receive can return its messages to their queue if
-    KeyboardInterrupt arrives before the caller has them. Raises the operation's errors,
-    Unavailable, Closed, InTransaction and WrongProcess.
+    KeyboardInterrupt may arrive after a receive has claimed messages, but before the caller has
+    them. Because `deliver` runs inside the receive, the receive can then return the messages to
+    their queue.
+
+    Raises the operation's errors, Unavailable, Closed, InTransaction and WrongProcess.
     """
     store = database.store
     request_type = type(request)
@@ -129,8 +133,9 @@ def dispatch(
         return database.claimer.receive(request, context.long_polls, deliver)
     if isinstance(request, WatchRequest):  # A long poll for something else, such as a job's result.
         return deliver(watch(store, request, context.long_polls))
-    # A renewal cannot be written while another transaction holds SQLite's write lock. A worker must
-    # not lose its leases then, so `renew_or_postpone` postpones their expiry instead.
+    # A worker renews its leases to keep its messages. While another transaction holds SQLite's
+    # write lock, the renewal cannot be written, and the leases could run out. In that case,
+    # `renew_or_postpone` postpones their expiry without writing to the database.
     if type(request) is settling.RenewBatch and can_postpone(store, request):
         return deliver(renew_or_postpone(store, request.queue, settlements.leases_of(request)))
 

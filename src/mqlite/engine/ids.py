@@ -1,4 +1,8 @@
-"""Generates the ids of published messages, and the UUIDs of rows."""
+"""Generates the ids of published messages, and the UUIDs of rows.
+
+Rows have integer ids, but the REST API `/v1` identifies them by UUID. So a row's UUID is not
+stored: it encodes the row's number, and can be decoded again.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,8 @@ def encode_row_uuid(kind: RowKind, number: int) -> str:
     From the left, its bits are: "mqlite" (48), the version (4), the kind's index (12), the variant
     (2) and the number (62).
     """
-    return _format_uuid((_PREFIX << 16 | _VERSION_8 | _KINDS.index(kind)) << 64 | _VARIANT | number)
+    high_64_bits = _PREFIX << 16 | _VERSION_8 | _KINDS.index(kind)
+    return _format_uuid(high_64_bits << 64 | _VARIANT | number)
 
 
 def decode_row_uuid(kind: RowKind, text: str) -> int:

@@ -21,14 +21,20 @@ _ENCODINGS_BY_BOM: Final = {
 _ALL_BOMS: Final = tuple(_ENCODINGS_BY_BOM)
 _UTF16_AND_UTF32_BOMS: Final = tuple(bom for bom in _ALL_BOMS if bom != codecs.BOM_UTF8)
 _VARIABLE_PATTERN: Final = (
-    r"\$\{.*\}|^\$\{|\$\(.*\)|\{\{.*\}\}"
-    r"|^\$+(?:env:)?[A-Za-z_]\w*$|[_-]\$[A-Z][A-Z0-9_]{2,}$|^%[A-Za-z_]\w*%$"
+    r"\$\{.*\}"  # ${TOKEN}
+    r"|^\$\{"  # ${TOKEN, without its end
+    r"|\$\(.*\)"  # $(TOKEN)
+    r"|\{\{.*\}\}"  # {{ token }}
+    r"|^\$+(?:env:)?[A-Za-z_]\w*$"  # $TOKEN, $$TOKEN or $env:TOKEN
+    r"|[_-]\$[A-Z][A-Z0-9_]{2,}$"  # prefix_$TOKEN
+    r"|^%[A-Za-z_]\w*%$"  # %TOKEN%
 )
 
 
 def strip_quotes_and_whitespace(text: str) -> str:
     """Returns a setting without the whitespace, byte order mark and matching quotes around it."""
     text = text.strip().removeprefix(_BOM).strip()
+    # Quotes stay if the closing quote also occurs inside, as in `"a" and "b"`.
     while len(text) > 1 and text[0] + text[-1] in _QUOTE_PAIRS and text[-1] not in text[1:-1]:
         text = text[1:-1].strip()
     return text

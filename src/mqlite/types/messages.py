@@ -1,4 +1,8 @@
-"""Messages, and the results of sending, receiving and settling them."""
+"""Messages, and the results of sending, receiving and settling them.
+
+A receiver holds a *lease* on each message that it receives: a lock that ends after some time. It
+*settles* the message by reporting an outcome, for example by completing or rejecting it.
+"""
 
 from __future__ import annotations
 
@@ -93,8 +97,11 @@ DeliveryState = State | Literal["completed", "canceled"]
 
 
 class DeliveryStatus(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
-    """The status of a published message in one subscription. `finished_at_ms` is when it was
-    completed, canceled or dead-lettered; `reason` is why it was canceled."""
+    """The status of a published message in one subscription.
+
+    `generation` distinguishes the subscription from earlier ones of the same name. `finished_at_ms`
+    is when the message was completed, canceled or dead-lettered; `reason` is why it was canceled.
+    """
 
     subscription: str
     generation: str
@@ -108,9 +115,11 @@ class DeliveryStatus(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=Tr
 
 
 class MessageStatus(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
-    """A published message and its deliveries, sorted by subscription. `conflicts` counts the other
-    messages that were dropped because they were published with the same `idempotency_key` and
-    `wait=False`, but with different content."""
+    """A published message and its deliveries, sorted by subscription.
+
+    `conflicts` counts later publishes that reused the `idempotency_key` with different content and
+    `wait=False`. Their messages were dropped.
+    """
 
     message: OutMessage
     idempotency_key: str = ""
@@ -234,9 +243,9 @@ group or `strict_fifo` queue comes first. `blocked` and `limited` are states of 
 class PeekedMessage(MessageData):
     """A message as `peek` returns it.
 
-    `last_error` is the first 1000 characters of the latest failure's error; `failures` lists all
-    failures. `body_size` is the full size of a truncated body. `failure_group` is the id of the
-    failure group of a dead letter or a retrying message.
+    `last_error` is the first 1000 characters of the latest failure's error; the method `failures`
+    of `MQ` lists all failures. `body_size` is the full size of a truncated body. For a dead letter
+    or a retrying message, `failure_group` is the id of its `FailureGroup`.
     """
 
     hold: Hold | None = None
@@ -279,8 +288,9 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Received(msgspec.Struct, frozen=True):
-    """Claimed messages. `deadlines` has the time until which each lease is certain to last, in
-    seconds on the handle's clock, or 0 without a lease."""
+    """The messages of one receive. For each message, `deadlines` has the time until which its lease
+    is certain to last, or 0 without a lease. The times are in seconds on the receiving `MQ`
+    object's clock."""
 
     messages: list[MessageData]
     deadlines: list[float]
@@ -308,7 +318,10 @@ class RenewResult(msgspec.Struct, frozen=True, omit_defaults=True):
 
 class MoveResult(msgspec.Struct, frozen=True):
     """How many dead letters were redriven or purged; `complete` is false if the call stopped early.
-    `still_canceled` has the ids of up to 1,000 dependents of redriven jobs, which stay canceled."""
+
+    When a job fails, the jobs that depend on it are canceled, and a redrive does not restore them.
+    `still_canceled` has the ids of up to 1,000 such jobs.
+    """
 
     count: int
     complete: bool = True

@@ -1,7 +1,8 @@
 """Assembles the REST API `/v1`, which is compatible with the queue server BlockQueue.
 
-It routes requests to the endpoints of the other modules in this package, and converts errors to
-responses of the type `application/problem+json`.
+The other modules in this package define the endpoints. This module finds the endpoint for a
+request, and binds it to the request's path parameters and query. The result is a route, which the
+broker runs. The module also converts errors to responses of the type `application/problem+json`.
 """
 
 from __future__ import annotations
@@ -75,8 +76,8 @@ _PUBLISH_ENDPOINT: Final = next(each for each in TABLE.endpoints if each.name ==
 
 
 def _find_route(method: str, path: str, target: str) -> HttpRoute:
-    """Returns the route for a request. It needs only `target`, which is the percent-encoded path
-    with the query, and not the decoded `path`."""
+    """Returns the route for a request. `target` is the percent-encoded path with the query. The
+    broker also passes the decoded `path`, which this API does not need."""
     if len(target) <= _MAX_CACHED_TARGET_LENGTH:
         return _build_route_cached(method, target)
     return _build_route(method, target)
@@ -110,8 +111,8 @@ targets recur."""
 async def _raise_no_endpoint_error(
     raw_path: str, endpoints_by_method: dict[str, RestEndpoint], call: ServerCall, _: Any
 ) -> HttpResponse:
-    """Raises the error for a request that matches no endpoint. A missing topic takes precedence
-    over a wrong method or path."""
+    """Raises the error for a request that matches no endpoint. If the path names a topic that does
+    not exist, the error reports that, instead of the wrong method or path."""
     match raw_path[len(PREFIX) :].split("/"):
         case ["topics", name, *_] if name:
             await require_topic(call, unquote(name))
@@ -126,7 +127,8 @@ async def _raise_no_endpoint_error(
 def _with_fast_path(
     route: HttpRoute, path_parameters: dict[str, str], query: str, raw_path: str
 ) -> HttpRoute:
-    """Returns the publish route with support for the fast path, which needs no asyncio task."""
+    """Returns the publish route with support for the fast path, on which the built-in server
+    handles a request through callbacks, without the cost of an asyncio task."""
     return FastPathRoute(
         route.label,
         route.required_permission,

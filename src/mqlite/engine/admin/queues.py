@@ -68,7 +68,8 @@ COUNT_UP_TO_LIMIT: Final = Sql.no_lock(
         for index_range, condition in INDEX_RANGE_CONDITIONS.items()
     )
 )
-"""Counts a queue's messages in each state, but stops at one more than `_COUNT_LIMIT`."""
+"""Counts a queue's messages, and returns a row (name, count) for each state in
+`INDEX_RANGE_CONDITIONS`. Each count stops at one more than `_COUNT_LIMIT`."""
 
 _HOW_TO_REMOVE_BY_STATE: Final = {
     "active": "receive and complete",

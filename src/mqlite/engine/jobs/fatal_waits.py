@@ -36,9 +36,13 @@ SELECT_FAILED_CHILDREN: Final = Sql.no_lock("""
       FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE d.job_id = ?1 AND d.place >= ?2 AND d.place < ?3 AND a.phase || '' = 'failed'
 """)
-"""Selects the failed children of one gather. A row of `mqlite_dependencies` links the parent to
-each child, and each gather has its own range of `place` values. The `|| ''` keeps the planner from
-choosing a worse index."""
+"""Selects the failed children of one gather. Parameters: the parent's job id, and the start and end
+of the gather's range of `place` values.
+
+A row of `mqlite_dependencies` links the parent (`job_id`) to each child (`after_id`). `place`
+numbers these rows, and each gather has its own range of numbers. The `|| ''` keeps the planner from
+choosing a worse index.
+"""
 
 
 def reset_fatal_waits(job_ids: Collection[str]) -> OperationSteps[dict[int, dict[str, int]]]:
@@ -58,8 +62,11 @@ def reset_fatal_waits(job_ids: Collection[str]) -> OperationSteps[dict[int, dict
 
 
 def _undo_fatal_timeouts(job_ids_json: str) -> OperationSteps[None]:
-    """Removes the last timeout of each fatal wait for a signal. A wait can time out several times.
-    The task handled the earlier timeouts, so their number is saved again."""
+    """Forgets the timeout that made each of these jobs fail while it waited for a signal.
+
+    A wait's row counts how often it has timed out. With a count of 3, the task handled two timeouts
+    and failed on the third. So this deletes the row, and saves it again with a count of 2.
+    """
     deleted_waits = yield Statement(DELETE_FATAL_TIMEOUTS, (job_ids_json,))
     for job_id, name, saved_at, stored_count in deleted_waits:
         if not stored_count:

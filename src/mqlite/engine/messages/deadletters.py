@@ -1,4 +1,7 @@
-"""Redrives a queue's dead letters, which makes them active again, or purges (deletes) them.
+"""Redrives or purges a queue's dead letters: the messages that it has given up delivering.
+
+A redrive makes them active again, and a purge deletes them. Both first call `survey`, which decides
+which dead letters to handle. Messages that are sent after that are left alone.
 
 Each transaction handles one small chunk, so that other writers never wait long and the work can be
 canceled between chunks. `preview` counts the affected dead letters without changing them.
@@ -55,7 +58,8 @@ SELECT_DEAD: Final = Sql.skip_locked(f"""
      WHERE queue_id = ? AND state = 'dead_lettered' AND seq > ? AND seq <= ?
      ORDER BY seq LIMIT ?
 """)
-"""Locks the next dead letters, and selects the fields of `LockedDeadLetter`."""
+"""Locks the next dead letters, and selects the fields of `LockedDeadLetter`. Parameters: the queue
+id, the sequence number to start after, the last sequence number, and the row limit."""
 
 # The statements of `preview`. Those with "CHOSEN" in their name take a list of sequence numbers.
 COUNT_ENQUEUED_BEFORE: Final = Sql.no_lock("""
@@ -98,8 +102,8 @@ class ChunkResult(NamedTuple):
     resume_after_seq: int
     """The sequence number after which the next chunk starts."""
     still_canceled: Sequence[str] = ()
-    """The ids of the jobs that were canceled because a job before them had failed. Redriving the
-    failed job does not restore them."""
+    """The ids of the jobs that depend on a redriven job, and were canceled when that job failed.
+    The redrive does not restore them."""
 
 
 def redrive(
@@ -175,8 +179,8 @@ def _run_chunks(
     """Runs one chunk after another. `make_chunk` takes the sequence number to start after, and the
     chunk's size.
 
-    If the work is canceled, or fails after it has handled some messages, raising would lose the
-    count. So this then returns the count so far, with `complete=False`.
+    If the work is canceled, this returns the count so far, with `complete=False`. It does the same
+    after an error if some messages were already handled, because raising would lose their count.
     """
     handled_count = 0
     after_seq = 0
@@ -299,7 +303,7 @@ def preview(
 
 @operation(read_only=True)
 def count(queue_name: str, scope: DeadLetterScope) -> OperationSteps[int]:
-    """Returns the count_in_scope of dead letters in the scope."""
+    """Returns the number of dead letters in the scope."""
     queue = yield from require_queue(queue_name)
     if scope.chosen_seqs is not None:
         chosen = json.dumps(scope.chosen_seqs)

@@ -1,8 +1,12 @@
 """Stores the payloads of published messages.
 
-A payload is a row that holds a message's body and properties, and that the message's copies in all
-subscriptions share. It also holds the *publish options*: the idempotency key and the requested
-delivery time. So a message with such options always gets a payload, however small it is.
+A publish creates one copy of the message for each subscription. The copies can share a payload: a
+separate row that holds the body and the properties.
+
+The payload also holds the *publish options*, which are the idempotency key and the requested
+delivery time. So a message with such options always gets a payload, however small it is. Next to an
+idempotency key, the payload has a *fingerprint*: a hash that shows whether a later publish with the
+same key has the same content.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -43,9 +47,12 @@ SELECT_EARLIER_PUBLICATION: Final = Sql.with_advisory_lock(
     """,
     key=LockKeySpec(parameter_indexes=(0,)),
 )
-"""Locks a message id, and finds the payload that was published with it under an idempotency key. A
-consumer can forward the message under the same id with another payload, which has no fingerprint
-and is ignored."""
+"""Locks a message id, and finds the payload of an earlier publish that had this id and an
+idempotency key. It searches both queued and finished messages.
+
+A consumer may have forwarded the message under the same id, which creates a second payload. That
+payload has no fingerprint, so the query ignores it.
+"""
 COUNT_CONFLICT: Final = Sql.write("""
     UPDATE mqlite_payloads SET conflicts = coalesce(conflicts, 0) + 1 WHERE id = ?
 """)
@@ -83,8 +90,11 @@ def compute_fingerprint(message: Publication) -> bytes:
 def store_published_contents(
     messages: Sequence[Publication], copy_counts: dict[int, int], visible_times: list[int]
 ) -> OperationSteps[dict[int, ContentColumns]]:
-    """Stores the content of each message that has at least one copy, and returns the content
-    columns for the copies' rows. `copy_counts` and the result are keyed by message index."""
+    """Stores the body and properties of each message that has at least one copy.
+
+    Returns the payload id, properties and body to write into the copies' own rows. The result,
+    `copy_counts` and `visible_times` (the delivery times) are all indexed like `messages`.
+    """
     indexes = [index for index, count in copy_counts.items() if count]
     without_options = [
         index for index in indexes if publish_options_of(messages[index]) == NO_PUBLISH_OPTIONS
@@ -112,8 +122,11 @@ def store_published_contents(
 
 
 def restore_payload(message: MessageData, options_json: str) -> OperationSteps[ContentColumns]:
-    """Stores the payload of a deleted message again, unless another copy of the message still has
-    it. `options_json` is the array that `PUBLISH_OPTIONS_JSON_SQL` selected before the deletion."""
+    """Provides the payload for a deleted message that is being put back. It reuses the old payload
+    if another copy of the message still has it, and otherwise stores a new one.
+
+    `options_json` is the array that `PUBLISH_OPTIONS_JSON_SQL` selected before the deletion.
+    """
     key, fingerprint_hex, scheduled_at, conflicts = json.loads(options_json)
     fingerprint = bytes.fromhex(fingerprint_hex) if fingerprint_hex else None
     rows = yield Statement(SELECT_EARLIER_PUBLICATION, (message.message_id,))

@@ -1,8 +1,12 @@
-"""Maintains the order of messages within FIFO groups.
+"""Maintains the order of messages within FIFO groups, whose messages are delivered one at a time.
 
-A message's `line` column names its FIFO group. Only a group's *head* (`head = 1`), the message with
-the smallest sequence number (`seq`), can be claimed, so a claim never reads blocked messages. A
-message without a group counts as a head. In a strict FIFO queue, all messages form the group "".
+Only a group's *head* can be claimed by a receiver. The head is the message with the smallest
+sequence number (`seq`), and is marked with `head = 1`, so that a claim never has to read the
+messages behind it. When the head is removed, the next message is *promoted* to head. A message
+without a group counts as a head.
+
+The column `line` names a message's group. It normally equals the `group_id` that the sender gave.
+In a strict FIFO queue, all messages form the one group "".
 
 The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
@@ -105,7 +109,7 @@ SELECT_NONEMPTY_GROUP: Final = Sql.with_advisory_lock(
     """,
     key=LockKeySpec(parameter_indexes=(0, 1), kind="group_send"),
 )
-"""Returns the group's name if it has any message."""
+"""Returns the group's name if it has any message. Parameters: the queue id and the group."""
 SELECT_NONEMPTY_GROUPS: Final = Sql.with_advisory_lock(
     """
     SELECT value FROM json_each(?) WHERE (
@@ -166,12 +170,15 @@ def make_group_heads_claimable(queue_id: int, groups: Iterable[str | None]) -> O
     group_names = {group for group in groups if group is not None}
     if group_names and (yield IN_APP_TRANSACTION):
         # The application's transaction can stay open for long, and so must not lock the next
-        # messages. Promote them after the commit; until then, the groups can lack a head.
+        # messages. Record a follow-up instead, which promotes them after the commit. Until then,
+        # the groups can lack a head.
         yield from follow_ups.record(follow_ups.PROMOTE_GROUP_HEAD, group_names, queue_id)
         return
     claimable_count = 0
     for batch in split_into_json_safe_batches(group_names):
-        if len(batch) == 1:  # safe for a NUL, and five times as fast as a JSON list of one
+        # A single name is passed without JSON. That is five times as fast, and also works for a
+        # name that contains a NUL character.
+        if len(batch) == 1:
             promoted = yield Statement(PROMOTE, (queue_id, batch[0]))
         else:
             promoted = yield Statement(PROMOTE_SEVERAL, (queue_id, json.dumps(batch)))

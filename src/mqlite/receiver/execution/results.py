@@ -1,4 +1,4 @@
-"""Encodes the result of a job, within the limit of the queue that will store it."""
+"""Encodes the result of a job, and checks it against the size limit for stored results."""
 
 from __future__ import annotations
 
@@ -13,11 +13,13 @@ from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, MAX_CONFIGURABLE_RESULT_
 
 
 def encode_result(message: Any, value: Any) -> msgspec.Raw | None:
-    """Encodes a result, and checks its size.
+    """Encodes `value`, the result of the job that was received as `message`, and checks its size.
 
-    The worker checks before it settles, because it could no longer fail the job after a refused
-    settlement. Raises InvalidArgument and MessageTooLarge, or Unavailable if the broker cannot
-    report its limit.
+    The worker calls this before it reports the job as complete, while it can still report a failure
+    instead. Once the queue has refused the completion, it would be too late for that.
+
+    Raises InvalidArgument and MessageTooLarge, or Unavailable if the broker cannot report its
+    limit.
     """
     encoded = checks.encode_result(value, max_bytes=MAX_CONFIGURABLE_RESULT_BYTES)
     # The configured limit is never below the default, so only a larger result needs to look it up.

@@ -155,7 +155,8 @@ def probe_prepared_statements(connection: Connection) -> bool:
 
     A pooler can give each transaction a different session, which lacks our prepared statements.
     Newer poolers solve that by preparing each statement in every session, under a name of their
-    own. So we prepare a test statement, and look for its name on the server.
+    own. So we prepare a test statement. If the server does not know it by our name, the pooler has
+    renamed it, and prepared statements work.
     """
     if is_direct_connection(connection):
         return True

@@ -1,10 +1,12 @@
 """Runs the thread that notices what other processes do with the database file.
 
-The thread relays their wake-ups to this process's waiters as they arrive. It also polls, to find
-commits that sent no wake-up, and to free the messages that dead processes had leased.
+After a commit, mqlite sends a wake-up to the processes that wait for it. The thread passes these
+wake-ups on to this process's waiting threads and tasks. It also polls, to free the messages that
+dead processes had leased, and to find commits that came without a wake-up.
 
-Such commits come from outbox sends, which run inside the application's own transaction. The
-application commits later, without mqlite, so the send can only announce that a commit is coming.
+An *outbox send* causes such a commit. It runs inside the application's own transaction, which the
+application commits later, without mqlite. So the send can only announce that a commit is coming,
+and the thread then polls faster for a while.
 """
 
 from __future__ import annotations
@@ -52,6 +54,7 @@ _DEAD_PROCESS_CHECK_INTERVAL_S: Final = 0.2
 _POLL_LOCK_TIMEOUT_S: Final = 0.5
 """How long the thread waits for locks. Meanwhile it cannot notice a moved or deleted file."""
 _MIN_LISTEN_S: Final = 1e-4
+"""The shortest wait for wake-ups, which applies even if a poll is overdue."""
 
 
 class _PollSchedule:
@@ -68,8 +71,8 @@ class _PollSchedule:
     def interval_s(self) -> float:
         fast_polling_s = monotonic() - self._fast_polling_since
         if fast_polling_s < FAST_POLL_DURATION_S:
-            # An eighth of the elapsed time adds little latency compared with the duration of the
-            # application's transaction.
+            # The interval grows with the time since the announcement. A short transaction is then
+            # noticed quickly, and for a long one the added delay is small in proportion.
             interval_s = min(fast_polling_s / 8, _MAX_FAST_POLL_INTERVAL_S)
             return max(_MIN_FAST_POLL_INTERVAL_S, interval_s)
         if self.is_idle and monotonic() >= self._commit_expected_until:
@@ -87,7 +90,8 @@ class _PollSchedule:
         self._commit_expected_until = -inf
 
     def update_is_idle(self, now: float, commit_count: int, *, receives_wakeups: bool) -> None:
-        """A process that cannot receive wake-ups depends on polling, and so is never idle."""
+        """Sets `is_idle` if `commit_count`, a running total, has stopped growing. A process that
+        cannot receive wake-ups depends on polling, and so is never idle."""
         new_commits = commit_count - self._previous_commit_count
         self._previous_commit_count = commit_count
         # One commit does not end idleness, because it might be only a worker's heartbeat.
@@ -120,7 +124,9 @@ class ProcessWatcher:
         self._logger = logger
         self._relay = WakeupRelay(self._listener, committer, waiters, due_times, clock)
         self._schedule = _PollSchedule()
-        self._detection_count_at_publication = 0
+        self._handled_detection_count = 0
+        """The number of times that another connection was seen to commit, as of the last look for
+        outbox sends."""
         self._next_fallback_wake_at = -inf
         self._next_dead_process_check_at = -inf
         self._stopped = False
@@ -163,8 +169,9 @@ class ProcessWatcher:
                 self._schedule.on_outbox_commit_announced()
 
     def _run_scheduled_poll(self, now: float) -> None:
-        # Each poll checks that the database file was not moved or deleted, so turn off the
-        # committer's own check. Turn it back on if polling has become too slow for that.
+        # The committer, which runs this process's writes, checks now and then that the database
+        # file was not moved or deleted. Each poll checks that too, so turn the committer's check
+        # off. Turn it back on below if the database is idle, because polls are then rare.
         self._committer.next_file_check_at_s = inf
         self.poll(_POLL_LOCK_TIMEOUT_S, force_all_checks=False)
         self._schedule.update_is_idle(
@@ -186,9 +193,9 @@ class ProcessWatcher:
             self._committer.detect_external_commits(deadline)
             # This count grows whenever a check finds that another connection has committed.
             detection_count = self._external_commits.detection_count
-            if detection_count != self._detection_count_at_publication:
+            if detection_count != self._handled_detection_count:
                 self._publish_outbox_effects(deadline)
-                self._detection_count_at_publication = detection_count
+                self._handled_detection_count = detection_count
         fallback_wake_is_due = now >= self._next_fallback_wake_at or not self._listener.is_listening
         if force_all_checks or fallback_wake_is_due:
             self._next_fallback_wake_at = now + FALLBACK_WAKE_INTERVAL_S
@@ -198,7 +205,10 @@ class ProcessWatcher:
             self._end_leases_of_dead_processes(deadline)
 
     def _publish_outbox_effects(self, deadline: float) -> None:
-        """Publishes the wake-ups and events that outbox sends have stored in the database."""
+        """Carries out the wake-ups and events that outbox sends have stored in the database,
+        because they could not act before the application's commit."""
+        # If no other mqlite process has opened the file, an outside commit must be the
+        # application's.
         is_only_process = not self._coordinator.shared_state.numbers[OTHER_PROCESS_JOINED]
         saw_commit = self._external_commits.detection_count > 1  # the first check always counts
         collect = self._external_commits.collect_effects_operation(

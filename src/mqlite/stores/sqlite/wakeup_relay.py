@@ -1,8 +1,10 @@
 """Passes the wake-ups that other processes send on to this process's waiting threads and tasks.
 
-Each waiter waits on a channel. That is either a queue's id or, from `WakeWaiters.FIRST_CHANNEL` up, the
-number of another event, such as the end of a job. Channels are hashed to buckets in shared memory.
-After a commit, a process signals the bucket of each channel that it has affected.
+Each of these waiters waits on a number, its *channel*. A receiver's channel is its queue's id.
+Channels from `WakeWaiters.FIRST_CHANNEL` up stand for other events, such as the end of a job.
+
+Channels are hashed to *buckets* in shared memory. A process *arms* a channel's bucket to ask for
+one wake-up. Another process signals that bucket when it has committed a change for the channel.
 """
 
 from __future__ import annotations
@@ -54,8 +56,11 @@ class WakeupRelay:
                 self._due_times.record_due_time(maintenance_kind, self._clock.now())
 
     def recover_lost_wakeups(self, detection_count: int) -> None:
-        """Acts as if every bucket had been signaled, unless no other connection has committed since
-        the last call. `detection_count` is the number of checks so far that found such a commit."""
+        """Makes up for wake-ups that may have been lost. If another connection has committed since
+        the last call, this wakes the waiters and has maintenance look for due work.
+
+        `detection_count` is the number of times so far that another connection was seen to commit.
+        """
         external_commits = self._committer.external_commits
         if detection_count != external_commits.detection_count_at_invalidation:
             self._due_times.invalidate(self._clock.now())

@@ -1,11 +1,15 @@
-"""Updates unfinished jobs when their messages become due, are retried, released or redriven.
+"""Keeps the row of an unfinished job in step with the job's message, for example when the message
+becomes due or is retried.
 
-A job is a row next to its message, and has the same sequence number (`seq`). The `phase` of an
-unfinished job is one of:
+A job consists of a message and a row of `mqlite_jobs`, which share a sequence number (`seq`). The
+`phase` of an unfinished job is one of:
 
-- "open": the state of the job's message is also the state of the job.
+- "open": nothing holds the job back, so its message's state is also the job's state.
 - "blocked": the job cannot run until other jobs end, or until the application sends it a signal.
 - "limited": the job waits for a *slot*, which is a share of a concurrency or rate limit.
+
+The message of a blocked or limited job has the state "deferred", which hides it from workers. It
+becomes "active" when the job may run.
 
 A transaction must lock a job's message before it changes the phase. The generators here yield SQL
 for the store to run; see `engine/steps.py`.
@@ -27,9 +31,12 @@ from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 
 JOB_PHASE_SQL: Final = """(
     SELECT j.phase FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq AND j.forget_at = 0)"""
-"""SQL for the phase of a message's job; NULL unless the job is unfinished (`forget_at = 0`). A
-message can outlive its job's end, for example when a receive-and-delete is undone. It then counts
-as a plain message."""
+"""SQL for the phase of a message's job, or NULL if the message has no unfinished job. Only
+unfinished jobs have `forget_at = 0`.
+
+A message can still exist after its job has ended, for example when a receive-and-delete is undone.
+It then counts as a plain message.
+"""
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 SET_PHASE_WHEN_DUE: Final = Sql.write(f"""
     UPDATE mqlite_jobs
@@ -37,12 +44,14 @@ SET_PHASE_WHEN_DUE: Final = Sql.write(f"""
                         WHEN limit_key <> '' THEN 'limited' ELSE 'open' END
      WHERE {_SEQ_IN_LIST} RETURNING seq, phase, limit_key
 """)
-"""`waiting_for` counts the jobs that must still end before this one can run."""
+"""Sets the phases of a list of jobs. `waiting_for` counts the jobs that must still end before a job
+can run. `limit_key` names the job's limit, and is empty if it has none."""
 ACTIVATE: Final = Sql.write(f"""
     UPDATE mqlite_messages SET state = 'active' WHERE {_SEQ_IN_LIST} AND state = 'deferred'
     RETURNING queue_id, head
 """)
-"""The returned `head` is 1 if the message is claimable: no earlier one blocks its FIFO group."""
+"""Makes deferred messages active. The returned `head` is 1 if a worker can claim (receive) the
+message now, and 0 if an earlier message of its FIFO group comes first."""
 RESET_AFTER_FAILURE: Final = Sql.write(
     f"""
     UPDATE mqlite_jobs SET progress = 0, note = '', error = ? WHERE {_SEQ_IN_LIST} RETURNING seq, limit_key
@@ -77,8 +86,8 @@ unblocked jobs. Parameters: the current time (three times), and the sequence num
 
 def set_phases_of_due_jobs(seqs: Sequence[int]) -> OperationSteps[list[int]]:
     """Sets the phases of jobs that have become due, and returns the sequence numbers of the "open"
-    ones. It defers the messages of the others (hides them from claims), and then gives any free
-    slots to the "limited" ones."""
+    ones. It defers the messages of the other jobs, and then gives any free slots to the "limited"
+    ones."""
     if not seqs:
         return []
     rows = yield Statement(SET_PHASE_WHEN_DUE, (json.dumps(seqs),))
@@ -90,7 +99,8 @@ def set_phases_of_due_jobs(seqs: Sequence[int]) -> OperationSteps[list[int]]:
 
 
 def reset_for_retry(is_due_now_by_seq: Mapping[int, bool], error: str) -> OperationSteps[None]:
-    """Prepares jobs for another attempt, which needs a new slot."""
+    """Prepares jobs for another attempt after a failure, and frees their slots. A job with a limit
+    needs a new slot, and asks for it right away if its retry is due now."""
     rows = yield Statement(RESET_AFTER_FAILURE, (error, json.dumps([*is_due_now_by_seq])))
     yield from job_limits.vacate_slots(dict(rows))
     yield from set_phases_of_due_jobs(
@@ -99,8 +109,11 @@ def reset_for_retry(is_due_now_by_seq: Mapping[int, bool], error: str) -> Operat
 
 
 def reset_after_release(seqs: Sequence[int]) -> OperationSteps[None]:
-    """Resets jobs that were released and are claimable again. They keep their slots, but as
-    unstarted jobs they can now lose them, so `assign_slots` decides again who gets each slot."""
+    """Clears the progress of jobs that a worker has released (handed back to their queue).
+
+    These jobs still hold their slots, but count as not started again. A job that has not started
+    can lose its slot to another job, so the slots of their limits are assigned anew.
+    """
     rows = yield Statement(CLEAR_PROGRESS, (json.dumps(seqs),))
     yield from admission.assign_slots(limit_key for (limit_key,) in rows if limit_key)
 
@@ -112,7 +125,8 @@ def reset_after_delayed_release(seq: int) -> OperationSteps[None]:
 
 
 def reopen_failed_jobs(queue: Queue, seq_by_job_id: Mapping[str, int]) -> OperationSteps[None]:
-    """Reopens failed jobs whose dead letters were redriven (requeued) into `queue`."""
+    """Makes failed jobs unfinished again, after their messages were moved from the dead letters
+    into `queue`."""
     if not seq_by_job_id:
         return
     yield ExecuteMany(
@@ -121,8 +135,9 @@ def reopen_failed_jobs(queue: Queue, seq_by_job_id: Mapping[str, int]) -> Operat
     if queue.is_strict_fifo:
         yield from job_limits.check_no_limited_jobs(queue)
     yield from set_phases_of_due_jobs([*seq_by_job_id.values()])
-    # A failure handler is a job that runs only if a job before it fails. The handlers of these jobs
-    # have counted them as ended, and must now wait for them again, so their counts go back up.
+    # A failure handler is a job that runs only if a job before it fails. The handlers of the
+    # reopened jobs must wait for those jobs again. Subtracting a negative amount raises each
+    # handler's count of jobs to wait for.
     handlers = yield from job_dependents.lock_dependents(
         seq_by_job_id.keys(), job_dependents.FAILURE_HANDLERS
     )
@@ -132,8 +147,8 @@ def reopen_failed_jobs(queue: Queue, seq_by_job_id: Mapping[str, int]) -> Operat
 
 
 def resume_parked_jobs(job_ids: Collection[str]) -> OperationSteps[bool]:
-    """Resumes each of these jobs that is parked (paused) for a signal that has arrived, or for
-    child jobs that have all ended. Returns whether any job was resumed."""
+    """Resumes those of the given jobs whose wait is over. A job can park (pause) itself until a
+    signal arrives, or until all its child jobs have ended. Returns whether any job was resumed."""
     seqs = yield from waits.prepare_to_resume(job_ids)
     if seqs:
         yield from make_unblocked_jobs_claimable(dict.fromkeys(seqs, "blocked"))
@@ -141,9 +156,13 @@ def resume_parked_jobs(job_ids: Collection[str]) -> OperationSteps[bool]:
 
 
 def make_unblocked_jobs_claimable(phase_by_seq: Mapping[int, str]) -> OperationSteps[None]:
-    """Activates the messages of jobs that no longer wait for other jobs or a signal, unless they
-    need a slot first. A job whose current phase is not "blocked" is still scheduled for later, so
-    only its age is restarted."""
+    """Lets jobs run that no longer wait for other jobs or for a signal. `phase_by_seq` has their
+    current phases.
+
+    The age of every job's message starts again from now. A "blocked" job is already due, so its
+    message becomes active, unless the job needs a slot first. A job in any other phase is scheduled
+    for later, and stays scheduled.
+    """
     now: int = yield GET_TIME
     rows = yield Statement(RESTART_AGE, (now, now, now, json.dumps([*phase_by_seq])))
     if expiry_times := [expires_at for (expires_at,) in rows if expires_at]:

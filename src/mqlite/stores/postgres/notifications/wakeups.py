@@ -1,8 +1,11 @@
 """Wakes this process's waiters when another process commits something that they wait for.
 
-A waiter is a thread or task that waits on an id: that of a queue, or that of a signal such as the
-end of a job. This module runs two threads. The sender notifies other processes of our commits. The
-listener receives their notifications, and also polls, in case a notification is lost.
+A waiter is a thread or task that waits on a numeric id. The id stands for a queue, or for another
+event such as the end of a job. Processes tell each other which ids to wake with PostgreSQL's
+NOTIFY, and each id maps to one LISTEN channel.
+
+This module runs two threads. The sender notifies other processes of our commits. The listener
+receives their notifications, and also polls the database, in case a notification is lost.
 """
 
 from __future__ import annotations
@@ -128,7 +131,11 @@ class Wakeups:
                 self._sender.wake_all_waiters(queue_or_signal_id=effect.channel)
 
     def _subscribe_for_waiter(self, id_: int) -> None:
-        """Has the listener subscribe to the channel that a new waiter needs."""
+        """Has the listener subscribe to the channel that a new waiter needs.
+
+        The listener may be blocked while it waits for notifications. The sender then interrupts
+        that wait, by notifying this process's private channel.
+        """
         channel = channel_for(self._common_channel, id_)
         if channel not in self._wanted_channels:
             self._wanted_channels.add(channel)
@@ -151,7 +158,8 @@ class Wakeups:
                     self._outages.disconnected_threads.discard("listener")
                     self._listen(connection)
             except psycopg.Error as error:
-                # If the connection has worked, reconnect immediately: an idle timeout is routine.
+                # A connection that has worked may only have hit an idle timeout, which is routine.
+                # So pause before reconnecting only if this connection never completed a poll.
                 if not self._has_polled_since_connect:
                     self._outages.pause_after_failure("listener", error)
 
@@ -168,7 +176,8 @@ class Wakeups:
             self._fall_back_to_polling(connection)
         self._is_polling_only = not gets_notifications
         subscribed_channels = {self._common_channel}
-        # A signal that was sent before a LISTEN is lost. A full poll wakes all waiters on signals.
+        # Notifications that were sent before a LISTEN are lost. A quick poll would make up only for
+        # those about queues. A full poll also wakes the waiters on other events.
         self._poller.make_next_poll_full()
         while not self._stopped.is_set():
             new_channels = self._wanted_channels - subscribed_channels
@@ -188,8 +197,12 @@ class Wakeups:
         self._poller.poll(connection, full_poll_interval_s=_POLL_S)
 
     def _can_receive_notifications(self, connection: Connection) -> bool:
-        """A pooler that gives each transaction a different session accepts LISTEN, but delivers no
-        notifications. So behind a pooler, this sends a test notification and waits for it."""
+        """Whether notifications reach this connection.
+
+        A connection pooler that gives each transaction a different session accepts LISTEN, but
+        delivers no notifications. So behind a pooler, this sends a test notification and waits for
+        it.
+        """
         if is_direct_connection(connection):
             return True
         # Send it on a new connection, because a pooled one might be dead.
@@ -201,15 +214,19 @@ class Wakeups:
         return self._receive_until(connection, monotonic() + _TEST_NOTIFICATION_TIMEOUT_S)
 
     def _receive_until(self, connection: Connection, deadline: float) -> bool:
-        """Wakes the waiters that incoming notifications name. Returns True as soon as this process
-        has notified itself, or False at the deadline."""
+        """Wakes the waiters that incoming notifications name. Returns True as soon as a
+        notification arrives on the private channel, or False at the deadline.
+
+        A notification's payload is a comma-separated list of codes. For example, "7,-9" wakes one
+        receiver of queue 7, and all waiters on id 9.
+        """
         while (remaining_s := deadline - monotonic()) > 0 and not self._stopped.is_set():
             notifications = [*connection.notifies(timeout=remaining_s, stop_after=1)]
             wake_codes = {code for each in notifications for code in each.payload.split(",")}
             if FOLLOW_UP_WAKE_CODE in wake_codes:  # a transaction has left work for maintenance
                 self._poller.schedule_follow_ups()
             for id_ in self._waiters.active_channels():
-                if f"-{id_}" in wake_codes:  # a negated id means "wake all waiters"
+                if f"-{id_}" in wake_codes:
                     self._waiters.wake_channel(id_)
                 elif str(id_) in wake_codes:
                     self._waiters.wake_one_receiver(id_)

@@ -1,11 +1,13 @@
 """Decides when the transactions of a Django connection take SQLite's write lock.
 
-Django begins `atomic` with a deferred BEGIN. Such a transaction cannot write if another connection
-has committed since its first read, and mqlite's workers commit all the time. `WriteLockWrapper`
-prevents that failure by taking the lock earlier or by beginning later: see `AtomicLock`.
+Django begins `atomic` with a deferred BEGIN, which takes no lock. Such a transaction cannot write
+if another connection has committed since its first read, and mqlite's workers commit all the time.
+`WriteLockWrapper` prevents that failure by taking the lock earlier or by beginning later: see
+`AtomicLock`.
 
-One thread can have transactions on two database aliases for the same file, and would then wait for
-its own lock. So a transaction that has only read gives up the lock when the other one needs it.
+Two aliases (entries of Django's `DATABASES`) can name the same file. If one thread has a
+transaction on each, the second would wait for the lock that the first holds. So a transaction that
+has only read gives up the lock when the other one needs it.
 """
 
 from __future__ import annotations
@@ -68,14 +70,18 @@ class WriteLockWrapper:
 
         # The remaining attributes describe the current transaction.
         self.total_changes_at_begin = -1
+        """SQLite's count of changed rows at BEGIN. A different count shows that the transaction has
+        written."""
         self.took_lock = False
         """Whether the mode "first_query" has taken the write lock."""
         self._must_try_lock = False
+        """Whether the mode "first_query" has yet to try to take the write lock."""
         self._can_give_up_lock = False
         """Whether the transaction can be restarted without the lock, because it has only read."""
         self._savepoints_to_replay: list[str] = []
         """The savepoint statements that such a restart must run again."""
         self._schema_version_at_begin: object = None
+        """Reveals changes of the schema, which the count of changed rows misses."""
 
     def effective_mode(self, django_connection: Any) -> AtomicLock | None:
         """Returns `mode`, or None if the project has set Django's own `transaction_mode` option."""
@@ -100,19 +106,24 @@ class WriteLockWrapper:
                 if many and isinstance(parameters, Iterator):
                     parameters = _iter_and_buffer_reads(parameters, raw_connection)
 
+            # Do not wait for a lock that this same thread holds on another alias.
             if self.alias_context and not self.took_lock and (is_for_update or _needs_lock(sql)):
                 self.make_other_aliases_give_up_lock()
 
+            # In the mode "first_query", take the lock now. Also keep track of whether the
+            # transaction could still be restarted without the lock.
             if has_begun and mode == "first_query":
                 if self._must_try_lock:
                     self._try_take_lock(raw_connection, sql)
                 if self._can_give_up_lock and not only_reads(sql):
                     if TRANSACTION_CONTROL_PATTERN.match(sql):
+                        # A savepoint statement writes nothing, but a restart must repeat it.
                         result = execute(sql, parameters, many, context)
                         self._savepoints_to_replay.append(sql)
                         return result
                     self._can_give_up_lock = False  # the statement may write
 
+        # In the mode "first_write", Django's BEGIN was held back. Send it before the first write.
         begin_is_delayed = mode == "first_write" and not (has_begun or django_connection.autocommit)
         if begin_is_delayed and (is_for_update or _must_follow_begin(sql)):
             execute("BEGIN IMMEDIATE", None, False, context)
@@ -142,8 +153,8 @@ class WriteLockWrapper:
         if self.alias_context and not WRITE_STATEMENT_PATTERN.match(sql):
             if self.alias_context.is_queue_alias:
                 self.make_other_aliases_give_up_lock()
-            # Another alias of this thread cannot release the lock while this thread waits. So if
-            # one keeps the lock, read without it.
+            # If another connection of this thread still holds the lock, waiting is useless, because
+            # only this thread could release it. So read without the lock.
             if any(self._iter_other_lock_holders()):
                 self._must_try_lock = False
                 return
@@ -199,6 +210,7 @@ def find_lock_wrapper(django_connection: Any) -> WriteLockWrapper | None:
 
 
 def _needs_lock(sql: str) -> bool:
+    """Whether the statement may write, or is a BEGIN that takes the write lock."""
     may_write = not (only_reads(sql) or TRANSACTION_CONTROL_PATTERN.match(sql))
     return may_write or bool(BEGIN_WRITE_PATTERN.match(sql))
 
