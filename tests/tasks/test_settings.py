@@ -62,7 +62,7 @@ def test_options_that_the_environment_makes_useless_are_logged(monkeypatch, capl
     monkeypatch.setenv("MQLITE_MAX_MESSAGE_BYTES", "4MB")
     with closing(mqlite.App(schema="jobs", token="secret")) as app:
         app.prepare()
-    for text in "schema has no effect", "token has no effect", "BYTES is ignored":
+    for text in "schema has no effect", "token has no effect", "DB_AUTH_TOKEN", "BYTES is ignored":
         assert text in caplog.text
 
 

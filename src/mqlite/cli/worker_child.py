@@ -74,7 +74,7 @@ def _prepare_process(arguments: WorkerArguments) -> None:
 def _serve(link: SupervisorLink, arguments: WorkerArguments) -> None:
     # A child that joins an already running worker must not update the stored schedules, because a
     # newer release of the application may have written them.
-    joins_running_worker = link.launch.joins
+    joins_running_worker = link.launch.joins_running_worker
     reconciler.set_suspended(joins_running_worker)
     application = load_application(arguments)
     set_up_logging(arguments)

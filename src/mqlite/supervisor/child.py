@@ -57,7 +57,7 @@ class Child:
         supervisor how to open the database."""
         self._link = link
         link.reopen()
-        self._shared_slots = SharedBatchSlots(link.launch.memory)
+        self._shared_slots = SharedBatchSlots(link.launch.shared_memory_handle)
         self._shared_slots.close_descriptor()
         self._workers = workers
         self._connection_settings = connection_settings

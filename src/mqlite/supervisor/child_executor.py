@@ -89,7 +89,9 @@ class ChildClaim(Claim):
     def abort_settlement(self) -> None:
         _, lock_token = self.lease
         self.link.send(
-            protocol.SettlementEnded(lock_token, outcome=None, dead=self.is_dead_lettered)
+            protocol.SettlementEnded(
+                lock_token, outcome=None, is_dead_lettered=self.is_dead_lettered
+            )
         )
         super().abort_settlement()
 

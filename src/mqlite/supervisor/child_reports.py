@@ -3,7 +3,7 @@
 A child calls a handler once for each batch of leased messages (`claims`). It reports what happened
 in frames (the structs in `protocol`) over its socket. It can also report a plain success through
 shared memory, where each batch has a record, its slot. A frame identifies a batch by the index of
-that slot, in a field called `ticket`.
+that slot, in a field called `slot_index`.
 
 Callers must hold the pool's lock.
 """
@@ -59,7 +59,7 @@ class ChildReportReader:
             else:
                 self._handle_other_frame(child, frame)
         if completions:
-            child.last_batch_ended_at_ms = completions[-1].ended
+            child.last_batch_ended_at_ms = completions[-1].ended_at_ms
             self._on_completions(child, completions)
         if was_connected and not child.connected:
             self._pool.shared.selector.request_update()
@@ -113,11 +113,11 @@ class ChildReportReader:
         shared_slots = child.shared_slots
         batches = []
         for report in reports:
-            slot_index = report.ticket
+            slot_index = report.slot_index
             batch = child.assignments.pop(slot_index).batch
             del self._pool.assignments[batch]
             batch.began_at = shared_slots.started_at(slot_index)
-            batch.ended_at = report.ended
+            batch.ended_at = report.ended_at_ms
             if report.result is not None:
                 batch.claims[0].result = msgspec.Raw(report.result)
             batch.max_attempts = shared_slots.max_attempts(slot_index)
@@ -126,8 +126,8 @@ class ChildReportReader:
         self._pool.dispatcher.complete_batches(batches)
 
     def _on_attempt_ended(self, child: ChildHandle, report: protocol.AttemptEnded) -> None:
-        child.last_batch_ended_at_ms = report.ended
-        slot_index = report.ticket
+        child.last_batch_ended_at_ms = report.ended_at_ms
+        slot_index = report.slot_index
         assignment = child.assignments.get(slot_index)
         if assignment is not None:
             timed_out = assignment.batch.forced_error is not None
@@ -151,7 +151,7 @@ class ChildReportReader:
         runtime_s = (self._now() - child.shared_slots.started_at(assignment.slot_index)) / 1000
         # A new process can be attributed to this handler only if no other handler is running.
         runs_alone = len(child.running_assignments()) == 1
-        left_threads = report.leftover
+        left_threads = report.may_have_left_threads
         return left_threads or (
             runs_alone and child.process.has_descendants_started_within(runtime_s)
         )
@@ -168,7 +168,7 @@ def apply_attempt_report(
         # The child ran no handler. It has only decided the outcome of a failure in another child.
         pool.undecided_failures.pop(batch, None)
     else:
-        batch.ended_at = report.ended
+        batch.ended_at = report.ended_at_ms
     claims_by_token = {}
     for claim in batch.claims:
         _, lock_token = claim.lease

@@ -60,7 +60,7 @@ def recover_batches(pool: ChildPool, child: ChildHandle, exit_code: int) -> None
         if assignment.deferred_report is not None:
             # The handler had returned, but had left threads or processes running. Its report was
             # held back until they ended, which is now.
-            assignment.deferred_report.ended = now()
+            assignment.deferred_report.ended_at_ms = now()
             _isolate_from_now_on(pool, assignment.batch, child)
             apply_attempt_report(pool, assignment, assignment.deferred_report)
             continue

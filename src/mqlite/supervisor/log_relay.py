@@ -105,7 +105,7 @@ class LogRelay(logging.Handler):
                 self._awaited_child = child
                 self._ack_deadline_ms = now + _ACK_TIMEOUT_MS
                 fields = [held.fields for held in records]
-                child.send(protocol.LogRecords(fields, until=self._ack_deadline_ms))
+                child.send(protocol.LogRecords(fields, deadline_ms=self._ack_deadline_ms))
 
     def _can_take_records(self, child: ChildHandle) -> bool:
         # A child sends its `hello` once it has loaded the application.
@@ -177,7 +177,7 @@ def _serializable(value: Any) -> Any:
 def log_relayed_records(frame: protocol.LogRecords) -> int:
     """Runs in a child: logs the records until the frame's deadline. Returns how many it logged."""
     for written_count, fields in enumerate(frame.records):
-        if _now_ms() >= frame.until:
+        if _now_ms() >= frame.deadline_ms:
             return written_count
         logger = logging.getLogger(fields.logger)
         with suppress(Exception):  # a filter or handler of the application may raise

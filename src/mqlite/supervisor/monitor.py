@@ -287,7 +287,9 @@ class Monitor:
             difference = "declares other queues or options"
         elif self._had_ready_child:
             # A later child may have read newer credentials, which the supervisor then uses too.
-            uses_same_database = self._pool.shared.adopt_connection_settings(hello.store)
+            uses_same_database = self._pool.shared.adopt_connection_settings(
+                hello.connection_settings
+            )
             if not uses_same_database:
                 difference = "uses another database"
         self._had_ready_child = True

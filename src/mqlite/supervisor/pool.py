@@ -81,7 +81,7 @@ class ChildPool:
         self._now = mq.clock.elapsed
         self._max_running = first_hello.pool.max_running or _UNLIMITED
         self._queues_with_failure_callbacks = {
-            handler.queue for handler in first_hello.queues if handler.judges
+            handler.queue for handler in first_hello.queues if handler.failures_need_application
         }
         """The queues where application code decides the outcome of a failed attempt."""
         lanes = [self._new_lane(handler) for handler in first_hello.queues]
@@ -90,7 +90,7 @@ class ChildPool:
 
     def _new_lane(self, handler: protocol.HandlerDescription) -> QueueLane:
         """Builds the lane (settings and counters) of the queue that `handler` describes."""
-        has_on_error = handler.reports
+        has_on_error = handler.has_on_error
         on_error = partial(self._forward_error, handler.queue) if has_on_error else None
         settings = msgspec.structs.replace(ReceiverSettings(**handler.settings), on_error=on_error)
         return QueueLane(settings, self.first_hello.pool)

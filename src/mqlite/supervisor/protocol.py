@@ -4,7 +4,7 @@ The supervisor receives queue messages, and a child runs the handlers for them. 
 socket. Only children import the application, so frames hold only plain data.
 
 A *batch* is the queue messages of one handler call. A frame names the batch that it is about in its
-field `ticket`.
+field `slot_index`.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ class Launch(_Frame):
 
     arguments: Any
     """The worker command's arguments, which name the application."""
-    memory: int | str
+    shared_memory_handle: int | str
     """The file descriptor of the shared memory, or its name on Windows."""
     max_memory: int
     """--max-memory-per-child in bytes, or 0 for no limit."""
-    joins: bool
+    joins_running_worker: bool
     """Whether the child joins a worker that is already running. It must then not write the
     application's schedules, because a newer release may have updated them."""
 
@@ -67,7 +67,7 @@ class DecideOutcome(_Frame, tag="JudgeFrame"):
     without calling the handler."""
 
     queue: str
-    ticket: SlotIndex
+    slot_index: SlotIndex
     messages: list[EncodedMessage]
     error: EncodedError
 
@@ -76,13 +76,13 @@ class Revoke(_Frame):
     """The supervisor has taken these batches back, so they must not start. Report them as `Skipped`
     now."""
 
-    tickets: list[SlotIndex]
+    slot_indexes: list[SlotIndex]
 
 
 class LeaseLost(_Frame, tag="LostFrame"):
     """This message's lease was lost, or its job was canceled."""
 
-    ticket: SlotIndex
+    slot_index: SlotIndex
     token: LockToken
     canceled: bool
 
@@ -90,7 +90,7 @@ class LeaseLost(_Frame, tag="LostFrame"):
 class TimeOut(_Frame):
     """This batch's handler has exceeded its timeout: interrupt it."""
 
-    ticket: SlotIndex
+    slot_index: SlotIndex
 
 
 class CallOnError(_Frame, tag="Report"):
@@ -121,7 +121,7 @@ class LogRecords(_Frame):
     """Log these records with the application's logging configuration."""
 
     records: list[RecordFields]
-    until: int
+    deadline_ms: int
     """When to stop, in milliseconds of the monotonic clock. The supervisor then sends the remaining
     records elsewhere."""
 
@@ -153,9 +153,9 @@ class HandlerDescription(msgspec.Struct):
     name: str
     settings: dict[str, Any]
     """The fields of `ReceiverSettings`, without the application's types and callbacks."""
-    judges: bool
+    failures_need_application: bool = msgspec.field(name="judges")
     """Whether the outcome of a failure depends on application code; see `DecideOutcome`."""
-    reports: bool
+    has_on_error: bool = msgspec.field(name="reports")
     """Whether the queue has an `on_error` callback; see `CallOnError`."""
 
     @classmethod
@@ -169,7 +169,12 @@ class HandlerDescription(msgspec.Struct):
         plain_settings = msgspec.structs.asdict(settings) | {"type": None, "on_error": None}
         plain_settings["retry_delay"] = 0 if callable(delay) else to_ms(delay, "retry_delay") / 1000
         failures_need_application = routed or has_on_error or callable(delay)
-        return cls(name, plain_settings, judges=failures_need_application, reports=has_on_error)
+        return cls(
+            name,
+            plain_settings,
+            failures_need_application=failures_need_application,
+            has_on_error=has_on_error,
+        )
 
     @property
     def queue(self) -> str:
@@ -182,7 +187,7 @@ class Hello(_Frame):
     pid: int
     queues: list[HandlerDescription]
     pool: PoolSettings
-    store: Any
+    connection_settings: Any
     """The connection settings with which the supervisor can open the child's database."""
 
     def has_same_queues_and_pool(self, other: Hello) -> bool:
@@ -201,8 +206,8 @@ class MessageCompleted(_Frame, tag="Completed"):
     """The handler has succeeded for a single message. This is a compact form of `AttemptEnded` for
     the most common case."""
 
-    ticket: SlotIndex
-    ended: int
+    slot_index: SlotIndex
+    ended_at_ms: int
     """When the handler returned, in milliseconds of the monotonic clock."""
     result: bytes | None = None
 
@@ -220,18 +225,18 @@ class MessageOutcome(msgspec.Struct, array_like=True):
 class AttemptEnded(_Frame, tag="DoneFrame"):
     """The handler has returned or raised. This is also the response to `DecideOutcome`."""
 
-    ticket: SlotIndex
-    ended: int
+    slot_index: SlotIndex
+    ended_at_ms: int
     """When the handler ended, in milliseconds of the monotonic clock."""
     results: list[MessageOutcome]
-    leftover: bool
+    may_have_left_threads: bool
     """Whether the handler might have left threads running."""
 
 
 class TimeoutLocation(_Frame, tag="HungAt"):
     """The response to `TimeOut`. The child sends it immediately, because it may soon be killed."""
 
-    ticket: SlotIndex
+    slot_index: SlotIndex
     raised: ExceptionDetails | None
     """A TimeoutError whose traceback shows where the handler hangs."""
     blocker: str
@@ -241,13 +246,13 @@ class TimeoutLocation(_Frame, tag="HungAt"):
 class Skipped(_Frame):
     """This batch was not started, and will not be."""
 
-    ticket: SlotIndex
+    slot_index: SlotIndex
 
 
 class SettlementStarted(_Frame, tag="SettlingFrame"):
     """A handler is about to settle (for example, complete) its message itself."""
 
-    ticket: SlotIndex
+    slot_index: SlotIndex
     token: LockToken
 
 
@@ -257,7 +262,7 @@ class SettlementEnded(_Frame, tag="SettledFrame"):
     token: LockToken
     outcome: EncodedOutcome | None
     """None if the settlement failed."""
-    dead: bool
+    is_dead_lettered: bool
     """Whether the message became a dead letter."""
 
 

@@ -218,7 +218,7 @@ class HandleFactory:
         if self._token and not self.broker_url():
             yield (
                 "token has no effect, because the app's location is not a broker's URL; a libSQL"
-                " token belongs in the URL, as authToken"
+                " token belongs in MQLITE_DB_AUTH_TOKEN"
             )
         if self.user_handle is not None:
             if warning := self._ignored_schema_warning(self.user_handle):

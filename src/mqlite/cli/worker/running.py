@@ -74,7 +74,7 @@ def run_supervised(
         # application may have updated the schedules meanwhile.
         child = start_child(options, relay, worker_is_running=refused_login is not None)
         assert child.hello is not None
-        address = msgspec.convert(child.hello.store, StoreAddress)
+        address = msgspec.convert(child.hello.connection_settings, StoreAddress)
         if not address.is_shareable:
             stop_unused_child(child)
             return None

@@ -51,7 +51,7 @@ class InFlight:
     message is settled.
     """
 
-    on_claim_possible: Callable[[], object]
+    on_receive_possible: Callable[[], object]
     """The dispatcher sets this callback, to learn when `reserve_slots` might succeed again."""
 
     def __init__(
@@ -181,7 +181,7 @@ class InFlight:
         """Lets the lane receive again if it was waiting for this batch to start."""
         lane = batch.lane
         if lane.batch_blocking_receive is batch and lane.slots_in_use <= lane.refill_threshold:
-            self.on_claim_possible()
+            self.on_receive_possible()
 
     def set_partial_batch(self, lane: QueueLane, batch: Batch | None) -> None:
         """Sets the partial batch that waits for more messages, or clears it with None."""
@@ -223,7 +223,7 @@ class InFlight:
                     lane = group.lanes[queue]
                     lane.rank = max(lane.rank, group.last_chosen_rank)
             if self._ready_queues:
-                self.on_claim_possible()
+                self.on_receive_possible()
         return bool(newly_ready)
 
     def end_batches(self, batches: Iterable[Batch]) -> list[Batch]:
@@ -309,4 +309,4 @@ class InFlight:
         if self.stopped:
             self._on_change_while_stopped()
         elif self._ready_queues:
-            self.on_claim_possible()
+            self.on_receive_possible()

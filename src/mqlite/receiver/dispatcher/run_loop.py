@@ -120,7 +120,7 @@ class Dispatcher:
             stop_with_error=self.stop_with_error,
             wait_for_queues=wait_for_queues,
         )
-        inflight.on_claim_possible = self._claimer.timer.wake
+        inflight.on_receive_possible = self._claimer.timer.wake
         self._settler = Settler(mq, inflight, loop, self.stop_with_error)
         self._skipped_runs = SkippedRunLogger(mq, inflight.held_claims, self._heartbeat_scheduler)
         """Logs a warning when a schedule skips a run while its function is running here."""

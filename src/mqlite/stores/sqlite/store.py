@@ -258,7 +258,7 @@ class SqliteStore(Store):
     def start(self, *, prefer_for_maintenance: bool = False) -> None:
         """Runs overdue maintenance, and starts the background threads if this process may have
         threads. With `prefer_for_maintenance`, other processes leave maintenance to this one."""
-        self._coordinator.is_broker |= prefer_for_maintenance
+        self._coordinator.is_server |= prefer_for_maintenance
         if not self._threads_started:
             self.check_usable()
             import_lazy_modules()
@@ -288,7 +288,7 @@ class SqliteStore(Store):
                 self._writer.bypasses_writer_thread = False
                 self._upkeep.set_inline(enabled=False)
                 self._maintenance.other_process_has_priority = (
-                    self._coordinator.other_process_is_broker
+                    self._coordinator.other_process_is_server
                 )
                 # If the reserved disk space is used up, try at once to restore it.
                 if self.reserve.refuses_sends:

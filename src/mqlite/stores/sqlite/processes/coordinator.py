@@ -38,7 +38,7 @@ class ProcessCoordinator:
 
     def __init__(self, database: Path | None, clock: Clock, meters: StoreMeters) -> None:
         self.shared_state = SharedMemoryState()
-        self.is_broker = False
+        self.is_server = False
         """Whether other processes leave maintenance to this one. That is so for a broker (mqlite's
         server). The main process of `mqlite worker` can take the same role, and then counts as a
         broker here."""
@@ -127,7 +127,7 @@ class ProcessCoordinator:
         the heartbeat instead."""
         heartbeat_at = self._clock.now() if running else 0
         self.shared_state.numbers[MAINTENANCE_HEARTBEAT_AT] = heartbeat_at
-        if self.is_broker:
+        if self.is_server:
             self.shared_state.numbers[BROKER_SEEN_AT] = heartbeat_at
 
     def any_process_runs_maintenance(self) -> bool:
@@ -135,10 +135,10 @@ class ProcessCoordinator:
         age_ms = self._clock.now() - self.shared_state.numbers[MAINTENANCE_HEARTBEAT_AT]
         return abs(age_ms) < _HEARTBEAT_VALID_MS
 
-    def other_process_is_broker(self) -> bool:
+    def other_process_is_server(self) -> bool:
         """Whether another process is a broker with a recent heartbeat. Always False in a broker."""
         seen_at = self.shared_state.numbers[BROKER_SEEN_AT]
-        return not self.is_broker and abs(self._clock.now() - seen_at) < _HEARTBEAT_VALID_MS
+        return not self.is_server and abs(self._clock.now() - seen_at) < _HEARTBEAT_VALID_MS
 
     def wake_other_processes(self, effects: Sequence[Effect]) -> None:
         """Wakes the processes that wait for one of `effects`, the notifications of a commit.

@@ -462,7 +462,7 @@ class Committer:
         has_other_processes = self._shared_state.numbers[OTHER_PROCESS_JOINED]
         # Shorten the GIL's switch interval, so that this process's busy threads do not prolong the
         # time for which other processes wait for the write lock.
-        if has_other_processes and not self._coordinator.is_broker:
+        if has_other_processes and not self._coordinator.is_server:
             self._gil_switch_interval.shorten()
         try:
             self._execute("BEGIN IMMEDIATE")
