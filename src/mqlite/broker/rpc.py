@@ -81,7 +81,7 @@ async def _run_request(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msg
             return await call.monitoring.observe(call.permissions, request)
         case Observe():
             return await call.monitoring.observe(call.permissions)
-    # `work_ms` limits how long a redrive or purge works before it responds.
+    # Run any other request. `work_ms` limits how long a redrive or purge works before it responds.
     result = await dispatch_async(call.core, request, call, budget_ms=rpc.work_ms or None)
     if isinstance(request, Peek | ReceiveDeferred):
         call.log_fields += ("msgs", len(result))

@@ -1,8 +1,9 @@
 """The buffer behind `publish(wait=False)`.
 
-It accepts messages in memory, so that the call returns before they are stored. A background thread
-writes them in batches, with one transaction for each batch. A batch is a list of entries, and each
-entry has the messages of one or more *requests* (calls of `publish`) to one topic.
+It accepts messages in memory, so that the call returns before they are stored. A *request* is one
+call of `publish`. The buffer keeps its messages in a `BufferEntry`, which several requests to the
+same topic can share. A background thread collects entries into a *batch*, and writes each batch in
+one transaction.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ _CLOSE_TIMEOUT_S: Final = 10.0
 """How long `flush_and_close` keeps retrying without a successful write."""
 _started_publishers: Final[WeakSet[BackgroundPublisher]] = WeakSet()
 """The publishers to flush at exit. Weak references suffice, because a running thread keeps its
-publisher alive even if the program drops the handle."""
+publisher alive even if the program no longer refers to the database."""
 
 
 class BufferLimits(NamedTuple):
@@ -69,7 +70,8 @@ class BufferEntry(msgspec.Struct, eq=False):
     """Which subscriptions accept each message, or None if the topic has no filters."""
     size_bytes: int
     separate_requests: bool = False
-    """Whether each message came from a request of its own."""
+    """True if each message came from a request of its own, and False if all came from one
+    request."""
     accepted_at: float = msgspec.field(default_factory=monotonic)
 
     def split_by_request(self) -> list[BufferEntry]:
@@ -270,12 +272,12 @@ class BackgroundPublisher:
         permanent_error = self._write_with_retries(batch)
         if permanent_error is None:
             return
-        requests = [request for entry in batch for request in entry.split_by_request()]
-        if len(requests) == 1:
-            self._drop_rejected(requests[0], permanent_error)
+        request_entries = [part for entry in batch for part in entry.split_by_request()]
+        if len(request_entries) == 1:
+            self._drop_rejected(request_entries[0], permanent_error)
         else:
-            for request in requests:
-                self._write([request])
+            for request_entry in request_entries:
+                self._write([request_entry])
 
     def _write_with_retries(self, batch: Sequence[BufferEntry]) -> Exception | None:
         """Writes a batch, and retries transient errors until `_give_up_at`. Returns the error if it
@@ -313,11 +315,12 @@ class BackgroundPublisher:
             self.meter.record_flush(result, message_count, began)
 
     def _is_written(self, batch: Sequence[BufferEntry]) -> bool:
-        """Whether a commit with an unknown outcome succeeded. A batch is one transaction, so
-        finding one of its messages proves that.
+        """Returns whether the batch is in the database, after a commit with an unknown outcome. A
+        batch is one transaction, so it is enough to find one of its messages.
 
-        A message with an idempotency key proves nothing, because it might have existed before. If
-        all messages have keys, the result is False; their keys make writing them again harmless.
+        Messages with an idempotency key are skipped, because they might have existed before. If all
+        messages have keys, the result is False. The batch is then written again, which the keys
+        make harmless.
         """
         for each in batch:
             for message in each.messages:
@@ -332,8 +335,8 @@ class BackgroundPublisher:
     def _build_operation(
         self, batch: Sequence[BufferEntry]
     ) -> Operation[Sequence[publishing.PublishResults]]:
-        """Returns the transaction that publishes a batch, with one publish for each run of
-        combinable entries."""
+        """Returns the transaction that publishes a batch. Consecutive entries with the same
+        `_combine_key` are published together."""
 
         def create_steps() -> OperationSteps[Sequence[publishing.PublishResults]]:
             results: list[publishing.PublishResults] = []

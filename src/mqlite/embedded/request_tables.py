@@ -207,7 +207,7 @@ def write_value(request: values.SetValue | values.AppendItem, max_bytes: int) ->
     )
 
 
-_SINGLE_STEP_PLANS: Final[
+_SINGLE_ACTION_BUILDERS: Final[
     dict[type[Request[Any]], Callable[[OpenDatabase, Any], Operation[Any] | BlockingCall]]
 ] = {
     values.SetValue: lambda database, r: write_value(r, database.max_message_bytes),
@@ -234,9 +234,9 @@ _SINGLE_STEP_PLANS: Final[
     maintenance.Repair: lambda database, r: BlockingCall(database.store.repair),
     maintenance.Maintain: lambda database, r: BlockingCall(database.store.maintain),
 }
-"""The requests whose plan consists of one operation or one `BlockingCall`, each with the function
-that builds it. These operations need the database's size limit, which the functions in
-`_OPERATION_BUILDERS` do not receive."""
+"""The requests that need only one action: an operation or a `BlockingCall`. `build_plan` wraps the
+action in a plan. Unlike the functions in `_OPERATION_BUILDERS`, these functions receive the
+database, for example to read its size limit."""
 
 _PLANS: Final[dict[type[Request[Any]], Callable[[OpenDatabase, Any], TransactionPlan[Any]]]] = {
     topics.Subscribe: plans.subscribe,
@@ -258,15 +258,15 @@ _PLANS: Final[dict[type[Request[Any]], Callable[[OpenDatabase, Any], Transaction
 def build_plan(
     database: OpenDatabase, request: Request[Any], reserve_memory: ReserveMemory | None
 ) -> TransactionPlan[Any]:
-    """Returns the plan for a request that `operation_builders` does not cover. A peek calls
-    `reserve_memory` to charge its messages to the broker's memory budget."""
+    """Returns the plan for a request that `operation_builders` does not cover. Only `Peek` uses
+    `reserve_memory`, to charge the messages that it reads to the broker's memory budget."""
     if isinstance(request, receiving.Peek):
         return plans.peek(request, reserve_memory)
-    build_step = _SINGLE_STEP_PLANS.get(type(request))
-    if build_step is not None:
-        return _single_step_plan(build_step(database, request))
+    build_action = _SINGLE_ACTION_BUILDERS.get(type(request))
+    if build_action is not None:
+        return _wrap_in_plan(build_action(database, request))
     return _PLANS[type(request)](database, request)
 
 
-def _single_step_plan(step: Operation[Any] | BlockingCall) -> TransactionPlan[Any]:
-    return (yield step)
+def _wrap_in_plan(action: Operation[Any] | BlockingCall) -> TransactionPlan[Any]:
+    return (yield action)

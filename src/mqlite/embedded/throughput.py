@@ -8,8 +8,8 @@ every message:
 - The rows that recent messages and jobs have left in the database.
 - The totals of job outcomes that workers report to the database, with some delay.
 
-The last two are read together, as a `Traffic` object. Each source is a lower bound, so the estimate
-is the largest of the three.
+The last two are read from the database together, and are called the *traffic*. A source can miss
+events but does not invent any, so the estimate is the largest of the three counts.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _MetricCounts = Counter[tuple[int, str]]
 
 
 class _TrafficCounts:
-    """What the database knows about the events of one sample."""
+    """The part of the traffic that belongs to one sample."""
 
     def __init__(self) -> None:
         self.from_rows: _MetricCounts = Counter()
@@ -104,8 +104,8 @@ class ThroughputEstimator:
         is_first_read = self.traffic_position is None
         self.traffic_position = traffic.position
         if is_first_read and self.has_sampled:
-            # The first successful read covers the whole past day. But samples exist already, and
-            # the history cannot insert older ones before them. So discard these counts.
+            # Earlier samples were taken without traffic. This first read covers the whole past day,
+            # but the history cannot insert samples before its existing ones. So discard the counts.
             return {}
         return _group_by_sample_time(
             traffic, queue_ids_by_name, now, spread_over_minutes=not self.has_sampled

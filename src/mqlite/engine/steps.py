@@ -137,15 +137,15 @@ class GetEarliestDueTime(_Step, frozen=True):
 
 
 class HasDiskSpace(_Step, frozen=True):
-    """Checks whether `size` more bytes fit on the disk. The last free space does not count, because
-    it is reserved so that consumers can still settle messages. The result is a bool."""
+    """Checks whether `size` more bytes fit on the disk. The space that is reserved for consumers to
+    drain the queues does not count as free. The result is a bool."""
 
     size: int
 
 
 class RunsWithoutWriteLock(_Step, frozen=True):
-    """Checks whether the store is trying the operation without the database's write lock; see
-    `Operation.try_without_write_lock`."""
+    """Checks whether the store is running the operation without the database's write lock. An
+    operation asks for that with `Operation.try_without_write_lock`."""
 
 
 class SupportsCombinedWrites(_Step, frozen=True):
@@ -184,14 +184,14 @@ class MarkSafeToRetry(_Step, frozen=True):
 
 
 class FinalStatement(_Step, frozen=True):
-    """Wraps the operation's last statement, so that the store can take two shortcuts.
+    """Wraps the operation's last statement, so that the store can take a shortcut:
 
-    A remote store commits in the same round trip as the statement. A store that commits several
-    operations together skips the savepoint if this is the operation's only write, because a failed
-    statement changes nothing.
+    - A remote store commits in the same round trip as the statement.
+    - A store that commits several operations together normally gives each a savepoint. If this
+      statement is the operation's only write, none is needed: a failed statement changes nothing.
 
-    If the statement changes any row, only effects may follow it. Otherwise any step may follow, but
-    it might run in a new transaction.
+    If the statement changes any row, the operation may yield only effects afterwards. If it changes
+    none, the operation may yield any step, but that step might run in a new transaction.
     """
 
     step: Statement | ExecuteMany | Insert
@@ -249,7 +249,7 @@ class MergeSpec(msgspec.Struct, frozen=True, gc=False):
 
 
 class Operation(msgspec.Struct, Generic[T], eq=False):
-    """A bounded transaction that any store can run, and run again if necessary."""
+    """One transaction of limited size. Any store can run it, and run it again if necessary."""
 
     name: str
     create_steps: Callable[[], OperationSteps[T]]
@@ -257,8 +257,9 @@ class Operation(msgspec.Struct, Generic[T], eq=False):
     estimated_bytes: int = 0
     """How much the operation adds to the database. The store limits the total of pending writes."""
     is_settlement: bool = False
-    """Whether it settles messages (ends their leases, as completing does), or does similar work.
-    Part of the limit on pending writes is reserved for these, so that sends cannot starve them."""
+    """Whether it is a *settlement*: it ends the leases on messages, as completing them does, or
+    does similar work. Part of the limit on pending writes is reserved for settlements, so that
+    sends cannot starve them."""
     read_only: bool = False
     not_idempotent: bool = False
     """Marks a settlement that must not run twice. Other settlements are safe to retry."""

@@ -73,17 +73,17 @@ def _fractional_power(base: float, fraction: float) -> float:
     return math.exp((fraction - 1.0 if fraction > 0.5 else fraction) * math.log(base))
 
 
-def _integer_power(base: float, count: int, mantissa: float) -> tuple[float, int]:
-    """Computes `mantissa * base ** count`. Returns a pair `(m, scale)` that stands for the number
-    `m * 2 ** scale`. Keeping the power of two separate avoids overflow in intermediate results."""
+def _integer_power(base: float, exponent: int, mantissa: float) -> tuple[float, int]:
+    """Computes `mantissa * base ** exponent`. Returns a pair `(m, scale)` that stands for `m * 2 **
+    scale`. Keeping the power of two separate avoids overflow in intermediate results."""
     scale = 0
-    # `factor * 2 ** factor_scale` starts as `base`, and is squared once for each bit of `count`.
+    # `factor * 2 ** factor_scale` starts as `base`, and is squared once for each bit of `exponent`.
     factor, factor_scale = math.frexp(base)
-    while count:
+    while exponent:
         if abs(factor_scale) > 4096:
             # The result is out of range, so `float_power` turns it into zero or infinity.
             return mantissa, scale + factor_scale
-        if count & 1:
+        if exponent & 1:
             mantissa *= factor
             scale += factor_scale
         factor *= factor
@@ -92,5 +92,5 @@ def _integer_power(base: float, count: int, mantissa: float) -> tuple[float, int
         if abs(factor) < 0.5:
             factor += factor
             factor_scale -= 1
-        count >>= 1
+        exponent >>= 1
     return mantissa, scale

@@ -1,11 +1,14 @@
-"""Builds the message handler that runs one attempt of a task.
+"""Wraps a task's function in the message handler that a worker calls for each attempt.
 
-A handler tells the worker what to do with the job by returning or raising an outcome: `Abandon`
-retries the job, and `Reject` fails it for good.
+The handler calls the function, and applies the task's retry rules. It tells the worker what to do
+with the job by returning or raising an outcome: `Abandon` retries the job, and `Reject` fails it
+for good.
 
-A task that must wait, as in a sleep, is *parked*: its job gives up the worker until the wait is
-over. The wait raises `Parked` to unwind the task, and the handler then returns the `ParkOutcome`
-that it finds in the task's context.
+A task can also wait, as in a sleep, without occupying a worker. This is called *parking*:
+
+1. The wait saves a `ParkOutcome` in the task's context, and raises `Parked` to leave the function.
+2. The handler catches `Parked`, and returns the saved outcome.
+3. When the wait is over, the job runs again.
 """
 
 from __future__ import annotations
@@ -63,11 +66,11 @@ def build_task_route(
                     result = asyncio.run(result)
             except BaseException as error:
                 if not _is_parking(context, error):
-                    # How each wait ended (say, in a timeout) is recorded, and later runs of the job
-                    # reuse the record. If a record caused this error, mark it as replaceable.
-                    # Otherwise a manual retry of the job would fail in the same way.
+                    # The database has a record of how each of the job's waits ended, say in a
+                    # timeout. Later runs read that record instead of waiting again, so they would
+                    # fail with the same error. Mark the record, so that a manual retry replaces it.
                     context._mark_records_that_caused(error)
-                    _raise_replacement_if_needed(error, context, retry_policy)
+                    _raise_translated_error_if_any(error, context, retry_policy)
                     raise
             if not context._park_outcome and isinstance(result, Reject):
                 context._mark_records_that_caused(result)
@@ -85,7 +88,7 @@ def build_task_route(
             except BaseException as error:
                 if not _is_parking(context, error):
                     await context._mark_records_that_caused_async(error)
-                    _raise_replacement_if_needed(error, context, retry_policy)
+                    _raise_translated_error_if_any(error, context, retry_policy)
                     raise
             if not context._park_outcome and isinstance(result, Reject):
                 await context._mark_records_that_caused_async(result)
@@ -117,18 +120,20 @@ def _apply_retry_policy(result: Any, message: BaseMessage, retry_policy: RetryPo
     return result
 
 
-def _raise_replacement_if_needed(
+def _raise_translated_error_if_any(
     error: BaseException, context: TaskContext, retry_policy: RetryPolicy
 ) -> None:
-    """Raises a different exception if the worker must not get the task's exception as it is."""
+    """Translates three kinds of exception for the worker, and raises the translation. Returns for
+    any other exception, which the caller then re-raises unchanged."""
     if isinstance(error, Abandon):
         # The task asked for a retry, so apply its attempt limit and backoff.
         assert context.message is not None
         raise retry_policy.outcome_of_requested_retry(context.message, error) from error.__cause__
+    # If the task could not store an intermediate result, a retry would fail in the same way.
     if rejection := context._rejection_for_unstorable_result(error):
         raise rejection from error
     if isinstance(error, BaseExceptionGroup):
         parked, real_errors = error.split(Parked)
-        # `Parked` is not an `Exception`, so a group that contains it would end the worker.
+        # Remove `Parked` from the group. It is not an `Exception`, so it would end the worker.
         if parked and real_errors:
             raise real_errors

@@ -37,8 +37,9 @@ class StoreAddress(msgspec.Struct):
     is_shareable: bool = msgspec.field(default=True, name="shared")
     """False if no other process can use the database at all."""
     identity: str = msgspec.field(default="", name="place")
-    """A text that is equal for two addresses of the same database or broker. It is normally
-    `location`. If an open handle can change its credentials, they are left out of this text."""
+    """Shows whether two addresses refer to the same database or broker. It normally equals
+    `location`. On PostgreSQL it omits the credentials, because those can change while a handle is
+    open."""
     driver_variables: dict[bytes, bytes] = msgspec.field(default_factory=dict, name="variables")
     """The environment variables that the reporting process connected with."""
     from_environment: bool = msgspec.field(default=False, name="ambient")
@@ -52,8 +53,10 @@ class StoreAddress(msgspec.Struct):
         # `reopen_target` is the database's path or URL. An in-memory database has none.
         if client_config is None and (database is None or database.reopen_target is None):
             return cls(is_shareable=False)
-        source: Any = client_config or database
-        options = {name: value for name, value in source.options.items() if value is not None}
+        client_or_database: Any = client_config or database
+        options = {
+            name: value for name, value in client_or_database.options.items() if value is not None
+        }
         # Other processes can use neither a custom clock nor a database opened with `share=False`.
         if "clock" in options or options.get("share") is False:
             return cls(is_shareable=False)
@@ -68,13 +71,13 @@ class StoreAddress(msgspec.Struct):
         if client_config is not None:
             location, token = client_config.base_url, client_config.token
         else:
-            location, token = os.fspath(source.reopen_target), None
+            location, token = os.fspath(client_or_database.reopen_target), None
         return cls(
             location=location,
             token=token,
             options=options,
             # The `str` of a database's location object omits the credentials.
-            identity=str(source.location) if _can_change_credentials(mq) else location,
+            identity=str(client_or_database.location) if _can_change_credentials(mq) else location,
             driver_variables=_read_driver_variables(),
             from_environment=from_environment,
         )

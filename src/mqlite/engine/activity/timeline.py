@@ -1,10 +1,12 @@
 """Lists the attempts of a job or message: the failed ones, followed by the running or final one.
 
 No table has this list, so it is pieced together. Earlier attempts come from the message's history
-in `mqlite_failures`, and the last one from the job's row or the message's state. A worker may have
-stored a *report* with an attempt, which gives its number, its timing and the maximum number of
-attempts. Without a report, the number is derived from the message's counts. A job and its message
-share one sequence number, `seq`.
+in `mqlite_failures`, and the last one from the job's row or the message's state. A job and its
+message share one sequence number, `seq`.
+
+Each attempt is labeled with a number and a maximum, as in "attempt 2 of 5". These come from the
+*report* that a worker may have stored with the attempt. Without a report, the number is derived
+from the message's counts of deliveries and failures.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -96,7 +98,7 @@ def attempts(
     job_id: str, queue_name: str, seq: int, include_uncounted: bool = False
 ) -> OperationSteps[list[JobAttempt]]:
     """Returns the attempts of a job or message, oldest first. `include_uncounted` adds the runs
-    that did not count as attempts. Raises InvalidArgument, NotFound."""
+    that did not count as attempts, such as snoozes. Raises InvalidArgument, NotFound."""
     if bool(job_id) == bool(queue_name or seq):
         raise InvalidArgument("give either a job's id, or a queue and a seq_number")
     queue: Queue | None
@@ -153,8 +155,8 @@ def _initial_max_attempts(
     for report in reports:
         if report.max_attempts:
             return report.max_attempts
-    # A job with a subject probably runs a task, which stores its name there. A task has its own
-    # maximum, and that stays unknown until a worker reports an attempt.
+    # The queue's limit is wrong for a task, which has its own maximum that only workers know. A job
+    # with a subject probably runs a task, because a task puts its name in the subject.
     may_run_task = job is not None and bool(job.subject)
     if queue is None or (may_run_task and not any(report.worker for report in reports)):
         return 0

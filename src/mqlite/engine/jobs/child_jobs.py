@@ -48,9 +48,10 @@ def enqueue_children(
     # `create_steps` runs the enqueue within the current transaction.
     children: list[Job] = yield from job_enqueueing.enqueue(requested, max_bytes).create_steps()
     yield from _check_no_deadlock(parent_id, requested, children)
+    # A child is a `duplicate` if a job with its id or unique key existed already.
     if new_ids := [child.id for child in children if not child.duplicate]:
         yield ExecuteMany(MARK_CHILDREN_AWAITED, [(parent_id, json.dumps(new_ids))])
-    # A duplicate is an existing job that this parent did not create, so it gets no `parent_id`.
+    # This parent did not create the duplicates, so they do not get it as their `parent_id`.
     if existing_ids := [child.id for child in children if child.duplicate]:
         yield ExecuteMany(MARK_CHILDREN_AWAITED, [("", json.dumps(existing_ids))])
     # Record each child as a dependency of the parent. `place` numbers the dependencies, and each
@@ -63,8 +64,13 @@ def enqueue_children(
 def _check_no_deadlock(
     parent_id: str, requested: Sequence[OutJob], children: Sequence[Job]
 ) -> OperationSteps[None]:
-    """Raises InvalidArgument if a child could only end after its parent or another ancestor has
-    ended."""
+    """Raises InvalidArgument if a child would wait for its parent or another ancestor, which in
+    turn waits for the child. That happens in three cases:
+
+    - The child has the ancestor's id or unique key, and so is the ancestor itself.
+    - The child must run `after` the ancestor.
+    - The child is behind the ancestor in a FIFO group.
+    """
     # Collect the existing jobs that are children, or that a child must run after.
     prerequisite_ids = {child.id for child in children if child.duplicate}
     prerequisite_ids.update(id_ for job in requested for id_ in job.after)

@@ -42,7 +42,8 @@ _EXPIRES_AT_INDEX: Final = -1
 INSERT_MESSAGES_PREFIX: Final = Sql.write(
     f"INSERT INTO mqlite_messages ({STATE_AND_TIME_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST}, line, head, job_id) VALUES "
 )
-# The placeholders of one row after that prefix. They differ in `line`, `head` and `job_id`.
+# The placeholders of one row after that prefix, for a message without a FIFO group, one that may
+# have a group, and a job's message. They differ in the last columns: `line`, `head` and `job_id`.
 UNGROUPED_PLACEHOLDERS: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENDER_PLACEHOLDERS}, NULL, 1, '')"
 GROUPED_PLACEHOLDERS: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENDER_PLACEHOLDERS}, ?, ?, '')"
 JOB_PLACEHOLDERS: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENDER_PLACEHOLDERS}, ?, ?, ?)"
@@ -67,10 +68,12 @@ class JobMessage(NamedTuple):
 
 
 class _JobBatch(msgspec.Struct):
-    """The job messages of one call that have the same queue and times."""
+    """The job messages of one call that have the same queue and times. They share their first
+    columns, and their effects are computed together."""
 
     queue: Queue
     state_and_times: Row
+    """The values of `STATE_AND_TIME_COLUMN_LIST`."""
     head_flags: list[int]
     """The `head` column of each of these messages."""
 
@@ -107,7 +110,7 @@ def insert_messages(
             row + group_and_head for row, group_and_head in zip(rows, fifo_columns, strict=True)
         ]
     expires_at = state_and_times[_EXPIRES_AT_INDEX]
-    yield from _insert_effects(queue, times, expires_at, len(rows), head_count)
+    yield from _effects_of_insert(queue, times, expires_at, len(rows), head_count)
     placeholders = GROUPED_PLACEHOLDERS if has_fifo_groups else UNGROUPED_PLACEHOLDERS
     statement = Insert(INSERT_MESSAGES_PREFIX, placeholders, rows)
     seqs: list[int] = yield (FinalStatement(statement) if is_last_statement else statement)
@@ -144,7 +147,7 @@ def insert_job_messages(
         rows.append((*batch.state_and_times, *sender_columns, group, head_flag, job_id))
 
     for (_, times), batch in batches.items():
-        yield from _insert_effects(
+        yield from _effects_of_insert(
             batch.queue,
             times,
             expires_at=batch.state_and_times[_EXPIRES_AT_INDEX],
@@ -167,8 +170,8 @@ def insert_without_write_lock(
     A store may first try an operation without taking the database's write lock. Call this only
     during such a try, that is, after `RUNS_WITHOUT_WRITE_LOCK` has returned true.
 
-    For a job's message, `job` has the job's id, subject and retention time, and the id of the
-    request that enqueues it.
+    For a job's message, `job` is `(job_id, job_subject, job_retain_ms, job_call_id)`. These are the
+    last fields of `InsertSingleMessage`.
     """
     state_and_times = _state_and_times(queue, times, for_job=bool(job))
     properties = content.encode_properties(message.properties)
@@ -180,7 +183,7 @@ def insert_without_write_lock(
     row = state_and_times + columns.sender_column_values(message, inline_content)
     expires_at = state_and_times[_EXPIRES_AT_INDEX]
     # Assume that no earlier message blocks this one. If one does, the store wakes no receiver.
-    yield from _insert_effects(queue, times, expires_at, message_count=1, head_count=1)
+    yield from _effects_of_insert(queue, times, expires_at, message_count=1, head_count=1)
     fifo_group = queue.fifo_group_of(message.group_id)
     job_fields = job or ()
     seq: int = yield InsertSingleMessage(row, needs_payload, fifo_group, *job_fields)
@@ -213,7 +216,7 @@ def _ttl_and_expiry(queue: Queue, times: SendTimes) -> tuple[int, int]:
     return ttl_ms, expires_at
 
 
-def _insert_effects(
+def _effects_of_insert(
     queue: Queue, times: SendTimes, expires_at: int, message_count: int, head_count: int
 ) -> list[Effect]:
     """Returns what the store must do after the commit: update metrics, set timers and wake

@@ -1,7 +1,10 @@
 """Completes or releases a batch of leased messages in one transaction, with a result for each.
 
-Each completed or released message gets a *receipt*, a row by which a retry of the request is
-recognized and succeeds again. A message is completed in one of three ways:
+Completing a message removes it from its queue, and releasing it makes it available again. Either
+way the message gets a *receipt*, a row by which a retry of the request is recognized and succeeds
+again. A lease that is not valid and has no receipt is *lost*, and is reported as not `ok`.
+
+A message is completed in one of three ways:
 
 1. A fast path for jobs that need no cleanup of other rows, in `plain_jobs`.
 2. A fast path for *simple* messages, which have no FIFO group, separately stored body, failure
@@ -123,12 +126,12 @@ def complete_batch(
     for start in range(0, len(unique_leases), CHUNK_ROWS):
         chunk = unique_leases[start : start + CHUNK_ROWS]
         completed_jobs: set[Lease] = set()
-        fast_count = 0
+        fast_path_count = 0
         if use_fast_paths:
-            completed_jobs, fast_count = yield from _complete_by_fast_paths(
+            completed_jobs, fast_path_count = yield from _complete_by_fast_paths(
                 queue, chunk, job_return_values, reports, now
             )
-        if fast_count >= len(chunk):
+        if fast_path_count >= len(chunk):
             continue
         # `remaining` still includes any simple messages that were just deleted, because their fast
         # path returns only a count. That is harmless: the general path does not find them, and
@@ -138,10 +141,10 @@ def complete_batch(
             queue, remaining, job_return_values, reports, now
         )
         completed_by_general_path += completed
-        if fast_count + len(completed) < len(chunk):
+        if fast_path_count + len(completed) < len(chunk):
             lost_leases |= yield from _find_lost_leases(queue, remaining, completed, now)
 
-    # The fast paths have written their own receipts.
+    # Only the general path still needs receipts. The fast paths have written their own.
     if completed_by_general_path:
         yield CountMessageEvent("completed", queue.id, len(completed_by_general_path))
         receipt_rows = [
@@ -204,7 +207,8 @@ def _complete_by_general_path(
         for lease, ref in refs.items()
         if job_return_values.get(lease)
     ]
-    # Long return values are stored now. Short ones are stored by the statement that ends the jobs.
+    # This stores only the long return values. It returns the short ones, which `finish_messages`
+    # stores with the statement that ends the jobs.
     short_values = yield from job_results.store_long_results(values_and_refs)
     if refs:
         yield from removal.finish_messages(

@@ -1,11 +1,15 @@
-"""Returns messages to their queue if they were claimed (taken for a receiver) but never reached it.
+"""Returns messages to their queue when their receiver disconnects or is interrupted too early.
 
-That happens when the receiver disconnects or is interrupted. Leased messages are released, and the
-messages of a receive-and-delete are inserted again.
+A *claim* is the transaction that takes messages for a receiver. If the messages never reach the
+receiver, one of three operations undoes the claim:
 
-A client may give its receive an *attempt id*. If it retries with the same id, the engine *replays*
-the first batch: it returns the same messages again. A replayed batch is not undone automatically,
-because one of the two responses may have arrived.
+- `give_back` releases the leases of a normal receive.
+- `put_back` inserts the messages of a receive-and-delete again.
+- `undo_attempt` does either, for a receive to which the client gave an *attempt id*.
+
+If a client retries with the same attempt id, the engine *replays* the first batch: it returns the
+same messages again. A replayed batch is not undone automatically, because one of the two responses
+may have arrived.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """

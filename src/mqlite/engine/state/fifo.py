@@ -51,7 +51,8 @@ _PG_PROMOTE: Final = """
   transaction might be waiting for this one's lock on the group, or stay open for long.
 - `promoted` makes the locked messages heads.
 
-It returns the state of each message, or NULL if it was skipped, and its group.
+The result has one row for each message in `first`: the message's state (NULL if it was skipped),
+and its group. In the SQL, `place` is a sequence number, and `left_by` is the list of groups.
 """
 PROMOTE: Final = Sql.with_advisory_lock(
     """
@@ -162,16 +163,16 @@ _MAX_RECEIVERS_TO_WAKE: Final = 10_000
 
 def make_group_heads_claimable(queue_id: int, groups: Iterable[str | None]) -> OperationSteps[None]:
     """Makes the first remaining message of each group its head. Call it after removing messages
-    from these groups; None stands for no group, and is ignored.
+    from these groups. A None in `groups` stands for a message without a group, and is ignored.
 
-    It checks every group, even if the removed message was not the head when the caller read it.
-    Another removal may have promoted that message since.
+    Pass a group even if its removed message was not the head when you read it. Another transaction
+    may have promoted that message since.
     """
     group_names = {group for group in groups if group is not None}
     if group_names and (yield IN_APP_TRANSACTION):
         # The application's transaction can stay open for long, and so must not lock the next
-        # messages. Record a follow-up instead, which promotes them after the commit. Until then,
-        # the groups can lack a head.
+        # messages. Instead, record a follow-up: a to-do row that has these messages promoted after
+        # the commit. Until then, the groups can lack a head.
         yield from follow_ups.record(follow_ups.PROMOTE_GROUP_HEAD, group_names, queue_id)
         return
     claimable_count = 0

@@ -1,8 +1,8 @@
 """Runs a worker's handlers in this process, within its concurrency limits.
 
 The dispatcher receives messages and passes them to `LocalExecutor` as batches. A `Batch` holds the
-messages for one handler call, each wrapped in a `Claim` that tracks its lease. The batch's `lane`
-has the name and settings of its queue.
+messages for one handler call (an *attempt*), each wrapped in a `Claim` that tracks its lease. The
+batch's `lane` has the name and settings of its queue.
 
 The executor *admits* a batch once the limits allow it to run: it passes the batch to a thread, or
 to the event loop if the handler is async.
@@ -177,6 +177,7 @@ class LocalExecutor:
         """
         if not self.listener.end_attempt(batch):
             return False
+        # In a supervisor's child process, a timeout overrides whatever the handler has returned.
         if batch.forced_error is not None:
             results = [batch.forced_error] * len(batch.claims)
         outcomes = self.queue_handler_for(batch).resolve_outcomes(batch, results)
@@ -189,8 +190,8 @@ class LocalExecutor:
         return True
 
     def interrupt(self, batch: Batch) -> None:
-        """Asks the handler to end. From now on, the handler may not settle (complete, abandon and
-        so on) its messages. If it is async, its task is canceled too."""
+        """Takes the batch's messages away from its handler, which can then no longer complete or
+        abandon them. If the handler is async, this also cancels its task."""
         for claim in batch.claims:
             claim.set_taken_from_handler()
         if self._task_runner is not None:

@@ -4,7 +4,7 @@ such as the end of a job. The event is identified by a number, its channel.
 A transaction writes its signals to one row of `mqlite_meta` when it commits, and each process polls
 that row. So a poll reads one row, however many callers wait. The row holds a text of fixed-width
 fields: the total number of signals so far, and then the channels of the latest signals, newest
-first. For example, with spaces added:
+first. For example, this is the text after two signals, with spaces added:
 
     0000000000000002 0000001f 00000a07
 """

@@ -88,13 +88,18 @@ class PostgresRunner(Driver):
         encoding: str,
         floors_by_queue: ScanFloorsByQueue | None = None,
     ) -> None:
-        """`synchronous` says which commits wait for the disk. With "OFF", none does. With "NORMAL",
-        all do, except for those that only change leases. With any other value, all do."""
+        """`synchronous` says which commits wait for the disk:
+
+        - "OFF": none.
+        - "NORMAL": all except those that only change leases.
+        - Any other value: all.
+        """
         self.busy_s_since_plan_reset = 0.0
         """The time spent in operations since the connection's query plans were last discarded."""
         self.publish_autocommitted_effects: Callable[[Sequence[Effect]], object] = lambda _: None
-        """Called if an operation begins a transaction after an autocommitted write. A failure of
-        that transaction would otherwise discard the effects of the write."""
+        """Publishes effects early. The runner calls this when an operation has autocommitted a
+        write and then begins a transaction. If that transaction failed, the effects of the
+        committed write would otherwise be lost."""
         self._connection = connection
         self._cursor = connection.cursor()
         self._shared_cache = shared_cache
@@ -103,16 +108,18 @@ class PostgresRunner(Driver):
         if floors_by_queue is None:
             floors_by_queue = ScanFloorsByQueue()
         self._scanner = FloorScanner(floors_by_queue, schema, run_probe=self._query_raw)
-        """Runs statements, and speeds up those that scan for messages to claim."""
+        """Runs the engine's statements. If a statement scans for messages to receive, the scanner
+        can start the scan at a *floor*: a position past the index entries of deleted messages."""
         self._locker = TransactionLocker(self.execute)
         self._may_autocommit = True
-        """Whether statements may run without a transaction. They then use the session's default
-        isolation level, so this becomes False if that level turns out to be above READ
+        """Whether statements may run without a transaction. Such statements use the session's
+        default isolation level. This becomes False if that level turns out to be stricter than READ
         COMMITTED."""
-        self._autocommit_guard = CHECK_VERSION
-        """The query that must find a row for an autocommitted insert to write anything."""
+        self._autocommit_precondition = CHECK_VERSION
+        """A query that an autocommitted insert embeds to check the catalog version. If the query
+        finds no row, the insert writes nothing."""
         if synchronous == "OFF":
-            self._autocommit_guard += f" AND {statements.ASYNC_COMMIT_CONDITION}"
+            self._autocommit_precondition += f" AND {statements.ASYNC_COMMIT_CONDITION}"
         self._leases_wait_for_disk = synchronous not in ("NORMAL", "OFF")
         super().__init__(clock, shared_cache, get_due_time)
         self._handlers[InsertSingleMessage] = self._insert_single_message
@@ -133,9 +140,11 @@ class PostgresRunner(Driver):
         """Prepares for one `operation`, without sending anything to the server. If `operation` is
         None, it prepares for an application's transaction, which can hold many operations.
 
-        The transaction will begin by taking `initial_locks`. With `exclude_other_writers`, it also
-        keeps out all other writers, and with `block_catalog_changes`, all other changes to the
-        catalog.
+        Three arguments say what the transaction locks when it begins:
+
+        - `initial_locks` are the locks on individual keys.
+        - `exclude_other_writers` keeps out all other writers.
+        - `block_catalog_changes` keeps other transactions from changing the catalog.
         """
         self.effects.clear()
         self.is_outside_transaction = allow_autocommit_send and self._may_autocommit
@@ -153,9 +162,12 @@ class PostgresRunner(Driver):
         )
 
         self._base_cache = self._shared_cache.latest
-        """The shared cache whose catalog version the operation relies on."""
+        """The cache that the operation started with. Its catalog version is the one that the runner
+        compares with the database's."""
         self._name_cache = self._base_cache
-        """The cache for lookups. It becomes a private one when a queue or topic is changed."""
+        """The cache that lookups use. This is `_base_cache` until the transaction changes a queue
+        or topic, and then a private cache, so that other operations do not see the uncommitted
+        change."""
         self._has_used_cache = False
         self.has_changed_catalog = False
         """Whether the transaction has changed a queue or topic."""
@@ -218,9 +230,9 @@ class PostgresRunner(Driver):
     # Keeping the cache of queues and topics valid.
 
     def _verify_cache_if_unchecked(self) -> None:
-        """Verifies the cache if the operation has used it, and nothing from the server has
-        confirmed it. A stale cache could otherwise cause a wrong NotFound, or a wrong empty
-        result."""
+        """Queries the catalog version, if the operation has used the cache and no statement has
+        confirmed the version yet. A stale cache could otherwise cause a wrong NotFound, or a wrong
+        empty result."""
         is_unchecked = self._has_unverified_empty_result or not self._has_contacted_server
         if self._has_used_cache and is_unchecked:
             self._verify_cache()
@@ -307,7 +319,7 @@ class PostgresRunner(Driver):
     def _handle_catalog_change(self, step: CatalogChanged) -> None:
         if not self.has_changed_catalog:
             self.has_changed_catalog = True
-            # Switch to a private cache, since the change is not committed yet.
+            # Switch to a private cache until the change is committed.
             self._name_cache = CatalogCache()
         super()._handle_catalog_change(step)
 
@@ -356,7 +368,7 @@ class PostgresRunner(Driver):
             if len(final.rows) > _MAX_INSERT_ROWS:
                 return self._insert(final)
             ids = self._insert_rows(final, final.rows, autocommit=True)
-            if not ids:  # the statement's guard (`_autocommit_guard`) has prevented the insert
+            if not ids:  # `_autocommit_precondition` has prevented the insert
                 self._verify_cache()
                 raise RestartOperation
             return ids
@@ -382,7 +394,7 @@ class PostgresRunner(Driver):
         if step.fifo_group is not None or queue is None or self.in_transaction:
             raise NeedsTransaction
         sql = autocommit_send.build_sql(
-            self._autocommit_guard, separate_payload=step.has_separate_payload
+            self._autocommit_precondition, separate_payload=step.has_separate_payload
         )
         parameters = autocommit_send.build_parameters(
             step, self._base_cache.catalog_version, queue.name
@@ -448,7 +460,7 @@ class PostgresRunner(Driver):
             insert_prefix=step.into.text,
             row_template=step.values,
             column_types=column_types,
-            guard_query=self._autocommit_guard if autocommit else "",
+            guard_query=self._autocommit_precondition if autocommit else "",
             is_single_row=len(rows) == 1,
         )
         if autocommit:

@@ -2,8 +2,10 @@
 
 `HeldTransaction` is the interface, `BackendTransaction` is the code that all backends share, and
 `HeldAsyncTransaction` adapts a transaction to asyncio. A transaction belongs to the caller's
-`contextvars` context, not to its thread. Its effects, such as wake-ups for receivers, are published
-only after the commit.
+`contextvars` context, not to its thread.
+
+The operations in a transaction produce *effects*: things to do after the commit, such as waking
+receivers. The transaction collects them, and carries them out ("publishes" them) if it commits.
 """
 
 from __future__ import annotations
@@ -114,8 +116,8 @@ class BackendTransaction(HeldTransaction):
         self._meter = meter
         self._savepoints = SavepointTracker()
         """Watches the caller's SQL for savepoints. A rollback to a savepoint must also discard the
-        effects since that savepoint. So after the first one, effects are kept in a table instead of
-        in memory."""
+        effects since that savepoint. So once the caller has created a savepoint, effects are kept
+        in a table, where the rollback undoes them too."""
         self._began_at = perf_counter()
 
     def run(self, operation: Operation[T]) -> T:

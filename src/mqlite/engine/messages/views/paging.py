@@ -112,6 +112,7 @@ def find_seqs(
         names_in_statement = [name]
     else:
         sql = SELECT_LATEST_OF_SEVERAL if newest_first else SELECT_EARLIEST_OF_SEVERAL
+        # That statement always includes every source. The unwanted ones get a limit of 0.
         names_in_statement = list(_SOURCES)
     parameters: list[int | str] = []
     for name in names_in_statement:
@@ -119,7 +120,7 @@ def find_seqs(
         if _SOURCES[name].takes_argument:
             parameters.append(sources.get(name, ""))
         parameters.append(start_seq)
-        parameters.append(limit if name in sources else 0)  # a limit of 0 skips the source
+        parameters.append(limit if name in sources else 0)
     rows = yield Statement(sql, tuple(parameters))
     return sorted((seq for (seq,) in rows), reverse=newest_first)
 

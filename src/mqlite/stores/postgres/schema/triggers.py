@@ -1,11 +1,11 @@
 """The triggers that some migrations install on PostgreSQL only.
 
-Version 0.2 of mqlite may keep running on an upgraded schema. All but one of these triggers refuse
-or correct what that version does wrong with newer features. The exception is
-`_CHECK_LEASE_AT_COMMIT`.
+Processes of mqlite 0.2 may keep running on an upgraded schema, although they do not know its newer
+features. These triggers refuse or correct the mistakes that such a process would make. Only
+`_CHECK_LEASE_AT_COMMIT` has another purpose, and applies to the current version.
 
-Two triggers fire when a job ends. They detect that by its `forget_at`, the time at which its row
-may be deleted, which is 0 until the job has ended.
+A job's `forget_at` is the time at which its row may be deleted, and is 0 until the job has ended.
+So a trigger on an update of `forget_at` fires when a job ends.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ CREATE TRIGGER keep_step AFTER UPDATE OF forget_at ON mqlite_jobs FOR EACH ROW
 # Version 0.2 does not know that a job can wait for its child jobs. So when a job ends in one of
 # these two cases, this trigger adds a row to `mqlite_follow_ups`, the to-do list of maintenance:
 #
-# - A parent waits for this job (`awaited > 0`), and was not woken (`awaited` is unchanged).
-#   Maintenance wakes the parent.
+# - A parent waits for this job (`awaited > 0`). The update left `awaited` unchanged, which shows
+#   that the process has not woken the parent. Maintenance wakes the parent.
 # - This job was canceled while it was waiting (`parked_in > 0`). Maintenance cancels its children.
 _FOLLOW_UP_ON_WAITING_JOBS: Final = """
 CREATE FUNCTION mqlite_follow_up_waits() RETURNS trigger LANGUAGE plpgsql AS $$

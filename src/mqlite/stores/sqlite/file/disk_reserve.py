@@ -5,8 +5,9 @@ some space, and is deleted ("released") when such a write finds the disk full. S
 is then refused until the file is restored.
 
 A commit only appends to SQLite's write-ahead log (WAL). The database file grows later, when a
-checkpoint copies the WAL into it. This module also keeps space for that *pending growth*. The
-reserve *absorbs* it up to a limit, which means that the growth needs no other free space.
+checkpoint copies the WAL into it. This module also keeps space for that *pending growth*. For
+example, 12 MiB of a 16 MiB reserve may serve for it: the reserve *absorbs* that much. If 20 MiB of
+growth are pending, the other 8 MiB must be free on the disk.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ _LOW_DISK_BYTES: Final = 4 * RESERVE_BYTES
 _NEVER_ALLOCATED_BYTES: Final = 256 * 1024
 """The reserve file leaves this much of the disk free, because allocating the last block fails."""
 _KEPT_FOR_DELETIONS_BYTES: Final = 512 * 1024
-"""Other commits must leave this much space, so that a small deletion still fits into the WAL."""
+"""A commit that adds data must leave this much space, so that a small deletion still fits into the
+WAL."""
 _COPIES_ON_DISK: Final = 2
 """New data takes space twice: first in the WAL, and then in the database file."""
 
@@ -148,10 +150,14 @@ class DiskReserve:
         kept_for_deletions = (
             0 if deleting else min(_KEPT_FOR_DELETIONS_BYTES, self._target_bytes // 2)
         )
-        room_beside_wal_copy = reserved_bytes + free_bytes // _COPIES_ON_DISK
+        # The growth must fit into each of three limits. First, new data is also written to the WAL,
+        # so only half of the free space counts.
+        room_if_written_twice = reserved_bytes + free_bytes // _COPIES_ON_DISK
+        # Second and third, the space for deletions must remain: both on the disk, and below the
+        # process's file size limit.
         room_on_disk = reserved_bytes + free_bytes - kept_for_deletions
         room_below_size_limit = self._disk.bytes_below_size_limit() - kept_for_deletions
-        return growth_bytes <= min(room_beside_wal_copy, room_on_disk, room_below_size_limit)
+        return growth_bytes <= min(room_if_written_twice, room_on_disk, room_below_size_limit)
 
     def would_keep_half_of_reserve(self, growth_bytes: int) -> bool:
         """Whether half of the reserve's space would remain after this growth. A job's large result

@@ -47,10 +47,10 @@ class ExpiryPostponement:
         return self._read_plausible_end()
 
     def postpone_until(self, until: int) -> int:
-        """Postpones expiry, and returns the end that now applies, or 0 if there is none.
+        """Postpones expiry until `until`, unless that is 0. Returns the same as `get_end`.
 
-        An `until` of 0 changes nothing. If the machine has just slept, expiry is postponed by
-        `_POSTPONEMENT_AFTER_SLEEP_MS` instead.
+        If the machine has just slept, `until` is ignored, and the postponement lasts for
+        `_POSTPONEMENT_AFTER_SLEEP_MS`.
         """
         has_slept = self._postpone_if_slept()
         if until and not has_slept:
@@ -65,12 +65,13 @@ class ExpiryPostponement:
         if has_slept:
             numbers[LEASE_EXPIRY_POSTPONED_UNTIL] = self._clock.now() + _POSTPONEMENT_AFTER_SLEEP_MS
         clock_was_set_back = detector.clock_offset_ms < previous_offset_ms - _CLOCK_TOLERANCE_MS
-        # Share the offset only when this process sees it change, because a process in a container
-        # may have a different monotonic clock.
+        # Do not share the offset at every check. A process in a container may have a different
+        # monotonic clock, and the others could mistake its different offset for sleep.
         if has_slept or clock_was_set_back:
             self.share_clock_offset()
         return has_slept
 
     def _read_plausible_end(self) -> int:
+        """Returns the stored end of the postponement, or 0 if it is too far in the future."""
         end = self._shared_state.numbers[LEASE_EXPIRY_POSTPONED_UNTIL]
         return end if end < self._clock.now() + _MAX_POSTPONEMENT_MS else 0

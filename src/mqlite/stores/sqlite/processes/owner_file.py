@@ -1,10 +1,9 @@
-"""The owner file, `<database>.owner`, which names a process that has the database open.
+"""Writes and checks the owner file, `<database>.owner`, which names a process that has the database
+open. The file keeps out two kinds of process that cannot share the database with that owner:
 
-Two kinds of process read it, because neither can share the database with us:
-
-- A process on another machine, which sees neither our shared memory nor, perhaps, our locks.
-- A process of an earlier mqlite version. It would wait for the owner to serve its requests, which
-  this version does not do. The file makes it fail immediately instead.
+- A process on another machine. It cannot see the owner's shared memory, and perhaps not its locks.
+- A process of an earlier mqlite version. Those versions send their requests to the owner, but this
+  version serves none. The file makes such a process fail immediately instead of waiting.
 """
 
 from __future__ import annotations

@@ -1,10 +1,15 @@
 """Keeps the write-ahead log (WAL) small while an application writes on its own connections.
 
-SQLite can reuse the WAL only after a checkpoint has copied it into the database file. But
-`mqlite.configure` turns off a connection's automatic checkpoints, because some SQLite versions can
-lose pages if two connections write and checkpoint (the WAL-reset bug). Normally the maintenance
-thread of some mqlite process runs the checkpoints instead. If the WAL grows large anyway, as it
-does when no process has such a thread, this module runs them.
+SQLite can reuse the WAL only after a checkpoint has copied it into the database file. Some SQLite
+versions can lose pages if two connections write and checkpoint (the WAL-reset bug). So
+`mqlite.configure` turns off a connection's automatic checkpoints, and leaves them to the
+maintenance thread of some mqlite process.
+
+This module is the fallback for when the WAL grows large anyway, as it does if no process has such a
+thread. What it does depends on the connection:
+
+- A configured ORM has hooks, which call `checkpoint_large_wals` between transactions.
+- Any other connection gets an `_InTransactionWalLimiter`.
 """
 
 from __future__ import annotations
@@ -30,11 +35,13 @@ from mqlite.stores.sqlite.maintenance.wal_file import wal_has_reached
 from mqlite.stores.sqlite.processes.wakeups import announce_outbox
 
 _LARGE_WAL_BYTES: Final = 3 * CHECKPOINT_BYTES
-"""A maintenance thread would not let the WAL reach this size, so this module takes over."""
+"""The size at which this module takes over. A maintenance thread would have checkpointed
+earlier."""
 _BLOCK_WRITERS_AT_BYTES: Final = 2 * _LARGE_WAL_BYTES
 """From this size on, a checkpoint may block the writers so that the WAL can be reused."""
 _MQLITE_AUTOCHECKPOINT_PAGES: Final = _LARGE_WAL_BYTES // 4096
-"""The `wal_autocheckpoint` that this module sets. The unusual value shows that mqlite chose it."""
+"""The `wal_autocheckpoint` that this module sets. The value is unusual, which lets
+`delegates_checkpoints_to_mqlite` tell it from an application's own setting."""
 
 _SIZE_CHECK_INTERVAL_S: Final = 0.05
 """The normal pause between two checks of a WAL's size."""
@@ -72,16 +79,15 @@ def delegates_checkpoints_to_mqlite(connection: sqlite3.Connection) -> bool:
 
 
 class _InTransactionWalLimiter:
-    """Limits the WAL for a connection that gives mqlite no chance to run between transactions.
+    """Limits the WAL for a connection without ORM hooks.
 
-    Only a configured ORM connection has hooks for that. On any other, mqlite's code runs only
-    inside the application's transactions, where no checkpoint can finish. So one of two substitutes
-    is used:
+    On such a connection, mqlite's code runs only inside the application's transactions, where no
+    checkpoint can finish. So this class has the checkpoints run elsewhere:
 
-    - While this connection is the only writer, SQLite's automatic checkpoints are turned back on.
-      That is safe, because the WAL-reset bug needs a second writer.
-    - Otherwise another thread runs the checkpoints. This is the second choice, because that thread
-      may have to block the application's writes.
+    - If this connection is the only writer, SQLite's automatic checkpoints are turned back on. That
+      is safe, because the WAL-reset bug needs a second writer.
+    - If there are other writers, a background thread runs the checkpoints. This is the second
+      choice, because that thread may have to block the application's writes.
     """
 
     def __init__(self) -> None:
@@ -152,10 +158,10 @@ class _WatchedWal:
         """How many of the WAL's frames (pages) were copied as of the last checkpoint."""
 
     def checkpoint(self) -> None:
-        """Runs a checkpoint, and blocks the writers only if it cannot otherwise catch up.
+        """Runs a checkpoint, and blocks the writers only if it cannot otherwise catch up with them.
 
-        Blocking them means holding the write lock, which can make the application fail: SQLite does
-        not let a connection wait for the lock while that connection has an unfinished read.
+        Blocking is a last resort, because it can make the application fail. If a connection with an
+        unfinished read finds the write lock taken, SQLite raises an error instead of waiting.
         """
         location = SqliteLocation(self.database)
         with (
@@ -165,8 +171,9 @@ class _WatchedWal:
             closing(open_extra_writer(location)) as lock_connection,
             closing(open_extra_writer(location)) as checkpoint_connection,
         ):
-            # Copy twice. The first run takes long, and the second shows how much was appended
-            # meanwhile. The counts are -1 if another connection is running a checkpoint.
+            # Each checkpoint returns the WAL's length in frames, and how many frames are copied.
+            # Both are -1 if another connection is running a checkpoint. The first call does the
+            # bulk of the copying. The second shows whether writers made the WAL longer meanwhile.
             frames_before, _ = checkpoint_without_write_lock(lock_connection, checkpoint_connection)
             frames_after, copied_frames = checkpoint_without_write_lock(
                 lock_connection, checkpoint_connection

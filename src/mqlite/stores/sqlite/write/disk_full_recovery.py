@@ -64,8 +64,8 @@ class DiskFullRecovery:
         # SQLite ran out of space.
         if has_attempts_left and self.reclaimer.free_disk_space(for_send=is_send):
             return True
-        # Give up. If space is too low to restore the reserve, first take back the space by which
-        # the failed attempt has grown the WAL.
+        # Give up. The failed attempt may have grown the WAL, so truncate the WAL if the disk now
+        # has too little space to restore the reserve.
         if not is_send and self._reserve.is_depleted:
             self.reclaimer.truncate_wal_to_free_space()
         return False
