@@ -3,6 +3,10 @@
 Each check pairs the description of a problem with a query that finds the affected rows. A healthy
 database returns no rows for any of them.
 
+Many checks concern FIFO groups, whose messages are delivered one at a time, in order. A message's
+column `line` is its group, or NULL for none. Its column `head` is 1 if it may be delivered. That
+must be true of the first message of each group, and of every message without a group.
+
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
 """
@@ -28,8 +32,8 @@ _MAX_ROWS_SHOWN: Final = 5
 _EXPECTED_FIFO_GROUP: Final = (
     "(CASE WHEN q.ordering_mode = 'strict_fifo' THEN '' ELSE m.group_id END)"
 )
-"""The FIFO group in which the message `m` of the queue `q` belongs. The column `line` stores a
-message's FIFO group, or NULL for none."""
+"""The FIFO group in which the message `m` of the queue `q` belongs. A strict FIFO queue has all its
+messages in the one group ''."""
 _FIRST_OF_EACH_GROUP: Final = """
     (SELECT min(seq) FROM mqlite_messages WHERE line IS NOT NULL GROUP BY queue_id, line)
 """
@@ -51,8 +55,6 @@ _WAITS_FOR_UNUSED_LIMIT: Final = """phase = 'limited'
 that uses a limit holds a *slot*: a row of `mqlite_slots`."""
 
 _MESSAGE_CHECKS: Final = {
-    # Only a message with `head = 1` can be delivered. That must be the first message of each FIFO
-    # group (`line`), and every message without a group.
     "a FIFO group has no head, or more than one": """
         SELECT queue_id, line FROM mqlite_messages WHERE line IS NOT NULL
          GROUP BY queue_id, line HAVING sum(head) <> 1""",
@@ -198,7 +200,7 @@ REPAIRS: Final = (
     Sql.exclusive(
         f"UPDATE mqlite_messages SET lock_token = NULL, locked_until = 0 WHERE {_UNLOCKED_WITH_LEASE}"
     ),
-    # Delete leftover rows.
+    # Delete leftover rows. A subscription whose queue is missing stays while it has messages.
     Sql.exclusive(f"DELETE FROM mqlite_finished AS f WHERE {_IS_STILL_IN_QUEUE}"),
     Sql.exclusive(f"DELETE FROM mqlite_payloads WHERE {content.IS_UNREFERENCED_SQL}"),
     Sql.exclusive(f"DELETE FROM mqlite_failures WHERE {failure_history.IS_ORPHANED_SQL}"),

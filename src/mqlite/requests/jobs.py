@@ -257,8 +257,8 @@ def chain(*steps: OutJob | Iterable[OutJob], on_failure: OutJob | None = None) -
                 msgspec.structs.replace(each, after=previous_step_ids + each.after)
                 for each in group
             ]
-            # An `if_failed` job is canceled if nothing fails, and would cancel its dependents too,
-            # so the next step must not depend on it.
+            # The next step must not depend on an `if_failed` job. If nothing fails, that job is
+            # canceled, which would cancel the next step too.
             previous_step_ids = [each.id for each in group if not each.if_failed]
     if on_failure is not None and chained:
         [failure_job] = _validated_job_copies([on_failure], "on_failure")

@@ -1,7 +1,8 @@
 """The checks that a worker's supervisor makes periodically on each live child process.
 
-An `Assignment` is the messages of one handler call that were sent to the child. The checks look for
-three problems:
+The supervisor receives messages, and sends them to child processes that run the handlers. The
+messages for one handler call form a batch. An `Assignment` is a batch that was sent to a child. The
+checks look for three problems:
 
 - An *overdue* handler: it was asked to stop, and is still running after a grace period.
 - A child that uses too much memory.
@@ -35,7 +36,8 @@ _MIN_AGE_TO_CHECK_MS: Final = 25
 _START_TIMEOUT_MS: Final = 1000
 """An assignment that the child has not started within this time returns to its queue."""
 _ABOUT_TO_TIME_OUT_MS: Final = 1000
-"""A handler this close to its timeout does not count as harmed when its process is killed."""
+"""Killing a child also ends its other handlers. One that is this close to its own timeout does not
+count as affected by the kill."""
 _ISOLATED_IDLE_TIMEOUT_MS: Final = 1000
 """An isolated child runs jobs that might crash it, one at a time. It is retired after this long
 without work."""
@@ -51,7 +53,11 @@ class ChildHealthChecker:
         self._max_memory_bytes = max_memory_bytes
 
     def check(self, child: ChildHandle, now: int) -> None:
-        """Checks a child, and ends it if necessary. The caller holds the pool's lock."""
+        """Checks a child, and ends it if necessary. The caller holds the pool's lock.
+
+        The checks only retire the child or schedule a kill. The last call acts on those decisions.
+        """
+        # The assignments are in the order in which they were sent, so the old ones come first.
         old_assignments = [
             *takewhile(
                 lambda assignment: now - assignment.sent_at_ms >= _MIN_AGE_TO_CHECK_MS,
@@ -59,7 +65,8 @@ class ChildHealthChecker:
             )
         ]
         self._sync_starts_and_leases(child, old_assignments, now)
-        # An available child (one that may get new work) with only young assignments is fine.
+        # Skip the handler checks if all assignments are young, unless the child has stopped taking
+        # new work.
         needs_handler_checks = old_assignments or not child.available
         running = child.running_assignments() if needs_handler_checks else []
         self._check_overdue_handlers(child, running, now)
@@ -81,6 +88,7 @@ class ChildHealthChecker:
             self._pool.record_start_if_started(assignment)
             child.shared_slots.set_lease_deadline(assignment.slot_index, lease_deadline(batch))
             if assignment.grace_deadline_ms == NEVER and is_canceled_or_expired(batch):
+                # The batch's `lane` holds the state and settings of its queue.
                 assignment.grace_deadline_ms = now + batch.lane.settings.grace_ms
 
     def _check_overdue_handlers(
@@ -101,8 +109,8 @@ class ChildHealthChecker:
         other_running: list[Assignment],
         now: int,
     ) -> None:
-        """Ends a child with overdue handlers. Its other jobs get as long to finish as they would at
-        a shutdown."""
+        """Retires a child that has overdue handlers, and sets the time of its kill. Its other
+        running jobs first get the same time to finish as at a shutdown (`drain_ms`)."""
         reason = describe_overdue(child, overdue, now)
         has_unstarted = len(child.assignments) > len(overdue) + len(other_running)
         if not child.retired or has_unstarted:
@@ -119,9 +127,11 @@ class ChildHealthChecker:
         drain_ms = max(
             (assignment.batch.lane.settings.drain_ms for assignment in other_running), default=0
         )
-        # If no other job is running, `drain_ms` is 0 and the kill is immediate. But the child may
-        # still have an assignment that is not running, such as a request to decide the outcome of a
-        # failed attempt. In that case, leave the kill to a later check.
+        # There are three cases:
+        # - Other jobs are running. Kill the child after `drain_ms`.
+        # - The child has only overdue handlers. `drain_ms` is 0, so the kill is immediate.
+        # - Its other assignments run no handler, such as a request to decide the outcome of a
+        #   failed attempt. Leave the kill to a later check.
         has_only_overdue = len(child.assignments) == len(overdue)
         if other_running or has_only_overdue:
             child.schedule_kill(now + drain_ms, reason)
@@ -174,13 +184,15 @@ class ChildHealthChecker:
             self._pool.dispatcher.release_batches(batches)
 
     def _is_unneeded_isolated_child(self, child: ChildHandle, now: int) -> bool:
-        is_ready = child.hello is not None
+        is_ready = child.hello is not None  # a child sends `hello` once it has started up
         is_idle = not child.assignments and now - child.last_heard_at > _ISOLATED_IDLE_TIMEOUT_MS
         return child.isolated and is_ready and is_idle and not self._pool.waiting_for_isolation
 
     def _exit_or_kill_if_due(
         self, child: ChildHandle, now: int, *, is_running_handler: bool
     ) -> None:
+        """Tells the child to exit, or kills it, if the time for either has come."""
+        # A child may also have to stay alive to write log records for the supervisor.
         log_relay = self._pool.shared.log_relay
         has_pending_work = bool(child.assignments) or log_relay.needs_child(
             child, now, is_last_child=self._monitor.stopped

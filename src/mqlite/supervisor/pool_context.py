@@ -30,7 +30,9 @@ class SharedByPools(NamedTuple):
     stop_worker: Callable[[bool], object]
     """Called when a handler calls `workers.stop()` (with False) or `workers.abandon()` (True)."""
     selector: ChildSelector
+    """Lets one thread wait for all children to report the outcomes of their jobs."""
     log_relay: LogRelay
+    """Passes the supervisor's log records to a child, which writes them."""
     login_refusals: LoginRefusalTracker
     """Tracks since when the database has refused the supervisor's credentials."""
     adopt_connection_settings: Callable[[Any], bool]
@@ -41,7 +43,8 @@ class SharedByPools(NamedTuple):
 
 
 class ChildControl(Protocol):
-    """Controls the child processes of one pool. `Monitor` implements it."""
+    """Starts, checks and stops the child processes of one pool. The pool's *monitor*, an instance
+    of `Monitor`, implements this protocol."""
 
     children: list[ChildHandle]
     main_child: ChildHandle | None
@@ -71,7 +74,9 @@ class ChildControl(Protocol):
         """Pauses the receiving of messages while the main child cannot take work, or resumes it."""
 
     def update_polling(self) -> None:
-        """Polls the main child for finished jobs while it has a backlog, and stops afterwards."""
+        """Chooses how the supervisor learns of the main child's finished jobs. While the child has
+        a backlog, the supervisor polls shared memory, which costs less than being woken for each
+        job."""
 
     def kill_busy_children(self) -> None:
         """Marks the children that still have work, so that the next check kills them."""

@@ -215,13 +215,17 @@ class _SignatureCodec:
             except TypeError as error:
                 raise TypeError(f"{self._task_name}(): {error}") from None
 
-        # Encoding and the trial decoding each multiply the memory that a huge value needs, so check
-        # the size before each. Getting the real limit may open the database, so that is done only
-        # above the default limit. The enqueue checks smaller bodies later.
+        # A huge value needs several times its size in memory, both to encode it and to decode it as
+        # a trial. So the size is checked twice: by an estimate now, and exactly after encoding.
         check_estimated_size((*args, *kwargs.values()), get_max_body_bytes)
         arguments = self._match_to_parameters(args, kwargs)
-        encoded_values = [self._encode_value(*argument) for argument in arguments]
+        encoded_values = [
+            self._encode_value(parameter, body_key, value)
+            for parameter, body_key, value in arguments
+        ]
         size = sum(map(len, encoded_values))
+        # Getting the real limit may open the database, so skip that for a body within the default
+        # limit. The enqueue checks such a body later.
         if size > DEFAULT_MAX_MESSAGE_BYTES:
             check_size(size, get_max_body_bytes())
 
@@ -238,7 +242,8 @@ class _SignatureCodec:
         self, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> list[tuple[str, str | None, Any]]:
         """Returns (parameter name, key in `TaskBody.kwargs`, value) for each argument. The key is
-        None for a value that goes into `TaskBody.args`.
+        None for a value that goes into `TaskBody.args`. For `f(a, /, b, **rest)`, the call `f(1, 2,
+        c=3)` gives `("a", None, 1)`, `("b", "b", 2)` and `("rest", "c", 3)`.
 
         Values are stored by name where Python allows, so that a later version of the task can add
         parameters anywhere.

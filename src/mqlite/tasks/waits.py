@@ -43,18 +43,21 @@ def wait_signal(run: JobRun, name: str, timeout: Duration | None) -> RequestGene
     """Returns the signal's record, raises TimeoutError, or parks the job.
 
     A task may catch a timeout and wait for the same name again. Every run must take the same
-    branches as the runs before it, so the wait's record counts the timeouts. If it has counted N,
-    the first N calls of a run raise TimeoutError again, and only the next call looks for the
-    signal.
+    branches as the runs before it, so the wait's record counts the timeouts. For example, if it has
+    counted two, a new run's first two calls raise TimeoutError at once. Only the third call looks
+    for the signal. `run.timeouts_raised` counts the timeouts that the current run has raised so
+    far.
     """
     timeout_ms = None if timeout is None else to_ms(timeout, "timeout")
-    # The run caches the job's records. If it has not loaded them yet, `begin` loads fresh ones.
+    # The run caches the job's records. If it loaded them before this call, a signal may have
+    # arrived since. Otherwise `begin` loads them now.
     cache_may_be_stale = run.records.is_loaded
-    # Two records can have this name: the "wait" for the signal, and the "signal" itself.
+    # `begin` returns the record from an earlier run, or None. Two kinds of record can have this
+    # name: the "wait" for the signal, and the "signal" itself.
     wait_record = yield from run.begin("wait", name)
     if wait_record is None or run.timeouts_raised[name] >= _stored_timeout_count(wait_record):
-        # No stored timeout is left to repeat, so look for the signal. A refresh rereads the records
-        # and the database's time. That time is needed to check the deadline of a stored wait.
+        # This run has repeated all stored timeouts, so look for the signal. A stored wait always
+        # needs a refresh, which also reads the database's time to compare with the wait's deadline.
         needs_refresh = cache_may_be_stale or wait_record is not None
         signal = yield from _find_signal_or_park(run, name, timeout_ms, refresh=needs_refresh)
         if signal is not None:
@@ -68,7 +71,8 @@ def wait_signal(run: JobRun, name: str, timeout: Duration | None) -> RequestGene
 
 
 def _stored_timeout_count(wait_record: JobStep) -> int:
-    """Returns how often the wait for a signal has timed out."""
+    """Returns how often the wait for a signal has timed out. The record's value is that count. If
+    it has no value, its state tells whether there was one timeout or none."""
     if wait_record.value:
         return int(wait_record.value)
     return 1 if wait_record.state == "timed_out" else 0
@@ -99,9 +103,10 @@ def _find_signal_or_park(
 def decode_signal(run: JobRun, signal: JobStep, value_type: Any) -> RequestGenerator[Any]:
     """Returns the signal's value as a `value_type`. Raises InvalidArgument if it does not fit."""
     if signal.fatal:
-        # `fatal` means that an earlier attempt failed because it could not decode the value, and it
-        # lets senders replace the signal. This run may act on the value, so the value must not
-        # change any more. Saving the record clears `fatal`; then read the final value.
+        # An earlier attempt failed because it could not decode this value, and set `fatal`. While
+        # that flag is set, a sender may replace the signal. This run is about to use the value, so:
+        # 1. Save the record. That clears the flag, and the value can no longer change.
+        # 2. Read the record again, in case a sender has just replaced it.
         yield run.build_save_request("signal", signal.name, value=None)
         yield from run.records.refresh(signal.name)
         signal = (yield from run.records.find("signal", signal.name)) or signal
@@ -127,6 +132,7 @@ def gather(run: JobRun, name: str, calls: Iterable[OutJob]) -> RequestGenerator[
             return []
         request = Gather(**run.lease_fields, name=name, jobs=new_jobs)
         run.park(request, waiting_for=f"children {name!r}")
+    # `run.park` never returns, so an earlier run has stored `record` and enqueued the children.
     if record.state != "failed":
         children = yield from list_children(run.job_id, name)
         if not all(child.finished for child in children):

@@ -75,6 +75,7 @@ SELECT_HIGHEST_SEQS: Final = Sql.no_lock("""
 SELECT_QUEUES_FROM: Final = Sql.no_lock(
     "SELECT id, name FROM mqlite_queues WHERE id >= ? AND +deleted_at IS NULL ORDER BY id LIMIT ?"
 )
+"""Selects the queues that are not deleted, starting at the given id."""
 LOCK_MESSAGES: Final = Sql.for_update(
     f"""
     SELECT {message_refs.MESSAGE_REF_COLUMNS}, state FROM mqlite_messages
@@ -129,8 +130,8 @@ def apply_to_next_page(
         cursor = BulkCursor.parse(cursor_text)
     else:
         cursor = BulkCursor(highest_seq=(yield _highest_seq()))
-    # Delete finished jobs before messages. Deleting a message can cancel other jobs, and in the
-    # opposite order those would be deleted too, although they did not match at the start.
+    # Delete finished jobs before messages, because deleting a message can cancel other jobs. If
+    # the finished jobs came second, they would include those newly canceled jobs.
     job_states_to_delete = selection.finished_job_states() if action == "delete" else ()
     while (job_state := cursor.finished_job_state) is not None:
         if job_state in job_states_to_delete:
@@ -173,6 +174,8 @@ def _delete_page_of_jobs(
         task=selection.peek_filter.subject,
         error=selection.peek_filter.error,
     )
+    # `highest_seq` is the highest sequence number at the time of the first call. The action ignores
+    # everything newer.
     before_seq = cursor.resume_seq or cursor.highest_seq + 1
     page: JobPage = yield job_search.find_jobs(job_filter, before_seq, PAGE_SIZE)
     job_id_by_seq = {job.seq_number: job.id for job in page.jobs}
@@ -229,10 +232,12 @@ def _apply_to_page_of_messages(
         has_done_enough = tally.changed > 0 or tally.examined >= PAGE_SIZE
         if has_done_enough or queues_visited == _MAX_QUEUES_PER_CALL:
             return tally.to_progress(cursor.at_queue(queue_id))
+        # Find the matching messages on this queue's next page.
         from_seq = cursor.resume_seq if queue_id == cursor.queue_id else 0
         page: PeekedMessages = yield from browse.peek(queue_name, criteria, from_seq, PAGE_SIZE)
         tally.examined += page.examined or len(page)
         seqs = yield from _matching_seqs(page, action, selection, cursor.highest_seq)
+        # Apply the action to them, or in a dry run only count them.
         restore = selection.restore_dependents
         if dry_run:
             tally.changed += len(seqs)
@@ -358,8 +363,8 @@ def _cancel_or_delete(
     """Cancels the unfinished messages, and purges the dead letters. With `delete`, it then deletes
     their jobs too."""
     if unfinished:
-        # A queue may retain copies of canceled messages. A delete keeps only the copies that have
-        # an idempotency key.
+        # A queue may retain a copy of each canceled message. When deleting, make that copy only for
+        # a message that has an idempotency key.
         yield from removal.finish_messages(
             queue, unfinished, "canceled", _CANCEL_REASON, retain_only_with_idempotency_key=delete
         )

@@ -1,7 +1,8 @@
 """Reads the state and result of jobs, records progress, and cancels jobs.
 
-A job is a row of `mqlite_jobs` and a message, which share one sequence number, `seq`. A job may
-have *predecessors*: other jobs that it runs after.
+A job is a row of `mqlite_jobs` and a message, which share one sequence number, `seq`. The row's
+`forget_at` is when a finished job may be deleted, so the SQL uses `forget_at = 0` to mean
+"unfinished". A job may have *predecessors*: other jobs that it runs after.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. `FinalStatement` lets the store commit together with a statement.
@@ -41,15 +42,14 @@ _STATE_SQL: Final = """
     CASE WHEN j.phase <> 'open' THEN j.phase WHEN m.state = 'active' THEN 'queued'
          WHEN m.state = 'locked' THEN 'running' ELSE m.state END
 """
-"""A job's public state. It is the `phase` column, unless that is 'open'. The state then follows
-from the state of the job's message."""
+"""A job's public state. A job that has ended or is held back has that state in its `phase` column.
+Any other job has the phase 'open', and its state follows from the state of its message."""
 _FIELD_SQL: Final = {
     "id": "j.job_id",
     "queue": "j.queue_name",
     "seq_number": "j.seq",
     "state": _STATE_SQL,
     "subject": "j.subject",
-    # `forget_at` is when a finished job may be deleted, so `forget_at = 0` means unfinished.
     "attempts": "CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END",
     "progress": "CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END",
     "note": "j.note",
@@ -74,13 +74,13 @@ SELECT_JOBS: Final = Sql.no_lock(f"""
 SELECT_PREDECESSORS: Final = Sql.no_lock(
     "SELECT after_id FROM mqlite_dependencies WHERE job_id = ? AND place >= 0 ORDER BY place"
 )
-"""Selects the ids of a job's predecessors, in order."""
+"""Selects the ids of a job's predecessors. `place` is a predecessor's position in that list. The
+table also links a job to its child jobs, and those rows have a negative `place`."""
 COUNT_UNFINISHED_CHILDREN: Final = Sql.no_lock("""
     SELECT count(*) FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE d.job_id = ? AND d.place < 0 AND a.forget_at + 0 = 0
 """)
-"""Counts a job's unfinished child jobs. A negative `place` marks a dependency as a child, not a
-predecessor. The `+ 0` keeps the planner from choosing a worse index."""
+"""Counts a job's unfinished child jobs. The `+ 0` keeps the planner from choosing a worse index."""
 LOCK_UNFINISHED_MESSAGE: Final = Sql.for_update(f"""
     SELECT {message_refs.MESSAGE_REF_COLUMNS}, queue_id FROM mqlite_messages
      WHERE seq = (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = ? AND j.forget_at = 0)
@@ -90,8 +90,8 @@ LOCK_UNFINISHED_MESSAGE: Final = Sql.for_update(f"""
 LOCK_CANCELED_AND_CLEAR_KEY: Final = Sql.write(
     "UPDATE mqlite_jobs SET former_key = '' WHERE seq = ? AND phase = 'canceled' RETURNING seq"
 )
-"""Locks a job if it is still canceled. Also clears `former_key`, the job's unique key, which was
-saved so that a retry could give it back."""
+"""Locks a job if it is still canceled, and clears its `former_key`. That column saves the unique
+key of a canceled job, in case a retry restores the job."""
 SELECT_INTERRUPTED: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_jobs WHERE queue_id = ? AND lease_until > ? AND lease_until > 0
 """)
@@ -109,8 +109,12 @@ SET_PROGRESS: Final = Sql.write(
 
 
 def job_from_row(row: Row) -> Job:
-    """Builds a job from a row of `JOB_COLUMNS`. Zero values are left to the field's default,
-    because the JSON encoder omits only the default object itself, not an equal 0.0."""
+    """Builds a job from a row of `JOB_COLUMNS`.
+
+    Zero and empty values are not passed, so those fields keep their default objects. The JSON
+    encoder omits a field only if it holds that very object. It would write out a 0.0 from the
+    database.
+    """
     return Job(**{field: value for field, value in zip(_FIELD_SQL, row, strict=True) if value})
 
 

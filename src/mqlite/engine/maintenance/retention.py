@@ -112,11 +112,11 @@ def find_excess(queue: Queue, limits: DeadLetterLimits) -> OperationSteps[int]:
     if limits.max_age_ms:
         now: int = yield GET_TIME
         cutoff = now - limits.max_age_ms
+        # Find the first dead letter that is young enough to keep, and then the one before it.
         rows = yield Statement(SELECT_FIRST_WITHIN_MAX_AGE, (queue.id, cutoff))
         first_young_seq = rows[0][0] if rows else MAX_INT64
-        # Deleting up to `first_young_seq - 1` would be unsafe. A young message in that range could
-        # become a dead letter before the deletion runs, and would be deleted too. So end the range
-        # at the last dead letter that really is too old.
+        # Deleting up to `first_young_seq - 1` would be unsafe, because live messages can lie
+        # between the two dead letters. One that failed before the deletion would be deleted too.
         rows = yield Statement(SELECT_LAST_TOO_OLD, (queue.id, first_young_seq, cutoff))
         excess_seqs += [seq for (seq,) in rows]
     if limits.max_count:

@@ -130,13 +130,13 @@ def claim(
             yield MessagesReady(queue.id, count=1)
             return claimed
 
-    # Checking `max_last_deliveries` after the claim costs two extra round trips. The check can be
-    # dropped if every delivery is a last one, or if none is.
+    # `max_last_deliveries` is normally enforced after the claim, by releasing the excess messages.
+    # That costs two extra round trips. In two cases it is unnecessary, so the setting is cleared.
     if max_last_deliveries is not None and queue.config.max_delivery_count == 1:
         limit = min(limit, max_last_deliveries)  # every delivery is a last one
         max_last_deliveries = None
     elif queue.config.max_delivery_count >= UNLIMITED_DELIVERIES:
-        max_last_deliveries = None
+        max_last_deliveries = None  # no delivery is a last one
 
     # Bring the queue up to date, and return early if there is nothing to claim.
     if queue.is_delivery_paused or not limit:
@@ -165,7 +165,8 @@ def claim(
     # `FinalStatement`, which lets the store commit in the same round trip.
     lease_is_last_statement = not attempt_id and max_last_deliveries is None
 
-    # Take the messages. If that gets none, remove any obstacle and try again.
+    # Take the messages. A try can get none although the queue is not empty, for the reasons that
+    # `_remove_obstacles` lists. In that case, remove the obstacle and try again.
     for try_number in range(_MAX_TRIES):
         if mode == "receive_and_delete":
             yield from delete_ready_messages(
@@ -301,8 +302,8 @@ def _remove_obstacles(
         return False
     if follow_up_id:
         yield from follow_up_runner.run_due(wait_for_lock=True).create_steps()
-    # Retry if there was a follow-up. Also retry if a message has become ready since the claim,
-    # which happens when another transaction runs the follow-ups first.
+    # Retry if there was a follow-up. Another transaction may have run the follow-ups just after
+    # our claim, so also retry if a message is ready now.
     return follow_up_id is not None or has_ready_messages
 
 

@@ -27,8 +27,8 @@ from mqlite.types.activity import AttemptReport
 from mqlite.types.queues import QueueConfig
 
 FAILED_MESSAGE_COLUMNS: Final = f"{MESSAGE_REF_COLUMNS}, delivery_count, message_id, head"
-"""The columns of a message that `retry_or_dead_letter` needs. `head` is 1 unless an earlier message
-of its FIFO group blocks it."""
+"""The columns of a message that `retry_or_dead_letter` needs. `head` is 0 if the message must wait
+for an earlier message of its FIFO group, and 1 otherwise."""
 
 REQUEUE_MESSAGE: Final = Sql.write("""
     UPDATE mqlite_messages
@@ -76,9 +76,9 @@ def retry_or_dead_letter(
     refs_and_delivery_counts: list[tuple[MessageRef, int]] = []
     to_dead_letter: list[MessageRef] = []
     requeue_parameters: list[Row] = []
-    due_times: list[int | None] = []
-    is_due_now_by_job_seq: dict[int, bool] = {}
-    receivable_count = 0
+    due_times: list[int | None] = []  # the return value
+    is_due_now_by_job_seq: dict[int, bool] = {}  # only for the requeued messages that are jobs
+    receivable_count = 0  # how many of the requeued messages a receiver can take right away
     for row in rows:
         ref = message_ref_from_row(row)
         delivery_count, message_id, is_head = row[MESSAGE_REF_COLUMN_COUNT:]
@@ -115,8 +115,8 @@ def retry_or_dead_letter(
         yield from job_phases.reset_for_retry(is_due_now_by_job_seq, error)
         # A job gets no further attempt if a later job with its debounce key has replaced it.
         yield from superseded.cancel_if_superseded([*is_due_now_by_job_seq])
-    # Dead-lettering comes after requeuing, because it may unblock a requeued message of the same
-    # FIFO group, and must see that message as active.
+    # Dead-lettering a message unblocks the next one in its FIFO group. That may be one of the
+    # requeued messages, so they must be active again by now.
     if to_dead_letter:
         yield from removal.dead_letter(
             queue.id,

@@ -199,7 +199,7 @@ def get_values(
             version,
             bytes(data),
             item_count,
-            0 if expires_at == _NEVER else expires_at,
+            0 if expires_at == _NEVER else expires_at,  # callers see "no expiry" as 0
         )
         for key, version, data, item_count, expires_at in rows
     ]

@@ -1,7 +1,8 @@
-"""A kombu channel, through which Celery uses mqlite as if it were an AMQP broker.
+"""Lets Celery use mqlite as if it were an AMQP broker.
 
-This file declares queues and bindings, and publishes messages. The methods that consume and
-acknowledge messages delegate to `ChannelConsumers`.
+Celery reaches its broker through the library kombu, which calls AMQP methods on a *channel*. The
+channel here declares queues and bindings, and publishes messages. It leaves consuming and
+acknowledging to `ChannelConsumers`.
 
 Besides tasks, Celery sends events, replies and remote-control commands such as `revoke`.
 """
@@ -105,7 +106,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         **_: Any,
     ) -> Any:
         queue = queue or f"amq.gen-{uuid4()}"
-        if passive:
+        if passive:  # only checks that the queue exists
             ready_count = self._count_ready_messages(queue)
             return queue_declare_ok_t(queue, message_count=ready_count, consumer_count=0)
         name_in_database = queue
@@ -316,8 +317,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             if multiple
             else [delivery_tag]
         )
-        # Without an event loop, the next task might keep mqlite's background thread from running.
-        # So write the acknowledgment to the database from this thread.
+        # Normally a background thread writes the acknowledgment to the database. In a worker
+        # without an event loop, the next task might keep that thread from running, so write it now.
         self.consumers.settle("complete", tags, synchronously=not self._transport.has_event_loop)
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:

@@ -153,7 +153,8 @@ class ChannelConsumers:
         # Before delivering tasks, let earlier commands such as a revoke take effect. That costs a
         # read, so a busy worker skips it.
         is_task = messages[0].subject != ""  # only a task has a subject: its name
-        is_busy = self._window.claim_ahead_count > 0  # only a busy channel fetches extra messages
+        # `claim_ahead_count` is how many messages to fetch in advance. Only a busy channel does so.
+        is_busy = self._window.claim_ahead_count > 0
         if is_task and not is_busy:
             self._commands.wait_for_commands()
         if messages[0].queue in self._by_queue:
@@ -190,8 +191,8 @@ class ChannelConsumers:
         if consumer.no_ack:
             self.settle("complete", [delivery_tag], synchronously=False)
         elif not has_small_prefetch_limit:
-            # Under a small limit, the fetcher waits for settlements, and `settle` wakes it.
-            # Otherwise it may be waiting for room in the buffer, which this delivery has made.
+            # The fetcher may be waiting for room in the buffer, which this delivery has made. (With
+            # a small prefetch limit, it waits for settlements instead, and `settle` wakes it.)
             window.wake_fetcher_if_needed()
         consumer.callback(envelope.to_kombu(message, self._channel, delivery_tag))
         if message.queue == self._command_queue:

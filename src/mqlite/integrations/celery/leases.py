@@ -54,7 +54,8 @@ class _HeldMessage:
 class LeaseKeeper:
     """Renews and settles leases on one background thread, which retries during a database outage.
 
-    All channels of kombu, Celery's messaging library, share the thread, and it outlives them.
+    All channels of kombu, Celery's messaging library, share this thread. The thread keeps running
+    after a channel has closed.
     """
 
     def __init__(self, database: SharedDatabase) -> None:

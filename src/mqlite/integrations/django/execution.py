@@ -164,10 +164,12 @@ class _AttemptRunner:
         Call this inside the `except` block, because mqlite's attempt history and Django's logging
         read the current exception.
         """
-        # A job stores how each of its waits ended, such as by a timeout, and later attempts get the
-        # same result. Mark the results that caused this error, so that a manual retry resets them.
+        # The error may come from a wait, such as one for a signal that timed out. The job stores
+        # that outcome, so every later attempt would fail in the same way. Mark the stored record,
+        # so that a manual retry of the job can replace it.
         mqlite_context._mark_records_that_caused(error)
-        # If the result of a `current_task().step` could not be saved, a retry would fail too.
+        # `current_task().step` runs a function and saves its result. If that result cannot be
+        # stored, a retry would fail too, so the task is rejected.
         rejection = mqlite_context._rejection_for_unstorable_result(error)
         return self._retry_or_reject(rejection or error)
 

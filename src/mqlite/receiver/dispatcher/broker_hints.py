@@ -1,11 +1,12 @@
-"""Tells a dispatcher that uses a broker over HTTP which of its queues might have messages.
+"""Tells a worker that uses a broker over HTTP which of its queues might have messages.
 
-The dispatcher receives (*claims*) messages for a worker's handlers, and should not poll empty
-queues. So two background threads long-poll the broker: one for queues with messages, and one for
-canceled jobs. Each thread starts when it is first needed.
+The worker's dispatcher receives (*claims*) messages for the handlers, and should not poll empty
+queues. So two background threads send long polls: requests that the broker holds until it has news.
+One thread asks for queues with messages, and the other for canceled jobs. Each thread starts when
+it is first needed.
 
-With a single queue, the dispatcher's receive requests are long polls themselves. That queue is then
-watched here only while it does not exist.
+If the worker has a single queue, the dispatcher's receive requests are long polls themselves. The
+first thread then asks the broker only while that queue does not exist.
 """
 
 from __future__ import annotations
@@ -71,12 +72,20 @@ class _PollerThread:
 
 
 class BrokerHints(QueueHints):
-    """Marks queues as ready to receive from, and leased messages (claims) as canceled."""
+    """Passes the broker's news to the dispatcher, in two ways:
+
+    - It marks a queue as *ready*, so that the dispatcher tries to receive from it.
+    - It marks a received message as canceled, if its job was canceled.
+
+    From the base class, `_inflight` tracks the ready queues and the received messages. `_lanes`
+    maps the name of each of the worker's queues to the dispatcher's state for that queue.
+    """
 
     def __init__(
         self, mq: BaseMQ, inflight: InFlight, on_fatal_error: Callable[[BaseException], None]
     ) -> None:
         super().__init__(mq, inflight)
+        # A separate connection, for the dispatcher's receive requests.
         self.claim_handle = mq.blocking()
         self._on_fatal_error = on_fatal_error
         self._last_readiness = Readiness()
@@ -91,6 +100,7 @@ class BrokerHints(QueueHints):
         self._queue_emptied.set()
 
     def _poll_queues(self, poll_mq: BaseMQ) -> None:
+        """Makes one long poll for ready queues, and handles its errors."""
         self._queue_emptied.clear()
         try:
             self._wait_for_messages(poll_mq, self._last_readiness)
@@ -109,8 +119,8 @@ class BrokerHints(QueueHints):
             self._queue_emptied.wait(RECHECK_MS / 1000)
             self._last_readiness = Readiness()
             return
-        # Two changes do not end the long poll: a missing queue is created, or a message is released
-        # in a queue that was already ready. Wait only briefly if either could happen.
+        # The broker does not end a long poll when a missing queue is created, or when a message
+        # returns to a queue that was already ready. If either could happen, use a short poll.
         needs_recheck = previous.ready or previous.missing or self._missing_queues
         self._last_readiness = readiness = poll_mq.do(
             WaitForMessages(
@@ -146,6 +156,7 @@ class BrokerHints(QueueHints):
         self._cancellation_poller.start()
 
     def _poll_cancellations(self, poll_mq: BaseMQ) -> None:
+        """Makes one long poll for canceled jobs, and marks their received messages as canceled."""
         try:
             self._wait_for_cancellations(poll_mq)
             self._cancellation_poller.consecutive_failures = 0
@@ -163,7 +174,7 @@ class BrokerHints(QueueHints):
             self._read_cancellations(poll_mq, MAX_WAIT_MS)
         except Unsupported:  # an older broker takes only one queue per request
             if len(self._lanes) == 1:
-                raise
+                raise  # the request already named only one queue
             self._cancellation_poller.pause(RECHECK_MS)
             queues = {claim.queue for claim in self._inflight.held_claims() if claim.message.job_id}
             canceled_ids: set[str] = set()

@@ -34,16 +34,21 @@ def can_be_paged(sql: Sql) -> bool:
 
 
 class RowLimiter:
-    """Applies the row limit to one attempt of an operation, and chooses the limit for the next."""
+    """Applies the row limit to one attempt of an operation, and chooses the limit for the next.
+
+    Each claim and query proposes a lower limit as it runs. If the attempt fails, the next one uses
+    the largest proposal.
+    """
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
         """The most rows to claim or fetch at a time, or 0 for no limit."""
         self.deleted_message_count = 0
-        """How many messages the operation has received and deleted so far; the runner updates this.
+        """How many messages the operation has taken so far in receive-and-delete mode. The code
+        that runs the statements updates this.
 
         The operation saves a copy of all these messages in one row, so that a retried receive can
-        return them again. To keep that row small, the limit applies to their total.
+        return them again. To keep that row small, `limit` applies to the total of all its claims.
         """
         self._has_attempted_claim = False
         self._next_limit = 0

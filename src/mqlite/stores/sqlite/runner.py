@@ -86,16 +86,20 @@ class SqliteRunner(Driver):
         return self._execute_with_params(step.sql.text, step.params).rowcount
 
     def _execute_final_statement(self, step: FinalStatement) -> Any:
-        """Runs a statement that the operation has marked as its last. If it is also the first
-        write, `before_write` is skipped, because one statement needs no savepoint."""
+        """Runs a statement that the operation has marked as its last.
+
+        If `before_write` is still set, the operation has not written yet. A single statement then
+        needs no savepoint, because SQLite undoes a failed statement by itself. So the hook is
+        removed while the statement runs.
+        """
         inner_step = step.step
-        handler = self._handlers[inner_step.__class__]
+        run_step = self._handlers[inner_step.__class__]
         if self.before_write is None or not _is_single_statement(inner_step):
-            return handler(inner_step)
+            return run_step(inner_step)
         hook, self.before_write = self.before_write, None
         self.wrote_without_savepoint = True  # assume so, in case the handler raises
         changes_before = self._connection.total_changes
-        rows = handler(inner_step)
+        rows = run_step(inner_step)
         self.wrote_without_savepoint = self._connection.total_changes != changes_before
         if not self.wrote_without_savepoint:
             # If a `FinalStatement` changes no row, the operation is allowed to continue. Its later

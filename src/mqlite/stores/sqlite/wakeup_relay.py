@@ -1,10 +1,13 @@
-"""Passes the wake-ups that other processes send on to this process's waiting threads and tasks.
+"""Wakes this process's waiting threads and tasks when another process commits a change for them.
 
-Each of these waiters waits on a number, its *channel*. A receiver's channel is its queue's id.
-Channels from `WakeWaiters.FIRST_CHANNEL` up stand for other events, such as the end of a job.
+For example, a receiver waits for a message in queue 7:
 
-Channels are hashed to *buckets* in shared memory. A process *arms* a channel's bucket to ask for
-one wake-up. Another process signals that bucket when it has committed a change for the channel.
+1. The receiver waits on the *channel* 7. A channel is a queue's id or, from
+   `WakeWaiters.FIRST_CHANNEL` up, a number for another event, such as the end of a job.
+2. This process hashes the channel to a *bucket* in shared memory. It *arms* the bucket, which
+   asks for one wake-up.
+3. Another process commits a message to queue 7, and signals the bucket.
+4. `WakeupRelay.relay` arms the bucket again, and wakes the receiver.
 """
 
 from __future__ import annotations
@@ -64,6 +67,7 @@ class WakeupRelay:
         external_commits = self._committer.external_commits
         if detection_count != external_commits.detection_count_at_invalidation:
             self._due_times.invalidate(self._clock.now())
+            # Remember the count, for the comparison in the next call.
             external_commits.detection_count_at_invalidation = detection_count
             for channel in self._waiters.active_channels():
                 self._wake(channel)

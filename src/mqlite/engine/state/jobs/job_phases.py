@@ -80,8 +80,9 @@ RESTART_AGE: Final = Sql.write(f"""
            expires_at = CASE WHEN ttl_ms > 0 THEN max(visible_at, ?) + ttl_ms ELSE 0 END
      WHERE {_SEQ_IN_LIST} RETURNING expires_at
 """)
-"""Restarts the age, the position in the queue (`sort_at`) and the time to live of the messages of
-unblocked jobs. Parameters: the current time (three times), and the sequence numbers."""
+"""Treats the messages of unblocked jobs as if they were enqueued now. That restarts their age,
+their position in the queue (`sort_at`) and their time to live. Parameters: the current time (three
+times), and the sequence numbers."""
 
 
 def set_phases_of_due_jobs(seqs: Sequence[int]) -> OperationSteps[list[int]]:
@@ -136,11 +137,11 @@ def reopen_failed_jobs(queue: Queue, seq_by_job_id: Mapping[str, int]) -> Operat
         yield from job_limits.check_no_limited_jobs(queue)
     yield from set_phases_of_due_jobs([*seq_by_job_id.values()])
     # A failure handler is a job that runs only if a job before it fails. The handlers of the
-    # reopened jobs must wait for those jobs again. Subtracting a negative amount raises each
-    # handler's count of jobs to wait for.
+    # reopened jobs must wait for those jobs again.
     handlers = yield from job_dependents.lock_dependents(
         seq_by_job_id.keys(), job_dependents.FAILURE_HANDLERS
     )
+    # The amounts are negative, so this raises each handler's count of jobs to wait for.
     yield from job_dependents.subtract_from_waiting_for(
         {handler.ref.seq: -len(handler.predecessor_ids) for handler in handlers}
     )

@@ -1,10 +1,14 @@
 """Reads who holds the slots of a concurrency or rate limit, and which jobs wait for one.
 
-A *limit key* is the name of such a limit. Jobs with the same key share a number of *slots*, and a
-job needs one to run. For example, a concurrency of 3 means three slots. A slot that is in use is a
-row in `mqlite_slots`. A job that lacks only a slot is *waiting*, and has the phase "limited".
-Waiting jobs are served by priority and then by age, which is the order of their sequence numbers
-(`seq`). A job with a slot starts when a worker *claims* (receives) its message.
+A limit allows only so many jobs to run. For example, a limit named "email" with a concurrency of 3
+has three *slots*, and "email" is its *key*. A job with that key goes through these stages:
+
+1. It waits for a slot, in the phase "limited". Waiting jobs are served by priority, and then in
+   the order of their sequence numbers (`seq`).
+2. It gets a slot, which is a new row in `mqlite_slots`. The job is still *unstarted*.
+3. A worker claims (receives) the job's message, and runs it.
+4. The attempt ends, and the row's `seq` is cleared. The row stays for as long as the attempt counts
+   toward a rate limit.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. In SQL, `|| ''` keeps the
 planner from choosing a worse index.
@@ -33,8 +37,7 @@ _FROM_WAITING: Final = "FROM mqlite_jobs WHERE limit_key = ?1 AND phase = 'limit
 
 
 def _if_occupied_sql(column: str) -> str:
-    """Returns SQL for a column of a slot, or NULL if no job holds the slot. When an attempt ends,
-    its slot's `seq` is cleared, but the row stays for as long as it counts toward a rate limit."""
+    """Returns SQL for a column of a slot's row, or for NULL if no job holds the slot any more."""
     return f"CASE WHEN seq IS NOT NULL THEN {column} END"
 
 
@@ -58,8 +61,13 @@ SELECT_USAGE: Final = Sql.no_lock(f"""
            min({_if_occupied_sql("queue_id")}), max({_if_occupied_sql("queue_id")})
       FROM mqlite_slots WHERE limit_key = ?1
 """)
-"""Selects for a key: the number of slots that jobs hold, the number of all its rows (which includes
-ended attempts), and the holders' lowest priority, lowest queue id and highest queue id."""
+"""Selects these values for the key `?1`:
+
+- The number of slots that jobs hold.
+- The number of all its rows, which includes those of ended attempts.
+- The lowest priority among the holders.
+- The lowest and the highest queue id among the holders.
+"""
 SELECT_NEXT_WAITING_JOB: Final = Sql.no_lock(f"""
     SELECT {_WAITING_COLUMNS}, (SELECT queue_id {_FROM_WAITING} ORDER BY queue_id LIMIT 1),
            (SELECT queue_id {_FROM_WAITING} ORDER BY queue_id DESC LIMIT 1)
@@ -95,8 +103,11 @@ SELECT_UNSTARTED: Final = Sql.no_lock("""
         SELECT m.delivery_count FROM mqlite_messages AS m
          WHERE m.seq = s.seq AND m.state || '' = 'active')
 """)
-"""Selects a key's `UnstartedJob` rows. A new slot copies the message's delivery count to
-`attempts`. A claim increments that count, so the job has not started while the two are equal."""
+"""Selects a key's `UnstartedJob` rows.
+
+When a job gets a slot, its message's delivery count is copied to the slot's `attempts`. A claim
+increments the delivery count. So the job is unstarted while the two numbers are equal.
+"""
 LOCK_DEFERRED_OR_ACTIVE: Final = Sql.skip_locked("""
     SELECT seq, state, sort_at, delivery_count FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND state || '' IN ('deferred', 'active')
@@ -146,6 +157,7 @@ class LimitKeyState:
         """Takes a row of `SELECT_USAGE` and a row of `SELECT_NEXT_WAITING_JOB`."""
         occupied_slots, all_slots, lowest_priority, *holder_queue_ids = usage_row
         *job_columns, min_waiting_queue_id, max_waiting_queue_id = next_waiting_row
+        # The lowest and highest ids are enough to tell whether more than one queue is involved.
         queue_ids = {*holder_queue_ids, min_waiting_queue_id, max_waiting_queue_id} - {None}
         self.name = name
         self.occupied_slots: int = occupied_slots
@@ -171,6 +183,7 @@ class LimitKeyState:
 
     def jobs_that_fit(self, jobs: Sequence[WaitingJob]) -> Sequence[WaitingJob]:
         """Returns the longest prefix of `jobs` for which there are free slots."""
+        # The job at `index` fits if a slot is left after each earlier job has taken one.
         indexes_without_slot = (
             index for index, job in enumerate(jobs) if self.free_slot_count(job) <= index
         )

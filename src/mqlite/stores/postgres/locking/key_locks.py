@@ -30,9 +30,10 @@ class KeyLocks(NamedTuple):
 
     @classmethod
     def for_keys(cls, kind: LockKind, keys: Iterable[str], *, in_app_transaction: bool) -> KeyLocks:
-        """Returns the locks that keys of this kind need."""
+        """Returns the locks that these keys need. `kind` says what the keys name, such as FIFO
+        groups; see `LockKind`."""
         key_set: frozenset[str] = frozenset(keys)
-        # Only mqlite's own transactions lock these two kinds, so an engine lock is enough.
+        # No application's transaction locks keys of these two kinds, so they need no row lock.
         if kind in ("engine", "named"):
             return cls(legacy_lock_keys=key_set, engine_lock_keys=key_set)
         row_keys = frozenset(row_lock_key(kind, key) for key in key_set)
@@ -40,9 +41,9 @@ class KeyLocks(NamedTuple):
         # inserting a duplicate.
         if kind == "unique":
             return cls(row_lock_keys=row_keys)
-        # A send to a FIFO group also takes the engine lock, so that no other transaction changes
-        # which message is first in the group. The exception is a send in an application's
-        # transaction, which must never hold an engine lock.
+        # All other kinds need a row lock and a legacy lock. A send to a FIFO group also takes the
+        # engine lock, so that no other transaction changes which message is first in the group.
+        # An application's transaction skips that lock, because it must never hold one.
         engine_keys = key_set if kind == "group_send" and not in_app_transaction else frozenset()
         return cls(legacy_lock_keys=key_set, engine_lock_keys=engine_keys, row_lock_keys=row_keys)
 

@@ -1,13 +1,15 @@
 """Takes a transaction's locks, and sets its lock timeout, so that deadlocks are rare and short.
 
-Before some statements, the transaction must lock a key: a text that names something which may have
-no row to lock, such as a FIFO group. Locking a key can take a lock on a row of `mqlite_locks`, and
-an exclusive advisory lock, called an engine lock (see `key_locks.py`).
+Before some statements, the transaction must lock a *key*: the name of something that may have no
+row to lock, such as a FIFO group. `key_locks.py` defines what is locked in its place. Two of those
+locks matter here: a *row lock* is on a row of `mqlite_locks`, and an *engine lock* is an exclusive
+advisory lock.
 
 There are two rules against deadlocks:
 
-1. A transaction that holds an engine lock never waits for another key. If that key is taken, the
-   operation restarts, and locks all its keys at the beginning, in a fixed order.
+1. A transaction that holds an engine lock never waits for another key. Suppose that an operation
+   holds the key A, and finds that B is taken. It restarts in a new transaction, which first locks
+   both A and B, in a fixed order. These are that transaction's *initial locks*.
 2. A statement whose wait for a row could be a deadlock gets a short timeout.
 """
 
@@ -37,9 +39,12 @@ _SET_TIMEOUT_AND_PLANNER: Final = f"{_SET_TIMEOUT}, " + ", ".join(
         "max_parallel_workers_per_gather",
     )
 )
-"""Sets the lock timeout to `$1`, and forces index scans for statements on jobs. Otherwise the
-server would keep a full scan that it planned for a small table, even while one request adds
-thousands of rows. JIT and parallel workers never pay off here, so they are turned off too."""
+"""Sets the lock timeout to `$1`, and forces index scans for statements on jobs.
+
+The server might plan a full scan while the table is small. It would keep that plan even while one
+request adds thousands of rows. JIT and parallel workers never pay off here, so they are turned off
+too.
+"""
 
 
 class RestartWithLocks(Exception):
@@ -68,7 +73,8 @@ class TransactionLocker:
         self._is_writing_operation = operation is not None and not operation.read_only
         """False for a read-only operation, and for an application's transaction."""
         self._fails_fast = operation is not None and operation.fail_fast_if_locked
-        """Whether the operation raises Unavailable after a lock timeout, without a retry."""
+        """Whether the operation has asked to raise Unavailable after a lock timeout, instead of
+        being retried."""
         self._initial_timeout_ms = timeout_ms
         self._current_timeout_ms = timeout_ms
         self._held = initial_locks
@@ -102,8 +108,11 @@ class TransactionLocker:
     def set_timeout_for_statement(self, *, uses_jobs_table: bool) -> None:
         """Sets the lock timeout for the next statement.
 
-        A wait for a row might be a deadlock if the operation began with key locks, or has used the
-        jobs table, whose rows are locked in no fixed order. The timeout is then short.
+        The timeout is short if a wait for a row might be a deadlock. That is so in two cases:
+
+        - The transaction began with initial locks.
+        - The operation writes, and has used the jobs table, whose rows are locked in no fixed
+          order.
         """
         is_first_use_of_jobs = (
             uses_jobs_table and self._is_writing_operation and not self._may_hold_job_rows
@@ -115,8 +124,9 @@ class TransactionLocker:
             timeout_ms = min(self._initial_timeout_ms, _DEADLOCK_RISK_TIMEOUT_MS)
         if is_first_use_of_jobs:
             self._current_timeout_ms = timeout_ms
+            # Jobs also need other planner settings. One statement sets those and the timeout.
             self._execute(_SET_TIMEOUT_AND_PLANNER, (str(timeout_ms),))
-        self._set_timeout(timeout_ms)  # does nothing if the branch above has set it
+        self._set_timeout(timeout_ms)  # does nothing if the timeout is already in effect
 
     @property
     def gives_up_after_timeout(self) -> bool:

@@ -6,6 +6,7 @@ list of wake-up codes. The code "7" wakes one receiver of queue 7, and "-7" wake
 id 7.
 
 The ids are spread over many NOTIFY channels, so that a process can listen to only those it needs.
+In this file, "channel" means a NOTIFY channel.
 """
 
 from __future__ import annotations
@@ -50,7 +51,8 @@ def common_channel(schema: str) -> str:
 
 def channel_for(common_channel_name: str, id_: int) -> str:
     """Returns the channel on which the waiters on an id are woken."""
-    # Queues have the lowest ids, then come frequent signals, and then signals that are rarely sent.
+    # The two `WakeWaiters` constants are ids. They divide all ids into three ranges: queues, then
+    # frequent signals, and then signals that are rarely sent.
     is_rare_signal = id_ >= WakeWaiters.FIRST_RARE_CHANNEL
     if id_ == _FOLLOW_UP_ID or is_rare_signal:
         return common_channel_name
@@ -66,7 +68,7 @@ def build_notify_parameters(
     """Returns the parameters with which the statement `NOTIFY` sends these codes. The channels in
     `always_notify` get a notification even if there is no code for them."""
     codes_by_channel: dict[str, list[str]] = defaultdict(list, {name: [] for name in always_notify})
-    # Short codes come first, so that `FOLLOW_UP_WAKE_CODE` is never dropped.
+    # Sort short codes first, so that cutting a long list never drops `FOLLOW_UP_WAKE_CODE`.
     for code in sorted(wake_codes, key=len):
         id_ = abs(int(code))
         codes_by_channel[channel_for(common_channel_name, id_)].append(code)

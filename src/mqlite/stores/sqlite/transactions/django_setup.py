@@ -1,10 +1,11 @@
 """Hooks mqlite into a Django connection to SQLite, and reports on that connection's write lock.
 
-The main hook is a `WriteLockWrapper`. It sees every statement, and its mode decides when a
-transaction takes SQLite's write lock. Django's cursors and SQL compiler are patched to support it.
+The main hook is a `WriteLockWrapper`, which sees every statement. Its mode decides when an `atomic`
+block takes SQLite's write lock: before its first statement ("first_query"), or only before its
+first write ("first_write"). Django's cursors and SQL compiler are patched to support the wrapper.
 
 An *alias* is an entry in Django's `DATABASES` setting. Several aliases can refer to one file, and
-then compete for its write lock.
+then compete for its write lock. An `AliasContext` tells a wrapper how to find those other aliases.
 """
 
 from __future__ import annotations
@@ -25,17 +26,16 @@ from mqlite.stores.transactions.orm import strip_tracing_proxies
 def install_lock_wrapper(
     django_connection: Any, mode: AtomicLock, alias_context: AliasContext | None = None
 ) -> None:
-    """Installs the hooks, or updates their settings.
+    """Installs the hooks, or updates their settings. There are two callers:
 
-    Both `mqlite.configure` and mqlite's Django app call this, and only the app passes
-    `alias_context`. A mode from `configure` is the project's explicit choice, so a later call from
-    the app does not replace it.
+    - `mqlite.configure` passes no `alias_context`. Its `mode` is the project's explicit choice.
+    - mqlite's Django app passes `alias_context`. Its `mode` never replaces an explicit one.
     """
     mode_is_explicit = alias_context is None
     wrapper = find_lock_wrapper(django_connection)
     if wrapper is None:
         wrapper = WriteLockWrapper()
-        # Not at the end: Django's `execute_wrapper` context manager pops the last one on exit.
+        # Insert it first, because Django's `execute_wrapper` block removes the last one on exit.
         django_connection.execute_wrappers.insert(0, wrapper)
         django_connection.create_cursor = partial(
             _create_buffered_cursor, django_connection, django_connection.create_cursor
@@ -67,6 +67,7 @@ def holds_write_lock(django_connection: Any) -> bool:
     raw_connection = django_connection.connection
     if wrapper is None or not raw_connection.in_transaction:
         return False
+    # Django's own option `transaction_mode` chooses the kind of BEGIN, such as IMMEDIATE.
     django_mode = getattr(django_connection, "transaction_mode", None)
     if django_mode:
         begin_took_lock = django_mode != "DEFERRED"

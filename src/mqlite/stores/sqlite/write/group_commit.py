@@ -5,8 +5,12 @@ each of them. A waiting operation is wrapped in a `Ticket`, and the tickets wait
 FIFO queue. This module stores each result or error in its ticket, and the writer thread later
 delivers it to the caller.
 
-Sends are special when the disk is nearly full: the last free space is reserved for other
-operations, so that consumers can still empty the queues. Only sends have a nonzero size.
+A ticket runs *outside the group*, by itself, in two cases: it probably needs no transaction, or the
+group's transaction has failed.
+
+On a nearly full disk, the last free space is reserved (`_reserve`), so that consumers can still
+empty the queues. Sends may not use it. This code recognizes a send by its size in bytes, which is 0
+for every other operation.
 """
 
 from __future__ import annotations
@@ -36,8 +40,8 @@ MAX_GROUP_DURATION_S: Final = 0.02
 _ANY_SIZE: Final = 2**63
 """A size limit for `Backlog.take_operation` that every ticket meets."""
 _CLEANUP_TICKET_CLASS: Final = Ticket
-"""A caller that waits for a result uses a subclass of `Ticket`. A plain `Ticket` is cleanup work
-that no caller waits for. Since no one would retry it, it runs even after its deadline."""
+"""The exact class of a ticket for cleanup work. No caller waits for such work or would retry it, so
+it runs even after its deadline. The tickets of waiting callers are subclasses of `Ticket`."""
 
 
 class GroupCommitter(Committer):
@@ -58,7 +62,7 @@ class GroupCommitter(Committer):
         if self._reserve.needs_checkpoint:  # the disk is nearly full; a checkpoint can free space
             self.disk_full_recovery.checkpoint()
         try:
-            if self._try_begin() is BUSY:
+            if self._try_begin() is BUSY:  # another connection has the write lock
                 # Each ticket has its own deadline, so keep trying for as long as any ticket waits.
                 self._retry_while_busy(
                     self._try_begin, deadline=inf, is_wanted=lambda: bool(backlog.waiting)
@@ -71,7 +75,8 @@ class GroupCommitter(Committer):
             return
         try:
             self._run_until_group_is_full(backlog, taken)
-            # This estimate of the write-ahead log's growth decides when its size is next checked.
+            # Estimate how much the write-ahead log has grown. `_commit` uses that estimate to
+            # decide when to check the log's size.
             write_units = sum(1 + ticket.size_bytes // BYTES_PER_WRITE_UNIT for ticket in taken)
             self._commit(write_units)
         except (sqlite3.Error, TransactionLost):
@@ -98,7 +103,8 @@ class GroupCommitter(Committer):
         if first is None or operation is None or not operation.try_without_write_lock:
             return False
 
-        # With no other ticket waiting, there is no transaction to share.
+        # If this is the only ticket, a group would save nothing. Run it to the end, with a
+        # transaction of its own if it turns out to need one.
         if len(backlog.waiting) == 1:
             if (ticket := backlog.take_operation(_ANY_SIZE)) is not None:
                 taken.append(ticket)
@@ -112,13 +118,14 @@ class GroupCommitter(Committer):
             return False
 
         try:
+            # The ticket stays in the backlog during this try, so that the group can still run it.
             result = self._run_without_transaction(operation)
         except Exception:  # it will fail again in the group, which reports the error
             self.finish_interrupted_attempt()
             return False
         if result is BUSY or result is NEEDS_TRANSACTION:
             return False
-        if backlog.take_operation(_ANY_SIZE, first) is not None:  # None if its caller has left
+        if backlog.take_operation(_ANY_SIZE, expected=first) is not None:  # its caller still waits
             first.result = self.recheck_leases(result)
             taken.append(first)
         return True
@@ -127,6 +134,7 @@ class GroupCommitter(Committer):
         stop_at = monotonic() + MAX_GROUP_DURATION_S
         bytes_left = MAX_GROUP_BYTES
         while len(taken) < MAX_GROUP_OPERATIONS:
+            # The first ticket is always taken, even if it exceeds the group's size limit.
             ticket = backlog.take_operation(bytes_left if taken else _ANY_SIZE)
             if ticket is None:
                 return
@@ -140,7 +148,8 @@ class GroupCommitter(Committer):
         """Runs one ticket, and stores its result or error. Raises TransactionLost to make
         `run_group` roll back and retry each ticket outside the group."""
         is_send = ticket.size_bytes != 0
-        is_in_group = self._attempt_in_progress  # only a group has begun its transaction by now
+        # In a group, the transaction has already begun. Outside one, `run` has yet to begin it.
+        is_in_group = self._attempt_in_progress
         if is_in_group and is_send and self._reserve.needs_measurement_for(ticket.size_bytes):
             # The send exceeds the estimated free disk space. A checkpoint frees space and measures
             # it again, but can run only outside a transaction.
