@@ -43,8 +43,8 @@ PERIODIC_TASK_PROPERTY: Final = "mqlite.periodic"
 """The property with which `mqlite.tasks` marks a periodic task's schedule, to distinguish it from
 one that an operator created."""
 _MIN_TIME_TO_NEXT_RUN_MS: Final = 10_000
-"""If only a schedule's recorded module has changed, the schedule is updated only if its next run is
-more than this far away."""
+"""When a cron function has merely moved to another module, its schedule is left alone if the next
+run is at most this far away."""
 
 _log: Final = logging.getLogger("mqlite.receiver")
 

@@ -1,9 +1,10 @@
 """Reads what a worker's child processes report, and applies it in the supervisor process.
 
-A child calls a handler once for each batch of leased messages (`claims`). It reports what happened
-in frames (the structs in `protocol`) over its socket. It can also report a plain success through
-shared memory, where each batch has a record, its slot. A frame identifies a batch by the index of
-that slot, in a field called `slot_index`.
+The supervisor assigns batches of leased messages (`claims`) to a child, and tracks each batch as an
+`Assignment`. The child calls a handler once for each batch, and reports what happened in one of two
+ways. It sends frames (the structs in `protocol`) over its socket, or it records a plain success in
+shared memory. Each batch has an entry in that memory, and all reports identify the batch by the
+entry's index, `slot_index`.
 
 Callers must hold the pool's lock.
 """
@@ -33,6 +34,7 @@ class ChildReportReader:
     ) -> None:
         self._pool = pool
         self._monitor = monitor
+        """Watches the children, and stops those that must end. `wake` makes it look at them."""
         self._on_child_ready = on_child_ready
         self._now = pool.mq.clock.elapsed
 
@@ -47,11 +49,11 @@ class ChildReportReader:
         ]
         for frame in child.read(detect_close=detect_close):
             if isinstance(frame, protocol.Logged):
-                # Skip `record_message`, which takes a frame as proof that the child is responsive.
-                # This frame comes from a separate thread, which runs even if no job can start.
+                # A separate thread of the child sends this frame, even if no job can start. So the
+                # frame does not prove that the child is responsive.
                 self._pool.shared.log_relay.record_acknowledgement(child, frame.count)
                 continue
-            child.record_message(now)
+            child.record_message(now)  # marks the child as responsive
             if isinstance(frame, protocol.MessageCompleted):
                 completions.append(frame)
             elif isinstance(frame, protocol.AttemptEnded):
@@ -109,7 +111,8 @@ class ChildReportReader:
     def _on_completions(
         self, child: ChildHandle, reports: Iterable[protocol.MessageCompleted]
     ) -> None:
-        """The fast path, for handlers that succeeded for a single message."""
+        """Completes batches that had a single message and succeeded. This common case is faster
+        than `_on_attempt_ended`."""
         shared_slots = child.shared_slots
         batches = []
         for report in reports:
@@ -126,6 +129,8 @@ class ChildReportReader:
         self._pool.dispatcher.complete_batches(batches)
 
     def _on_attempt_ended(self, child: ChildHandle, report: protocol.AttemptEnded) -> None:
+        """Handles the end of a handler call, with any outcome. If the handler was interrupted and
+        has left threads or processes running, the child is killed before the report is applied."""
         child.last_batch_ended_at_ms = report.ended_at_ms
         slot_index = report.slot_index
         assignment = child.assignments.get(slot_index)
@@ -135,7 +140,8 @@ class ChildReportReader:
             ran_handler = assignment.prior_failure is None
             if interrupted and ran_handler and self._left_work_running(assignment, report):
                 # The handler has returned, so only killing the child stops what it left running.
-                # End the grace period now, and apply the report once the child has ended.
+                # Keep the report until the child has ended. A deadline of 0 tells the monitor not
+                # to give the handler any more time.
                 assignment.deferred_report = report
                 assignment.grace_deadline_ms = 0
                 self._monitor.wake()
@@ -165,7 +171,8 @@ def apply_attempt_report(
     pool.record_start_if_started(assignment)
     pool.unassign(assignment)
     if assignment.prior_failure is not None:
-        # The child ran no handler. It has only decided the outcome of a failure in another child.
+        # The attempt had already failed in another child. This child ran no handler, and only
+        # applied the application's retry rules to that failure.
         pool.undecided_failures.pop(batch, None)
     else:
         batch.ended_at = report.ended_at_ms

@@ -1,4 +1,4 @@
-"""Fixtures for pytest, for a `conftest.py` that says
+"""Fixtures for pytest. To use them, add this line to your `conftest.py`:
 
 pytest_plugins = ["mqlite.testing.fixtures"]
 """

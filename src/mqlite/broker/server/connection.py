@@ -5,9 +5,10 @@ size, stops reading while a pipelined request waits, and creates a task for ever
 
 A request takes one of three routes:
 
-1. A normal request is parsed, and the ASGI application handles it in a new task.
-2. A common, small request is parsed, and then takes the *fast path* (`fast_path.py`), which needs
-   no task. If its body turns out to be large or incomplete, it becomes a normal request.
+1. A normal request is parsed, and the ASGI application handles it in a new asyncio task.
+2. A common, small request is parsed, and then takes the *fast path* (`fast_path.py`), which handles
+   it without creating a task. If the body turns out to be large, or has not arrived completely, the
+   request takes route 1 instead.
 3. A request that repeats the header of a recent fast-path request is not even parsed. It is
    recognized by its bytes, and takes the fast path directly.
 
@@ -38,7 +39,7 @@ _MAX_HEADER_LINES: Final = 5000
 _MAX_PIPELINED: Final = 8  # Parsing pauses while this many pipelined requests wait.
 # The parser cannot be paused during a call, so it gets the data in chunks of this size.
 _PARSE_CHUNK_BYTES: Final = 16 * 1024
-# Enough for one header for each kind of request that a worker makes, such as receive and send.
+# A worker makes a few kinds of request, such as receive and send. This allows one header for each.
 _MAX_CACHED_HEADERS: Final = 4
 # uvicorn pauses reading once it has buffered more of a request body than this, until the ASGI
 # `receive` function is called. So only bodies up to this size can bypass `receive`.
@@ -78,8 +79,9 @@ class HttpConnection(LimitedConnection):
     reusable_cycle: RequestResponseCycle | None = None
     """The cycle that all fast-path requests of this connection use, one after another."""
     can_skip_parser = False
-    """Whether new data may be compared with `cached_headers` instead of being parsed. That is safe
-    when the previous data was exactly one request with a cached header."""
+    """Whether new data may be compared with `cached_headers` instead of being parsed. It is set
+    when the previous data was exactly one fast-path request, so that the parser holds no partial
+    request."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
@@ -111,8 +113,9 @@ class HttpConnection(LimitedConnection):
                     broker = header.broker
                     must_close = self.config.closing_connections or broker.stopping
                     cycle = self._prepare_fast_path_cycle(header, keep_alive=not must_close)
-                    # If the broker's previous fast-path request came from this connection too,
-                    # there is probably no other client whose request could share the commit.
+                    # The database may delay a commit, so that several requests can share it. That
+                    # is pointless with a single client. Assume a single client if the broker's
+                    # previous fast-path request came from this connection too.
                     is_only_request = broker.last_fast_path_connection_id == id(self)
                     self._run_on_fast_path(header, cycle, body, is_only_request=is_only_request)
                     return
@@ -135,14 +138,14 @@ class HttpConnection(LimitedConnection):
         if self.complete_fast_path_request is not None:
             header, cycle, body = self.complete_fast_path_request
             self.complete_fast_path_request = None
-            # Cache the header's raw bytes, so that the next such request can skip the parser. They
-            # can be taken from the data only if the data holds no other request.
+            # Cache the header's raw bytes, so that the next such request can skip the parser. This
+            # works only if `data` holds the whole request and nothing else.
             is_single_request = was_between_requests and self.requests_begun_in_data == 1
             if is_single_request and cycle.keep_alive and header.try_cache_raw_header(data, body):
                 self.cached_headers.appendleft(header)
                 self.can_skip_parser = True
             self._run_on_fast_path(header, cycle, body, is_only_request=False)
-        self._start_pending_task()
+        self._start_pending_task()  # for a normal request
 
         self.header_bytes += len(data)
         if self.header_bytes > MAX_HEADER_BYTES:

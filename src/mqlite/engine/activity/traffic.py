@@ -5,7 +5,9 @@ The counts cost no extra write, because they come from rows that exist anyway:
 - Sends come from the rows of jobs and messages, which record when they were sent.
 - Failures come from the rows of failed attempts.
 - Completions come from *receipts*. A completion leaves such a row for 30 minutes, so that a client
-  can safely repeat its request.
+  can safely repeat its request. A receipt also stands in for the send of a message that was
+  completed, and so deleted, before it could be counted.
+- The attempts of tasks come from the totals that workers report in their heartbeats.
 
 The caller calls `since` periodically, and each call counts what is new since the previous one. Only
 the newest rows are read, so the counts are lower bounds.
@@ -88,15 +90,22 @@ number already counted as sent, `?4` is a row limit, and `?5` is a space as byte
 
 
 class _CompletionRow(NamedTuple):
+    """A row of `SELECT_RECEIPTS`: the completions of one queue in one minute."""
+
     queue_id_digits: bytes | None
     minute: int
     """Minutes since the epoch."""
     completed: int
     completed_in_final_ms: int
-    """How many of the completions fall into the final millisecond of the range. More can still
-    happen in that millisecond, so the next read includes it again, and subtracts this count."""
+    """How many of the completions fall into the final millisecond of the range.
+
+    More completions can still happen in that millisecond. So if this read covers the times 0 to
+    1000, the next one starts at 1000 and not at 1001. It subtracts this count, to count nothing
+    twice.
+    """
     not_yet_counted_as_sent: int
-    """How many of the messages have no job, and were sent after the previous read."""
+    """How many of the completed messages must also be counted as sent. These were sent after the
+    previous read, and have no job whose row would record the send."""
     highest_seq: int
 
 

@@ -108,20 +108,21 @@ class Fetcher:
         while True:
             window.capacity_changed.clear()
             window.update_claim_ahead()
-            # Celery frees room when it settles (acknowledges or rejects) a message. Ask for a
-            # wake-up before reading the capacity, so that a settlement just after the read is not
-            # missed.
+            # Celery frees room when it settles (acknowledges or rejects) a message. The flag below
+            # makes a settlement wake this thread. Set it before reading the capacity, so that a
+            # settlement just after the read is not missed.
             window.wake_on_next_settlement = True
-            capacity = window.free_capacity
+            capacity = window.free_capacity  # negative if the window holds too many messages
             is_claiming_ahead = window.claim_ahead_count > 0
-            # Of the three waits below, only the last has no timeout and needs that wake-up.
+            # Keep the flag set only if this round will end in the last of the three waits below.
+            # The other two have a timeout, and need no wake-up.
             window.wake_on_next_settlement = capacity <= 0 and not is_claiming_ahead
             if self._stopped.is_set():
                 return 0
             if capacity > 0 and (waited_for_full_batch or capacity >= window.preferred_claim_size):
                 return min(capacity, MAX_RECEIVE_BATCH)
             if capacity < 0 and not is_claiming_ahead:
-                self._release_surplus(-capacity)  # the window holds too many messages
+                self._release_surplus(-capacity)
             waited_for_full_batch = capacity > 0
             if is_claiming_ahead:
                 # Wake up in time for `update_claim_ahead` to notice if the tasks have become slow.

@@ -1,13 +1,15 @@
 """Tracks the messages that a dispatcher holds, and chooses the queue to receive from next.
 
-The dispatcher receives messages and passes them to handlers. A `Claim` is one received message, and
-a `Batch` holds the claims for one handler call. A claim stays here until it is *settled*, which
-means that its handler's outcome is stored.
+The dispatcher receives messages and passes them to handlers, which may run in several processes.
+This module keeps it from receiving more than those handlers can cope with. It tracks each received
+message, as a `Claim`, until the handler's outcome is stored; the message is then *settled*. A
+`Batch` holds the claims for one handler call.
 
-A `QueueLane` is the state of one queue in one process. It has room for a limited number of batches,
-counted in *slots*. If handlers are quick, a lane gets more slots than handlers, and so
-*prefetches*: it receives messages before a handler is free. The module `slots` computes these
-numbers.
+Each process has a *lane* (`QueueLane`) for each queue, and its lanes form a `LaneGroup`. A lane has
+a limited number of *slots*, each of which holds one batch. For example, a lane with 4 handlers
+normally has 4 slots. If 3 are in use, the dispatcher may receive one more batch for that lane. If
+the handlers are quick, the lane gets extra slots, so that it can *prefetch*: receive messages
+before a handler is free. The module `slots` computes these numbers.
 """
 
 from __future__ import annotations
@@ -38,7 +40,8 @@ class SlotReservation(NamedTuple):
 
     lane: QueueLane
     slots: int
-    """0 if the request adds to a partial batch, which already has a slot."""
+    """0 if the request only adds messages to a batch that is not full yet, and already has a
+    slot."""
     idle_handlers: int
     """How many of the slots have a handler that could start immediately."""
 
@@ -84,7 +87,10 @@ class InFlight:
 
     def reserve_slots(self) -> SlotReservation | None:
         """Reserves slots for the next receive request, or returns None if no lane can send one.
-        Partial batches are served first; after that, the least busy process is preferred."""
+
+        A lane with a partial batch comes first, if its queue might have more messages or the batch
+        has waited long enough. After that, the least busy process is preferred.
+        """
         with self._lock:
             if self.stopped:
                 return None
@@ -111,8 +117,11 @@ class InFlight:
         return min(map(partial_batch_deadline, self._lanes_with_partial_batch), default=NEVER)
 
     def _reserve_in_group(self, group: LaneGroup) -> SlotReservation | None:
-        """Reserves slots in the first lane that has free slots and might have messages. Lanes are
-        tried in order of `rank`, their place in the turn order, lowest first."""
+        """Reserves slots in the first lane that has free slots and might have messages.
+
+        Lanes are tried by `rank`, lowest first. Unless the order is strict, a lane's rank grows
+        with each batch that it receives, so that the queues take turns.
+        """
         ready_lanes = [group.lanes[queue] for queue in self._ready_queues]
         for lane in sorted(ready_lanes, key=_BY_RANK):
             capacity = refresh_capacity(lane, self._clock)
@@ -121,14 +130,16 @@ class InFlight:
             max_slots = 1 if lane.settings.batch else MAX_RECEIVE_BATCH
             slots = min(count_reservable_slots(lane, capacity, idle_handlers), max_slots)
             if slots:
-                # Clear the ready mark now, so that a mark set during the request is not lost.
+                # Remove the queue now and not after the request. Otherwise the removal could undo
+                # a call of `mark_queues_ready` that was made during the request.
                 del self._ready_queues[lane.queue]
                 group.last_chosen_rank = lane.rank
                 self._add_slots_in_use(lane, slots)
                 return SlotReservation(lane, slots, min(idle_handlers, slots))
             if lane.slots_in_use < lane.concurrency and group.slots_in_use >= group.max_running:
-                # This lane has room, but the process is at its `max_running` limit. Skip the later
-                # lanes: by prefetching, they could keep the process full and starve this lane.
+                # This lane has room, but its process already runs as many handlers as it may. Skip
+                # the later lanes: by prefetching, they could keep the process full and starve this
+                # lane.
                 break
         return None
 
@@ -145,10 +156,11 @@ class InFlight:
     ) -> None:
         """Assigns the reserved slots to the received batches, and frees the slots left over.
 
-        If the process crashes while it holds a message on its last allowed delivery, that message
-        becomes a dead letter, even if its handler never started. With `protect_last_delivery`, the
-        lane receives nothing more until that handler has started. The handler of a newer message
-        then cannot crash the process first.
+        A queue delivers a message only a limited number of times, and then makes it a dead letter.
+        So a message on its last delivery could become a dead letter without being handled: while it
+        waits, the handler of a newer message might crash the process. `protect_last_delivery`
+        prevents that. The lane then receives nothing more until the waiting message's handler has
+        started.
         """
         lane, reserved_slots, idle_handlers = reservation
         with self._lock:
@@ -164,8 +176,8 @@ class InFlight:
                 claim.message.delivery_count for batch in batches for claim in batch.claims
             ]
             lane.last_response_had_redelivery = max(delivery_counts, default=0) > 1
-            # Any redelivery might be a last delivery. So might a message that arrives alone: a
-            # queue that allows only one delivery returns such messages one at a time.
+            # Any redelivery might be the last one. A first delivery is the last if the queue allows
+            # only one. Such a queue returns one message per request, so a lone batch counts too.
             may_have_last_delivery = lane.last_response_had_redelivery or len(batches) == 1
             if protect_last_delivery and may_have_last_delivery:
                 lane.batch_blocking_receive = batches[-1]  # batches start in order

@@ -3,6 +3,9 @@
 The renewals run on a dedicated thread, so a handler that blocks its event loop or is busy computing
 does not lose its lease. A `Claim` is one leased message. Its `deadline` (the end of the lease) and
 `renew_at` are in milliseconds of `clock.elapsed()`.
+
+While the database is locked, a renewal may grant much less time than usual. Such a *partial*
+renewal is repeated soon.
 """
 
 from __future__ import annotations
@@ -28,12 +31,11 @@ _EARLIEST_RENEWAL_FRACTION: Final = 0.25
 _LATEST_RENEWAL_FRACTION: Final = 0.33
 """A lease is renewed when a random fraction of it, between these two, has passed."""
 _BATCH_FRACTION: Final = 0.1
-"""To save requests, a lease is renewed early along with others of its queue, if its own renewal is
-due within this fraction of its remaining time."""
+"""To save requests, leases of one queue are renewed together. When one is due, another joins it if
+its own renewal is due within this fraction of its remaining time."""
 _RETRY_MS: Final = 100
 _MAX_PARTIAL_RETRY_MS: Final = 500
-"""The longest pause before repeating a partial renewal: one that could extend the lease only
-briefly."""
+"""The longest pause before repeating a partial renewal."""
 _SUSPEND_CHECK_MS: Final = 1000
 """The interval between checks of whether the machine was suspended."""
 
@@ -111,8 +113,8 @@ class Renewer:
     def _retry_partial_renewals(self, now: int) -> None:
         """Makes the partially renewed leases due again.
 
-        This timer uses real time, because the database's lock is released even if a test has
-        stopped `mq.clock`.
+        Unlike the main timer, the timer that calls this method runs on real time. A test may have
+        stopped `mq.clock`, but the database still becomes unlocked in real time.
         """
         while self._partially_renewed:
             claim = self._partially_renewed.pop()
@@ -133,17 +135,17 @@ class Renewer:
         renewed, refused = [], []
         for claim, result in zip(claims, results, strict=True):
             if not result.ok:
-                # `retry_at` matters only for a canceled job that is still running. The store will
-                # refuse again, but each request keeps the job counted in its concurrency limit.
+                # A refusal normally ends the renewals. The exception is a canceled job whose
+                # handler still runs, which is renewed again at `retry_at`. The store will refuse
+                # again, but each request keeps the job counted in its concurrency limit.
                 retry_at = requested_at + max(claim.lease_ms // 3, _RETRY_MS)
                 claim.record_renewal_refused(retry_at)
                 refused.append(claim)
                 continue
             claim.record_renewal(requested_at, result)
-            # While the database is locked, a renewal is partial: it grants much less time than
-            # usual, and must be repeated soon.
             min_full_lease_ms = claim.lease_ms * (1 - _EARLIEST_RENEWAL_FRACTION)
-            if 0 < result.lease_ms < min_full_lease_ms:
+            is_partial = 0 < result.lease_ms < min_full_lease_ms
+            if is_partial:
                 pause_ms = min(_MAX_PARTIAL_RETRY_MS, result.lease_ms // 4)
                 claim.renew_at = requested_at + pause_ms
                 self._partially_renewed.append(claim)
@@ -152,7 +154,7 @@ class Renewer:
             else:
                 renewed.append(claim)
         self.schedule_renewals(renewed)
-        self._report_lost(refused, "was lost")  # this skips claims that are being settled
+        self._report_lost(refused, "was lost")  # skips claims whose outcome is being stored
         return True
 
     def _request_renewals(self, queue: str, leases: list[Lease]) -> list[RenewResult]:

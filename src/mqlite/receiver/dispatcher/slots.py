@@ -1,7 +1,8 @@
 """Computes how many more messages a worker may receive from a queue.
 
 The worker's dispatcher has a lane (`QueueLane`) for each queue in each process, which holds the
-counters for that queue. A lane's `group` holds the totals of the process.
+counters for that queue. A lane's `group` holds the totals of the process, and `max_running`, the
+most handlers that the process may run at once.
 
 Capacity is counted in slots. A slot is room for one batch, which is the messages for one handler
 call. A lane normally has one slot for each concurrent handler. If its handlers are fast, it gets
@@ -56,13 +57,12 @@ def refresh_capacity(lane: QueueLane, clock: Clock) -> int:
 
 
 def count_reservable_slots(lane: QueueLane, capacity: int, idle_handlers: int) -> int:
-    """Returns how many of the lane's `capacity` slots the next receive request may reserve for the
-    messages that it asks for."""
+    """Returns how many of the lane's `capacity` slots the next receive request may fill."""
     if lane.slots_in_use > lane.refill_threshold:
         return 0
-    # A batch that may be on its last allowed delivery must start before more messages arrive.
-    # Otherwise a newer message could crash the process, and the batch would be dead-lettered
-    # without having run.
+    # A queue delivers a message only a limited number of times, and then dead-letters it. So a
+    # batch that may be on its last delivery must start before more messages arrive. Otherwise a
+    # newer message could crash the process, and the batch would never run.
     batch_to_start_first = lane.batch_blocking_receive
     if batch_to_start_first and batch_to_start_first.began_at is None:
         return 0

@@ -1,4 +1,4 @@
-"""Makes one call of a queue's handler, which is called an attempt.
+"""Runs one *attempt*: a single call of a queue's handler.
 
 The call is for a `Batch`, which usually has just one message. Each message comes in a `Claim`, the
 worker's record of its lease. `QueueHandler` builds the handler's arguments from the messages, and
@@ -49,8 +49,9 @@ AroundJob = Callable[[Any], AbstractContextManager[object]]
 class QueueHandler:
     """Calls the handler of one queue.
 
-    If `routed` is true, the queue has several handlers, and `handler` is a `Router`. That is a
-    function which returns a `Route` for each message: its handler, timeout and retry policy.
+    A queue can also have several handlers. The caller then sets `routed`, and passes a `Router` in
+    place of `handler`. A router is a function that returns a `Route` for each message: the handler,
+    timeout and retry policy to use for it.
     """
 
     def __init__(
@@ -113,8 +114,9 @@ class QueueHandler:
         """Calls a plain function for the batch, and returns its result for each message. Exceptions
         are returned, not raised."""
         if batch.at_most_once:
-            # The job must never start twice, so ensure that a database crash cannot undo its lease.
-            # If that fails, return the job to its queue without starting it.
+            # The job must never start twice. If a database crash undid its lease, the job would be
+            # delivered again. So wait until the lease is on disk. If that fails, return the job to
+            # its queue without starting it.
             message: Any = batch.claims[0].message
             release_outcome = run_requests(message._runner, make_claim_durable(message))
             if release_outcome is not None:
@@ -209,7 +211,7 @@ class QueueHandler:
             for claim, outcome in outcomes:
                 if claim.canceled:
                     label = "canceled"
-                elif claim.settled:  # the message already has an outcome, such as the handler's own
+                elif claim.settled:  # for example, the handler has completed the message itself
                     label = claim.outcome.counted_as
                 elif claim.lost:  # the lease has ended, or the handler no longer has the message
                     label = "lost"

@@ -7,6 +7,9 @@ A transaction sends its statements to the server in one or more requests. If it 
 it puts a check of the cache's version in front of its next request, which needs no extra round
 trip. The check also covers the number of the last migration, in case a newer mqlite has changed the
 schema.
+
+A `VersionedCatalogCache` holds the entries of one version. The store keeps the latest one in its
+`LibsqlCatalogCache`, and each transaction accesses it through its own `TransactionCatalogCache`.
 """
 
 from __future__ import annotations
@@ -143,7 +146,12 @@ class TransactionCatalogCache:
         self, *, begins_transaction: bool, ends_transaction: bool
     ) -> list[Query]:
         """Returns the query, if any, that must precede the statements of the next request. The
-        arguments describe that request. Pass the query's result row to `record_version_check`."""
+        arguments describe that request. Pass the query's result row to `record_version_check`.
+
+        If the transaction has already used the cache, the query *checks* the version, and fails if
+        the cache is outdated. If it might use the cache later, the query *reads* the version
+        instead.
+        """
         # An operation may commit and then begin a second transaction. The version can change in
         # between, so the earlier check no longer counts.
         if begins_transaction and not self._read_only:

@@ -31,10 +31,10 @@ _TYPE_RULES: Final = (
     (r"\bREAL\b", "double precision"),
     (r"\)\s*STRICT(, WITHOUT ROWID)?;", ");"),
 )
-# An index entry holds at most 2,700 bytes, and two indexed columns can be longer. So `message_id`
-# is indexed by a prefix, and `line`, the message's FIFO group, by its hash. The index on
-# `(queue_id, line)` gets two hashes with different seeds, so that two groups practically never
-# collide.
+# PostgreSQL limits an index entry to 2,700 bytes, but the values of `message_id` and of `line` (the
+# message's FIFO group) can be longer. So `message_id` is indexed by a prefix, and `line` by its
+# hash. The index on `(queue_id, line)` gets two hashes with different seeds, so that two groups
+# practically never collide.
 _INDEX_RULES: Final = (
     (r"\(message_id, queue_id\)", "(left(message_id, 100), queue_id)"),
     (r"\(queue_id, line, seq\)", "(queue_id, hashtextextended(line, 0), seq)"),
@@ -60,9 +60,9 @@ def translate_schema(script: str) -> str:
 
 # Statements: differences in syntax.
 
-# A SQL_ASCII database counts bytes, so `substr(column, 1, length)` may cut a character in two.
-# So if such a database has shortened the text, this rule also removes the last character, unless
-# that is ASCII.
+# In a SQL_ASCII database, `substr(column, 1, length)` counts bytes, and may cut a multi-byte
+# character in two. If such a database shortens the text, the rewritten SQL therefore also removes a
+# multi-byte character at its end.
 _SUBSTR_RULE: Final = (
     r"\bsubstr\((\w+\.(?:error|subject|dead_letter_description)), 1, (\d+)\)",
     r"""CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(\1) > \2
@@ -90,7 +90,7 @@ _JSON_LIST_RULES: Final = (
     ),
 )
 _FUNCTION_AND_OPERATOR_RULES: Final = (
-    # In PostgreSQL, `max` and `min` are only aggregates.
+    # `max(a, b)` becomes `greatest(a, b)`, because PostgreSQL's `max` and `min` are aggregates.
     (r"\bmax\(([^(),]+), ([^()]+)\)", r"greatest(\1, \2)"),
     (r"\bmin\(([^(),]+), ([^()]+)\)", r"least(\1, \2)"),
     # The low 32 bits of `seq`, as eight hexadecimal digits.
@@ -159,7 +159,9 @@ _LEASE_LIST_JOIN_RULE: Final = (
 from making this a join again."""
 
 # The server uses the indexes of `_INDEX_RULES` only if a statement compares the hash of `line`, or
-# the prefix of `message_id`. These rules add that to every comparison of those columns.
+# the prefix of `message_id`. These rules add that to every comparison of those columns. For
+# example, `line = $1` becomes:
+#     `(hashtextextended(line, 0) = hashtextextended($1, 0) AND line = $1)`.
 _INDEXED_COMPARISON_RULES: Final = (
     (
         r"((?:\w+\.)?\bline) = (\$\d+|value\b|\w+\.\w+)",

@@ -81,8 +81,16 @@ class SqliteComponents:
         logger: logging.Logger,
         cleanup: ExitStack,
     ) -> None:
-        """`store` supplies the clock, metrics and waiting receivers. Closing `cleanup` closes all
-        that is opened here."""
+        """Opens the database, and builds the parts. The arguments include parts that already exist:
+
+        - `store` supplies the clock, metrics and waiting receivers.
+        - `coordinator` handles the locks and memory that are shared with other processes.
+        - `name_cache` caches queues and topics by name.
+        - `publisher` delivers the wake-ups and events that follow a commit.
+        - `backlog` holds the operations that wait for the writer.
+
+        Closing `cleanup` closes all that is opened here.
+        """
         self._store = store
         self._location = location
         self._coordinator = coordinator
@@ -127,11 +135,12 @@ class SqliteComponents:
 
     def finish_opening(self) -> None:
         """Cleans up after earlier processes, and then lets other processes open the database."""
-        access = self._coordinator.access
+        access = self._coordinator.access  # this process's locks on the database's files
         if access is None:  # a database in memory
             return
         if access.is_only_process:
-            # Every lease on a message belongs to a process that has ended.
+            # No other process has the database open. So every lease on a message belongs to a
+            # process that has ended.
             deadline = monotonic() + DEFAULT_LOCK_TIMEOUT_S
             self.process_watcher.end_leases_of(_ALL_LEASE_HOLDERS, deadline)
             self.process_watcher.poll()
@@ -157,7 +166,8 @@ class SqliteComponents:
         )
         connections.disable_busy_handler(self.connection)  # the committer does its own waiting
 
-        # This process can lose SQLite's own file locks by accident, so take them a second time.
+        # This process loses SQLite's own locks if the application opens and closes the file. So
+        # take the same locks a second time, in a way that survives that.
         shm_lock = None if path is None else duplicate_sqlite_locks(path, cleanup)
         inode_lock = None if access is None else access.inode_lock
         self.file_monitor = FilePresenceMonitor(path, inode_lock, shm_lock)

@@ -43,8 +43,8 @@ _DARWIN_COMMANDS: Final = {"F_OFD_SETLK": 90, "F_OFD_GETLK": 92}
 _ACCESS_BYTE: Final = 0x40000000 + 512
 """The byte whose lock grants access to the database: the first after those that SQLite locks."""
 _NAME_BYTES_START: Final = _ACCESS_BYTE + 1
-"""The start of the *name bytes*. A process locks one of these bytes, chosen by the hash of its name
-for the file, to show other processes which name it uses."""
+"""The start of the *name bytes*, which stand for the file's possible names; see
+`lock_database_under_one_name`."""
 _SQLITE_IN_USE_BYTES: Final = {"": 0x40000000 + 2, "-shm": 128}
 """The byte that SQLite locks in a database and in its `-shm` file while it uses them, by the suffix
 of the file's name."""
@@ -133,13 +133,15 @@ def lock_database_under_one_name(database: Path, *, shared: bool) -> InodeLock:
     """Locks a database, and refuses if another process has it open under another name, such as a
     hard link. With `shared`, processes that use the same name can hold the lock together.
 
+    A name here is a directory and a file name in it. Each process hashes its name to the offset of
+    a *name byte*, and locks that byte. Processes with the same name lock the same byte. So a lock
+    on any other name byte shows that the file is open under another name.
+
     Raises the same errors as `InodeLock`.
     """
     # This is disabled on macOS, where it is untested: a false conflict would fail every open.
     if sys.platform == "darwin":
         raise NotImplementedError
-    # Lock the name byte for our name, and then look at all other name bytes. If any of them is
-    # locked, the file is open under another name.
     name_hash = crc32(repr((file_identity(database.parent), database.name)).encode())
     # Add 1, so that the range before our byte is never empty. A length of 0 means "to the end".
     our_byte = _NAME_BYTES_START + 1 + name_hash
@@ -169,8 +171,8 @@ def duplicate_sqlite_locks(database: Path, cleanup: ExitStack) -> InodeLock | No
     write-ahead log when it closes the database.
 
     Closing `cleanup` releases the duplicates, which must happen before the last connection closes.
-    Returns the lock on the `-shm` file. Returns None if locking failed, or if this process does not
-    hold the duplicates itself.
+    Returns the lock on the `-shm` file. Returns None on Windows, if locking failed, or if a helper
+    process holds the duplicates.
     """
     if sys.platform == "win32":  # Windows locks belong to a handle, and are not lost
         return None

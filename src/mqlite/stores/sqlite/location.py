@@ -87,7 +87,7 @@ def parse_location(database: str | os.PathLike[str]) -> SqliteLocation:
     name = os.fspath(database)
     may_be_url = isinstance(database, str)
     # Read the name in two ways: exactly as written, and cleaned up. An existing file with the exact
-    # name wins, unless the cleaned name is another existing file.
+    # name wins. If the two readings name different existing files, the name is ambiguous.
     exact_file = _find_file_named_exactly(name, may_be_url=may_be_url)
     try:
         cleaned = _parse(

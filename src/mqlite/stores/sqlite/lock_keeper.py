@@ -2,7 +2,8 @@
 
 A process loses its POSIX locks on a file when it closes any descriptor of that file, for example
 after copying the database. Open file description locks do not have this flaw, but some systems lack
-them. There a helper process holds the locks, until `release` is called or this process dies.
+them. On those systems, a helper process holds the locks until `release` is called or the
+application dies.
 """
 
 from __future__ import annotations

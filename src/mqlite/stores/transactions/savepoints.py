@@ -90,8 +90,8 @@ class SavepointTracker:
                 if isinstance(step, _StoredEffect):
                     pending.append(step)
                 elif isinstance(step, FinalStatement):
-                    # This wrapper tells the store that no more SQL follows. Remove it, because the
-                    # INSERT below may follow.
+                    # `FinalStatement` tells the store that no more SQL follows. Unwrap its
+                    # statement, because the INSERT below may follow.
                     step_result = yield step.step
                 else:
                     step_result = yield step

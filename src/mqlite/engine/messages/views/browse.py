@@ -1,12 +1,14 @@
 """Peeks at a queue's messages: reads them without leasing or changing them.
 
-A plain peek returns a page of the messages in the requested states. A *search* is a peek with
-further conditions. It reads the messages in chunks, one transaction each, and keeps those that
-match.
+The entry point is `peek`. It calls `look`, which reads messages in one transaction.
 
-`look` reads one page or chunk, by yielding SQL statements for a store to run. `peek`, the entry
-point, works one level higher. It yields each `look` as a whole transaction, and yields a
-`BlockingCall` for the slow filtering between them. See `engine/steps.py`.
+- A plain peek returns a page of the messages in the requested states. It needs one `look`.
+- A *search* has further conditions. It reads a chunk of messages with `look`, keeps those that
+  match, and repeats this until the page is full. The filtering is slow, so it happens between the
+  transactions.
+
+Both functions are generators that yield their work for a store to run; see `engine/steps.py`.
+`look` yields SQL statements. `peek` yields whole transactions, and a `BlockingCall` for filtering.
 """
 
 from __future__ import annotations
@@ -52,7 +54,7 @@ if TYPE_CHECKING:
     from mqlite.expr.message_filter import Filter
 
 MAX_EXAMINED_MESSAGES: Final = 10_000
-"""A search stops after about this many messages, and returns a cursor."""
+"""A search returns after examining about this many messages, even if its page is not full."""
 _MAX_CHUNK_MESSAGES: Final = 1_000
 _MAX_CHUNK_BYTES: Final = 8 * 1024 * 1024
 _FILTER_SECONDS: Final = 0.2
@@ -113,20 +115,20 @@ class PeekCriteria(msgspec.Struct, frozen=True, kw_only=True):
         return bool(self.error or self.failure_group)
 
     def narrowest_sources(self, queue: Queue) -> dict[str, str]:
-        """Chooses the smallest index ranges that contain all matching messages.
+        """Chooses where `find_seqs` looks, so that it reads as few messages as possible.
 
-        The result is the `sources` argument of `find_seqs`. It maps the name of each range to the
-        value to look up in that range, or to "" if the whole range is read. For example, a peek for
-        one message id gives `{"id": "order-7"}`.
+        A *source* is a set of messages that an index can find, such as those in one state or with
+        one message id. The result maps the name of each source to the value to look up, or to "" if
+        the source needs no value. For example, a peek for one message id gives `{"id": "order-7"}`.
         """
         if self.message_id:
             return {"id": self.message_id}
         if self.matches_only_failed:
-            # A failed message in any state other than "dead_lettered" is in the range "retrying".
+            # A failed message in any state other than "dead_lettered" is in the source "retrying".
             wanted = {"dead_lettered" if s == "dead_lettered" else "retrying" for s in self.states}
             return {name: "" for name in FAILED_CONDITIONS if name in wanted}
         state_sources = dict.fromkeys(index_ranges(self.states), "")
-        # The range "line" finds the messages of one FIFO group. That is no help in a strict FIFO
+        # The source "line" finds the messages of one FIFO group. That is no help in a strict FIFO
         # queue, where all messages form a single group, whatever their group ids are.
         if not self.group_id or queue.is_strict_fifo:
             return state_sources
@@ -201,7 +203,7 @@ def _add_matches_to_page(
     page: PeekedMessages,
     limit: int,
 ) -> bool:
-    """Adds a chunk's matching messages to `page`, and moves the page's cursor past the messages
+    """Adds a chunk's matching messages to `page`, and moves `page.next_from_seq` past the messages
     that it examined.
 
     Returns True if the page must end here: either it is full, or the filter expression has used up
@@ -249,7 +251,7 @@ def look(
 ) -> OperationSteps[PeekedMessages]:
     """Reads up to `limit` candidates for `peek`, in one transaction.
 
-    It applies no conditions beyond choosing the index ranges, so a search must still filter the
+    It uses the criteria only to choose the indexes to read, so a search must still filter the
     result. The page ends at `max_bytes`; 0 means the size limit of a response.
     """
     check_nonempty_text(queue_name)
@@ -267,7 +269,8 @@ def look(
     )
     now: int = yield GET_TIME
     messages = PeekedMessages(
-        _message_from_row(row, queue, now, criteria.with_diagnostics) for row in rows
+        _message_from_row(row, queue, now, with_diagnostics=criteria.with_diagnostics)
+        for row in rows
     )
     if criteria.with_diagnostics:
         yield from _add_failures(messages, queue)
@@ -280,7 +283,7 @@ def look(
     return messages
 
 
-def _message_from_row(row: Row, queue: Queue, now: int, with_diagnostics: bool) -> PeekedMessage:
+def _message_from_row(row: Row, queue: Queue, now: int, *, with_diagnostics: bool) -> PeekedMessage:
     """Decodes a row of `SELECT_MESSAGES`."""
     message = PeekedMessage(*astuple(columns.message_from_row(row)))
     if with_diagnostics:

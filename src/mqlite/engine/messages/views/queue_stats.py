@@ -46,12 +46,12 @@ SELECT_OLDEST_CANDIDATES: Final = {
 }
 """Each statement selects the enqueue time of one candidate for the oldest active or locked message.
 
-No single index covers all of these messages. So there is one candidate for each index range that
-holds some: the range's first message by sequence number.
+These messages are spread over three ranges of different indexes; see `state_ranges`. Each range
+supplies one candidate: its first message by sequence number.
 
-The first message is not always the oldest, because a job's age restarts when the job is unblocked.
-So "next job" adds one more candidate: the message that would be delivered next, if it is a job.
-(`head = 1` means that the message is not blocked by its FIFO group.)
+The first message is not always the oldest, because a job's age restarts when it stops waiting, for
+example for other jobs. So "next job" adds one more candidate: the message that would be delivered
+next, if it is a job. (`head = 1` means that no earlier message of its FIFO group comes first.)
 """
 
 COUNT_QUEUES: Final = Sql.no_lock(

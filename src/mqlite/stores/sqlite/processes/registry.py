@@ -1,14 +1,16 @@
 """Tracks which processes have a SQLite database open, and which have died while holding leases.
 
-It relies on file locks, which the operating system releases when a process ends:
+A lease reserves a received message for one process. If that process dies, the others can end its
+leases without waiting for them to expire. They notice the death through file locks, which the
+operating system releases when a process ends:
 
 - Each process holds a shared lock on the state file, `<database>-state`. A process that gets this
   lock exclusively keeps new ones out. The file's content is the processes' shared memory.
 - Each process takes a free number, its *slot*, by locking the file `<database>-p<slot>`
   exclusively.
-- A process that leases messages writes a random *holder id* into its slot file and its lease
-  tokens. So an id in an unlocked slot file belongs to a dead process, and the other processes can
-  end the leases that have this id.
+- A process that leases messages picks a random *holder id*. It writes the id into its slot file,
+  and includes it in the token of each lease. So an id in an unlocked slot file identifies the
+  leases of a dead process.
 """
 
 from __future__ import annotations
@@ -42,6 +44,7 @@ _REGISTRATION_STEP_TIMEOUT_S: Final = 0.5
 """How long to wait for another starting process to finish a step of its registration."""
 _RETRY_PAUSE_S: Final = 0.004
 _HOLDER_ID_BYTES: Final = 8
+"""The size of a holder id in a slot file, where each byte is one hexadecimal digit."""
 _NO_HOLDER_ID: Final = bytes(_HOLDER_ID_BYTES)
 
 
@@ -67,14 +70,15 @@ def iter_slot_files(database: Path) -> Iterator[tuple[int, CompanionFile]]:
 
 
 class ProcessRegistration:
-    """This process's registration.
+    """This process's locks on the state file and on its slot file.
 
-    The first process keeps all others waiting from its constructor until `admit_others`. In
-    between, it can migrate the database and `register` undisturbed.
+    A process creates this object, calls `register`, and then calls `admit_others`. If it is the
+    first to open the database, all other processes wait until that last call. The first process can
+    therefore migrate the database undisturbed.
     """
 
     def __init__(self, database: Path, shared_state: SharedMemoryState) -> None:
-        """Raises DatabaseLocked, OSError."""
+        """Locks the state file. Raises DatabaseLocked, OSError."""
         self.slot = 0
         self.is_first_process = False
         """Whether no other process was registered when this one locked the state file."""
@@ -131,8 +135,9 @@ class ProcessRegistration:
         self.is_first_process = self._has_exclusive_lock and not any_slot_in_use
         if self._has_exclusive_lock or any_slot_in_use:
             return True
-        # Another process shares the lock but has no slot yet, so it is starting too. If both went
-        # on, neither would be the first process, which migrates the database. So retry for a while.
+        # Another process shares the lock but has no slot yet, so it is starting too. One of the two
+        # should get the lock exclusively, because only the first process migrates the database. So
+        # retry for a while before accepting the shared lock.
         return waited_s > _REGISTRATION_STEP_TIMEOUT_S
 
     def register(self, now_ms: int, *, is_only_process: bool) -> None:

@@ -10,6 +10,9 @@ An operation is one unit of database work, such as a send. One *attempt* at it h
 A signal handler's exception, such as KeyboardInterrupt, can arrive at almost any point, even
 between stages 2 and 3. So the `Committer` records how far each attempt got, and
 `finish_interrupted_attempt` then either publishes or rolls back.
+
+Operations look up queues and topics in the *name cache*. Another process's commit can make that
+cache stale, so an attempt must validate it against the database.
 """
 
 from __future__ import annotations
@@ -71,8 +74,12 @@ class Committer:
     """Runs operations, commits them, and publishes their effects. It is not thread-safe: a caller
     must hold `Writer.mutex`.
 
-    Sends get special treatment, mainly on a nearly full disk. They are recognized by a nonzero
-    `Operation.estimated_bytes`.
+    An operation with a nonzero `estimated_bytes` is a send. Sends get special treatment, mainly on
+    a nearly full disk.
+
+    Some private methods return a sentinel in place of the operation's result. `BUSY` means that
+    another writer has the write lock or goes first. `NEEDS_TRANSACTION` means that the operation
+    must run again inside a transaction.
     """
 
     def __init__(
@@ -90,7 +97,6 @@ class Committer:
     ) -> None:
         self._connection = connection
         self._name_cache = name_cache
-        """Caches queues and topics by name. Another process's commit can make it stale."""
         self._publisher = publisher
         self.external_commits = external_commits
         self._coordinator = coordinator
@@ -104,6 +110,8 @@ class Committer:
         def earliest_due_time(kind: str) -> int:
             """Returns when maintenance of this kind is next due. That is unknown after another
             connection's commit, which may have added earlier work."""
+            # `detection_count` grows when such a commit is detected. The other count catches up
+            # once `due_times` has been told to discard its old times.
             due_times_are_current = (
                 external_commits.detection_count_at_invalidation == external_commits.detection_count
             )
@@ -143,7 +151,8 @@ class Committer:
         self._changes_before_autocommit: int | None = None
         """The connection's `total_changes` before a statement that may autocommit."""
         self.has_partial_operation = False
-        """Whether the transaction might hold half an operation, whose undo was interrupted."""
+        """Whether the transaction might hold only some of an operation's writes. It stays set if an
+        exception interrupts the undoing of a failed operation."""
         self._has_savepoint = False
         self._cache_version_at_start = name_cache.version
         """The name cache's version when the attempt started. If the version differs at a rollback,
@@ -152,7 +161,8 @@ class Committer:
 
     @property
     def commit_count(self) -> int:
-        """Grows with our own commits that change rows, and when others' commits are detected."""
+        """A counter that grows when this connection commits a change, and when another connection's
+        commit is detected."""
         return self.wal.commit_count
 
     def run_in_own_transaction(
@@ -222,7 +232,8 @@ class Committer:
         if (
             operation.try_without_write_lock
             and not needs_space_check
-            # A receive (it has a `claim_queue_name`) needs a transaction if it finds messages.
+            # Only a receive has a `claim_queue_name`. It needs a transaction if it finds messages,
+            # so open one at once if messages are expected.
             and not (operation.claim_queue_name and self._consume_messages_expected_hint(operation))
         ):
             result = self._run_without_transaction(operation)
@@ -241,8 +252,8 @@ class Committer:
         self._name_cache.ready_queue_ids.add(queue_id)
 
     def _consume_messages_expected_hint(self, receive: Operation[Any]) -> bool:
-        """Returns whether the receive's queue is expected to have messages. That expectation comes
-        from `expect_messages` or from newly ready messages, and this call clears it."""
+        """Returns whether the receive's queue is expected to have messages, and clears that
+        expectation. `expect_messages` sets it, and so does a commit that makes messages ready."""
         queue = self._name_cache.get_by_name(receive.claim_queue_name)
         if isinstance(queue, Queue) and queue.id in self._name_cache.ready_queue_ids:
             self._name_cache.ready_queue_ids.discard(queue.id)
@@ -252,10 +263,12 @@ class Committer:
     def _run_without_transaction(self, operation: Operation[T]) -> T:
         """Runs the operation in autocommit mode. Returns its result, `BUSY` or `NEEDS_TRANSACTION`.
 
-        The operation relies on the name cache, so the cache must be validated against the database.
-        That normally takes a query before the operation. A send saves this query, because its
-        INSERT writes nothing if the cache is stale. If the cache turns out to be stale, this method
-        clears it and runs the operation again.
+        The name cache is validated in one of two ways:
+
+        - Most operations are preceded by a query that validates it.
+        - A send normally skips that query, because its INSERT writes nothing if the cache is stale.
+          Only a send that fails or writes nothing needs the query, afterwards. If the cache was
+          stale, the send runs again with an empty cache.
         """
         is_send = operation.estimated_bytes != 0
         # A send's INSERT takes the write lock, so give way to a process that has waited longer.
@@ -461,7 +474,7 @@ class Committer:
         self._start_attempt()
         has_other_processes = self._shared_state.numbers[OTHER_PROCESS_JOINED]
         # Shorten the GIL's switch interval, so that this process's busy threads do not prolong the
-        # time for which other processes wait for the write lock.
+        # time for which other processes wait for the write lock. (A broker does not do this.)
         if has_other_processes and not self._coordinator.is_server:
             self._gil_switch_interval.shorten()
         try:
