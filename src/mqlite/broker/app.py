@@ -1,8 +1,9 @@
 """The broker as a plain ASGI 3 application, to serve on its own or to mount under a prefix.
 
 It serves two HTTP APIs: mqlite's own (`rpc.py`), and `/v1` (`rest/`), which is compatible with the
-queue server BlockQueue. The built-in server has a fast path for common requests
-(`server/fast_path.py`), which bypasses `__call__` and calls the broker's other methods directly.
+queue server BlockQueue. Any ASGI server can run it. mqlite's built-in server also has a *fast path*
+for common requests (`server/fast_path.py`), which skips `__call__` and calls the broker's other
+methods directly.
 
 Clients can rely on the order of checks: CORS preflight, authentication, path and method, overload,
 size, decoding, and then the operation's own checks.
@@ -114,7 +115,8 @@ class Broker:
         self._draining = False
         self.last_fast_path_connection_id = 0
         """The `id()` of the connection that most recently sent a request on the fast path. A
-        connection that finds its own id here assumes that it is the only client."""
+        connection that finds its own id here is probably the only client. Its request then does not
+        wait for others to share a commit with."""
 
     def _attach_database(self, core: OpenDatabase) -> None:
         """Creates the parts of the broker that are bound to one open database."""
@@ -252,8 +254,8 @@ class Broker:
     async def finish_fast_path_request(
         self, call: ServerCall, route: HttpRoute, request: Any, _: Scope, __: Receive, send: Send
     ) -> None:
-        """Finishes a request that the fast path has already admitted and decoded. The last three
-        arguments are those of an ASGI application."""
+        """Finishes a request that the fast path has already passed to `admit_request` and decoded.
+        The last three arguments are those of an ASGI application."""
         await self._respond_and_record(self._run_handler(call, route, request), call, send)
 
     async def _respond_and_record(
@@ -283,8 +285,8 @@ class Broker:
         call.release_request_budget()
         has_reserved_bytes = call.cached_reservation is not None
         if len(response.body) > _LARGE_RESPONSE_BYTES or has_reserved_bytes:
-            # If the response never reaches the client, `undo` returns its messages to their queue.
-            # `undo` stays in memory as long as the response, so its size counts too.
+            # `undo` is the operation that returns leased messages to their queue if the response
+            # never reaches the client. It stays in memory as long as the response, so count both.
             undo = call.undo_if_undelivered
             undo_bytes = undo.estimated_bytes if undo else 0
             call.reservation.resize(len(response.body) + undo_bytes)
@@ -292,6 +294,7 @@ class Broker:
     def handle_error(self, error: BaseException, call: ServerCall) -> HttpResponse:
         """Removes a failed request from the budget, and returns its error response. An unexpected
         error is logged, and the client gets only a generic message."""
+        # The request has failed before or during authentication.
         if call.authenticated_at_s is None:
             self.monitoring.count_auth_failure(error)
         call.release_all_budget(delivered=False)

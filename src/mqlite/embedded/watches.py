@@ -66,9 +66,12 @@ class _QueueCondition(_Condition):
         self._request = request
 
     def _update_channels_and_check(self, states: list[readiness.QueueState]) -> bool:
-        """Returns whether there is news for the client. The request's fields `known` and `missing`
-        say what the client already knows from its previous response."""
-        # The list must not stay empty if no queue exists, because empty means "not known".
+        """Returns whether a message is ready, or a queue is missing, that is new to the client.
+
+        The request repeats the client's previous response. `known` has a marker for the next
+        message of each queue that had one, and `missing` has the queues that did not exist.
+        """
+        # An empty list would mean "not known yet", so use a dummy channel if no queue exists.
         self.channels = [state.id for state in states] or [_NO_QUEUE]
         current = self.to_response(states)
         # A new message can wake this poll without changing which message is next in its queue. So
@@ -144,7 +147,7 @@ def watch(store: Store, request: WatchRequest[Any], long_polls: LongPollStopper)
             wait_until = _end_of_next_wait(store, deadline, long_polls)
             if wait_until is None:
                 break
-            if waiter.watched_channels:
+            if waiter.watched_channels:  # it was registered for its channels before the query
                 waiter.wait(wait_until)
                 condition.has_waited = True
             else:

@@ -91,7 +91,8 @@ class Driver(ABC):
         self.effects: list[Effect] = [] if effects is None else effects
         """The effects collected so far. Several drivers can share this list."""
         self.is_safe_to_retry = False
-        """Whether the operation has declared that it is safe to run again."""
+        """Whether the operation has declared that running it twice is harmless. The store may then
+        rerun it if the outcome of its commit is unknown."""
         self.has_disk_space: Callable[[int], bool] = lambda size: True
         """Returns whether this many more bytes fit on the disk. A store that keeps a reserve of
         free space replaces the default."""
@@ -99,10 +100,11 @@ class Driver(ABC):
         """Whether the operation is running outside a transaction, without the write lock."""
         self.in_application_transaction = False
         """Whether the operation runs inside the application's transaction, on a store with
-        concurrent writers. The operation must then not lock rows that those writers need. Instead
-        it records a follow-up: a row that asks maintenance to do the work after the commit."""
+        concurrent writers. That transaction may stay open for long, so the operation must not lock
+        rows that other writers need. Instead it records a *follow-up*: a row that asks maintenance
+        to do the work after the commit."""
         self.expects_follow_ups: Callable[[], bool] = lambda: False
-        """Returns whether such a follow-up was recorded recently."""
+        """Returns whether a follow-up was recorded recently, and so may still have to be run."""
         self.lease_holder_id = ""
         """The text that identifies this process in its lease tokens, or "" if the store cannot
         detect that a process has died."""
@@ -193,8 +195,8 @@ class Driver(ABC):
         )
 
     def _delete_with_receipts(self, step: DeleteWithReceipts) -> int:
-        """Deletes messages, and returns their number. First writes a receipt for each: a row by
-        which a retry of the request can tell that the request has already succeeded."""
+        """Writes a receipt for each of the messages, deletes them, and returns their number. A
+        receipt is a row by which a repeated request can tell that it has already succeeded."""
         self._execute_statement(Statement(step.receipt_sql, step.params))
         return self._execute_and_count(ExecuteAndCount(step.sql, step.params))
 

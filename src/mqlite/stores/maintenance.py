@@ -1,11 +1,12 @@
 """Schedules a store's maintenance passes, such as expiring leases or deleting old rows.
 
 A pass is a series of database operations, each of which is one transaction. Every pass runs at a
-fixed interval. A *timed* pass, one with a `due_kind`, also runs when its work becomes due, for
-example when the next lease expires. Its interval is only a fallback.
+fixed interval. Some work also has a known due time, such as the expiry of the next lease. A pass
+for such work is *timed*, and has a `due_kind`. It runs as soon as its work is due, and its interval
+is only a fallback.
 
-All passes share one thread. Timed and frequent passes are *urgent*: a slow pass lets them run
-between its own operations.
+All passes share one thread. So that a slow pass does not hold up the timed and the frequent ones,
+these *urgent* passes may run between its operations.
 
 If several processes use a database, one of them may have priority for maintenance. The others then
 have *low priority*: they run their passes later, and so rarely find work.
@@ -32,6 +33,7 @@ from mqlite.stores.due_times import NEVER, UNKNOWN_DUE_TIME, MaintenanceDueTimes
 from mqlite.stores.plan_driver import StopRequest, run_plan
 
 OperationRunner = Callable[[Operation[Any]], Any]
+"""Runs one operation as a transaction, and returns its result."""
 
 _MIN_GAP_S: Final = 0.005
 """The minimum pause between two runs of a pass. Without it, a pass that leaves due work undone
@@ -213,6 +215,7 @@ class Maintenance:
         with self._run_lock, self._meter.measure_pass(pass_.name) as measurement:
             try:
                 with refreshing_due_time:
+                    # The plan is a generator that yields the pass's operations one by one.
                     run_plan(
                         pass_.create_plan(),
                         measurement.with_error_recording(run_after_urgent_passes),

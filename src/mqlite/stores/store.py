@@ -56,8 +56,11 @@ def parse_synchronous(text: str) -> str:
 
 
 class LockContended(Unavailable):
-    """An operation needs a lock that another transaction holds, and did not wait for it. If the
-    operation combines the requests of several callers, those should be retried separately."""
+    """An operation needs a lock that another transaction holds, and did not wait for it.
+
+    One operation can combine the requests of several callers. After this error, those requests
+    should be retried one by one.
+    """
 
     def __init__(self) -> None:
         super().__init__("another transaction holds a required lock", reason="database_locked")
@@ -138,8 +141,11 @@ class Store(ABC):
 
     @property
     def can_postpone_expiry(self) -> bool:
-        """Whether this backend implements `postpone_expiry`. A backend needs that if one long
-        transaction can block all lease renewals, because the leases would expire meanwhile."""
+        """Whether this backend implements `postpone_expiry`.
+
+        On some backends, one long transaction can block all lease renewals. Unless the store
+        postpones their expiry, the leases would expire during that transaction.
+        """
         return False
 
     def postpone_expiry(self, until: int) -> int:
@@ -179,11 +185,13 @@ class Store(ABC):
     def submit(
         self, operation: Operation[Any], waiter: ResultSink, *, is_only_request: bool = False
     ) -> None:
-        """Like `run_async`, but needs no task: the store passes the result or error to `waiter`, on
-        the running event loop. LockContended is passed as a result, not as an error.
+        """Like `run_async`, but needs no asyncio task. The store passes the result or error to
+        `waiter`, on the running event loop. LockContended arrives as a result instead of an error,
+        because it only asks for a retry.
 
-        Set `is_only_request` if no other request is expected in this iteration of the loop. There
-        is then nothing to batch with, so the store may call `waiter` before this method returns.
+        The store normally waits for other requests that could share the commit. Set
+        `is_only_request` if none is expected in this iteration of the loop. The store may then run
+        the operation at once, and call `waiter` before this method returns.
         """
 
     async def run_small_read_async(self, operation: Operation[T]) -> T:

@@ -1,14 +1,16 @@
 """Decides which child process of a worker runs which messages.
 
 A worker's supervisor process receives messages, and its child processes run the handlers. A `Batch`
-is the messages of one handler call, and each of these leased messages is a `Claim`.
+is the messages of one handler call, and a `Claim` tracks the lease of one of these messages.
 
-1. The dispatcher receives messages, and passes them to the pool as batches.
-2. The pool sends each batch to its main child. A batch that might crash its process goes to an
-   isolated child instead, which runs nothing else.
-3. The batch gets a slot in the memory that the supervisor shares with that child. There the child
-   records when the handler starts. An `Assignment` links the batch, the child and the slot.
+1. The supervisor's dispatcher receives messages, and passes them to the pool as batches.
+2. The pool sends each batch to its *main child*, which runs all ordinary work. If a message has
+   crashed or blocked a child before, its batch goes to an *isolated child*, which runs it alone.
+3. The batch gets a *slot*: an entry in the memory that the supervisor shares with that child. There
+   the child records when the handler starts. An `Assignment` links the batch, child and slot.
 4. When the batch has ended, the pool passes its outcomes to the dispatcher, which stores them.
+
+A child that is being replaced may still be finishing its batches, next to the new main child.
 """
 
 from __future__ import annotations
@@ -86,10 +88,11 @@ class ChildPool:
         """The queues where application code decides the outcome of a failed attempt."""
         lanes = [self._new_lane(handler) for handler in first_hello.queues]
         self.lane_group = LaneGroup(lanes, first_hello.pool, self)
-        """The dispatcher's state for this pool. A lane has the settings and counts of one queue."""
+        """The dispatcher's state for this pool. It has a *lane* for each queue, with that queue's
+        settings and counters."""
 
     def _new_lane(self, handler: protocol.HandlerDescription) -> QueueLane:
-        """Builds the lane (settings and counters) of the queue that `handler` describes."""
+        """Builds the lane of the queue that `handler` describes."""
         has_on_error = handler.has_on_error
         on_error = partial(self._forward_error, handler.queue) if has_on_error else None
         settings = msgspec.structs.replace(ReceiverSettings(**handler.settings), on_error=on_error)
@@ -100,7 +103,7 @@ class ChildPool:
         child is not ready."""
         with self.lock:
             child = self.monitor.main_child
-            if child is not None and child.hello is not None:
+            if child is not None and child.hello is not None:  # it has loaded the application
                 fields = None if message is None else encode_message(message)
                 self.monitor.send(child, protocol.CallOnError(queue, encode_error(error), fields))
                 return
@@ -168,6 +171,7 @@ class ChildPool:
             now = self._now()
             if not started_at or now < started_at + batch.timeout_ms:
                 return  # the timeout belongs to an earlier start of this batch
+            # The attempt fails with this error even if the handler still returns.
             batch.forced_error = batch.timeout_error()
             assignment.grace_deadline_ms = min(
                 assignment.grace_deadline_ms, now + batch.lane.settings.grace_ms
@@ -214,7 +218,7 @@ class ChildPool:
         """Sends as many waiting batches to the children as they can take."""
         main_child = self.monitor.main_child
         if main_child is not None and not main_child.available:
-            main_child = None
+            main_child = None  # it cannot take new work now
         other_busy_children = [
             child
             for child in self.monitor.children
@@ -239,8 +243,8 @@ class ChildPool:
     def _assign_to_several_children(self, main_child: ChildHandle | None) -> None:
         """Sends only the batches that fit the concurrency limits. Each child sees only its own
         batches, so the pool must enforce the limits while several children have work."""
-        # Count the batches of each queue. An assignment with a `prior_failure` only asks the child
-        # to decide an outcome (see `fail_attempt`). It runs no handler, so it does not count.
+        # Count the batches that the children have, by queue. Omit those with a `prior_failure`:
+        # they have failed in another child, and this child only decides their outcome.
         in_progress = Counter(
             batch.lane
             for batch, assignment in self.assignments.items()
@@ -319,6 +323,7 @@ class ChildPool:
         if batch.began_at is None and (
             started_at := shared_slots.started_at(assignment.slot_index)
         ):
+            # Copy the job's options, which the child has written to the slot.
             batch.timeout_ms = shared_slots.timeout_ms(assignment.slot_index)
             batch.at_most_once = shared_slots.is_at_most_once(assignment.slot_index)
             batch.max_attempts = shared_slots.max_attempts(assignment.slot_index)
@@ -379,8 +384,9 @@ class ChildPool:
     def fail_attempt(self, batch: Batch, error: Exception) -> None:
         """Fails an attempt whose child has died.
 
-        The outcome, such as a retry, can depend on the application's callbacks. Only children load
-        the application, so the batch then waits for the main child to decide.
+        The outcome, such as a retry, can depend on the application's callbacks, which only a child
+        can call. If the queue has such callbacks, the batch goes into `undecided_failures`, and is
+        later sent to the main child for a decision. Otherwise the pool decides now.
         """
         batch.ended_at = self._now()
         has_callbacks = batch.lane.queue in self._queues_with_failure_callbacks

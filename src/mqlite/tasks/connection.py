@@ -209,7 +209,8 @@ class AppConnection:
         return await run_requests_async(self._handle_in(transaction), request)
 
     def _handle_in(self, transaction: Any) -> Any:
-        """Returns a handle whose requests run inside the user's transaction."""
+        """Returns a handle whose requests run inside the user's transaction. It may be an *outbox*:
+        a handle that writes to mqlite's tables through the user's own connection."""
         if is_mqlite_handle(transaction):
             return transaction
         is_unopened_sqlite_file = (
@@ -220,8 +221,8 @@ class AppConnection:
         )
         if is_unopened_sqlite_file:
             # Opening the file creates mqlite's tables, which could wait for a lock that the user's
-            # transaction holds. So this outbox opens the file only if that transaction has not
-            # begun. Otherwise it creates the tables inside the transaction.
+            # transaction holds. So this outbox calls `create_tables` only if that transaction has
+            # not begun yet. If it has begun, the outbox creates the tables inside it.
             from mqlite.embedded.joined import outbox_creating_tables
 
             return outbox_creating_tables(
@@ -232,8 +233,7 @@ class AppConnection:
             )
         if join := getattr(self.mq, "join", None):  # a handle on a database
             return join(transaction)
-        # A broker's client cannot join a transaction. An outbox writes to mqlite's tables directly,
-        # through the user's connection.
+        # A broker's client cannot join a transaction, so bypass the broker with an outbox.
         return mqlite.outbox(transaction, schema=self.factory.schema)
 
 

@@ -66,10 +66,11 @@ class AttemptReport(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
     """The details of an attempt that a worker sends when it completes, fails or gives back a
     message. `attempts` and `failure_groups` show them.
 
-    `waited_ms` is the time from when the message was due until its handler started. This is attempt
-    `number` of `max_attempts`; if those two are 0, the queue's count and limit are used. `location`
-    is where the exception was raised. Some runs do not count toward the limit of attempts, such as
-    one that postpones its job. For those, `reason` says why the run ended.
+    - `waited_ms` is the time from when the message was due until its handler started.
+    - The attempt is `number` of `max_attempts`. If both are 0, the queue's count and limit are
+      used.
+    - `location` is where the exception was raised.
+    - `reason` says why a run ended without counting as an attempt, as when it postponed its job.
     """
 
     worker: str = ""

@@ -230,9 +230,11 @@ _CountsByStartAndQueue = dict[tuple[int, str], _AttemptCounts]
 def read_attempts_by_minute(start: int, now: int) -> OperationSteps[list[MinuteAttempts]]:
     """Returns each queue's attempts per minute, from about `start` on. Minutes are kept for a
     shorter time than hours, so older minutes are estimated from the totals of their hour."""
-    # Minutes are kept for two hours. At 12:20, for example, the stored minutes begin at about
-    # 10:20, so `expiring_hour` is 10:00. Only hourly totals exist before that hour, and all minutes
-    # exist after it. For the hour itself, both kinds of totals are read.
+    # Minutes are kept for two hours, so in one hour only some of the minutes have expired. At
+    # 12:20, for example, that `expiring_hour` is 10:00, and this function reads:
+    #   before 10:00     hourly totals
+    #   10:00 to 11:00   the hour's total, and the minutes that remain (from about 10:20)
+    #   from 11:00       minutes
     expiring_hour = _period_start(now, _HOUR_MS) - _RETENTION_MS_BY_SPAN[_MINUTE_MS]
     first_hour = _period_start(start, _HOUR_MS)
     task_rows, hour_rows, minute_rows = yield (
@@ -277,7 +279,8 @@ def _spread_over_minutes(periods: _CountsByStartAndQueue, span_ms: int) -> Itera
     for (start, queue), counts in periods.items():
         if counts.succeeded or counts.failed:
             for index in range(minute_count):
-                # Adding `index` spreads the remainder, so that the shares add up to the total.
+                # Adding `index` gives the remainder to the last minutes. For example, 62 attempts in
+                # an hour become 58 minutes with one attempt, and then two minutes with two.
                 yield MinuteAttempts(
                     start=start + index * _MINUTE_MS,
                     queue=queue,

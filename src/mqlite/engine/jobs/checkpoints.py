@@ -1,8 +1,11 @@
 """Saves the progress of a running job, so that a later run of the job can resume from there.
 
-Progress is stored as named checkpoints, which are rows of `mqlite_checkpoints`. Only the worker
-that holds the lease (the time-limited lock) on the job's message may save one. A checkpoint is
-marked `fatal` if it made the attempt fail, so that a retry can reset it.
+Progress is stored as named checkpoints, which are rows of `mqlite_checkpoints`. They come in
+several kinds, which `_SAVED_STATE_BY_KIND` lists; the plainest kind is itself called "checkpoint".
+Only the worker that holds the lease (the time-limited lock) on the job's message may save one.
+
+A checkpoint is marked `fatal` if it made the attempt fail, as a wait that timed out can. A retry of
+the job then starts that wait afresh.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -39,13 +42,13 @@ _SAVED_STATE_BY_KIND: Final = {
     "wait": "timed_out",  # a wait for a signal; saved only when it times out
     "gather": "failed",  # a wait for child jobs; saved only when it fails
 }
+"""The value that `save` writes to the column `state`, for each kind of checkpoint."""
 
 _SELECT_LEASED_TEMPLATE: Final = (
     f"SELECT job_id, expires_at, {{}} FROM mqlite_messages WHERE {settle.HOLDS_LIVE_LEASE}"
 )
-"""Selects a message's job id and expiry time, if the worker still holds its lease. The value of the
-third column is never used. It is 0, except where `CHECK_LEASED` needs a place to call a
-function."""
+"""Selects a message's job id and expiry time, if the worker still holds its lease. Callers ignore
+the third column, `{}`. It exists so that `CHECK_LEASED` can call `set_config` there."""
 LOCK_LEASED: Final = Sql.for_key_share(_SELECT_LEASED_TEMPLATE.format("0"))
 """Checks the lease and locks the message's row. Until the commit, the lease can still be renewed,
 but no other worker can receive the message."""
@@ -114,7 +117,8 @@ def save(
     lease_params = (seq, queue.id, token, now)
     in_app_transaction = yield IN_APP_TRANSACTION
 
-    # Try the single statement that covers the usual case. The store can commit together with it.
+    # Try the single statement that covers the usual case. `FinalStatement` lets the store send the
+    # commit in the same round trip.
     if not in_app_transaction:
         saved_rows = yield FinalStatement(
             Statement(SAVE_IF_LEASED, (*checkpoint_params, *lease_params))

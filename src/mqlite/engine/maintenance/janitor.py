@@ -90,8 +90,9 @@ DELETE_ATTEMPT: Final = Sql.write(
 
 @operation()
 def forget_attempts(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
-    """Deletes expired receive attempts, and returns how many. A receive attempt is the record by
-    which a retried receive gets its first batch again."""
+    """Deletes the expired rows of `mqlite_attempts`, and returns how many. Each row records a
+    *receive attempt*, so that a client that repeats a receive request gets the same messages
+    again."""
     now: int = yield GET_TIME
     return (yield from _select_and_delete(SELECT_ATTEMPTS, DELETE_ATTEMPT, now, limit))
 
@@ -230,7 +231,8 @@ def delete_orphans() -> TransactionPlan[None]:
         after_id = 0
         while after_id := (yield drop_orphans_of(table, after_id)):
             pass
-    # A canceled job's message may have been kept. Delete those whose job no longer exists.
+    # A canceled step of a workflow keeps a copy of its message, from which a retry can restore it.
+    # Delete the copies whose jobs no longer exist.
     while (yield canceled_dependents.drop_orphaned_steps()):
         pass
     yield from delete_expired_receipts(full_scan=True)

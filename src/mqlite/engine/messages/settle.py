@@ -1,8 +1,9 @@
 """Settles one leased message: completes, abandons, releases, rejects or defers it.
 
 The receiver names the message by its sequence number, `seq`, and proves its lease with the lock
-token. The lease must be *live*. An ordinary lease is live until just before its deadline. A
-worker's lease stays live after the deadline, until maintenance reclaims the message.
+token. The lease must be *live* (still valid). The lease of a plain receive is live until just
+before its deadline. A worker's lease, which is renewed automatically, stays live even after the
+deadline, until maintenance takes the message back.
 
 Each settlement also writes a *receipt*, which holds a digest of the request. If the same request is
 sent again, the lease is gone, but the receipt is found and the request succeeds again.
@@ -55,8 +56,8 @@ IS_SIMPLE_MESSAGE: Final = """
 """The SQL condition that a message has no FIFO group (`line`), separately stored body
 (`payload_id`), failure history or job.
 
-Ruling out a history takes two columns. A dead letter that is returned to its queue keeps its
-history although its `failure_count` is reset, so `dead_lettered_at` is checked too.
+`failure_count = 0` alone does not rule out a failure history: requeuing a dead letter resets the
+count but keeps the history. So `dead_lettered_at` must be 0 too.
 """
 COMPLETE: Final = Sql.write(
     f"DELETE FROM mqlite_messages WHERE {HOLDS_LIVE_LEASE} AND {IS_SIMPLE_MESSAGE}"
@@ -119,12 +120,14 @@ def abandon(
     error: str = "",
     report: AttemptReport | None = None,
 ) -> OperationSteps[bool]:
-    """Requeues the message after a failed delivery, and records the `error` in its history.
+    """Requeues the message after a failed delivery, and records the `error` in its history. At the
+    queue's delivery limit, it dead-letters the message instead.
 
-    A positive `delay_ms` delays the next delivery; the message keeps its place in its FIFO group. A
-    `snooze` neither counts as a failure nor enters the history. At the queue's delivery limit, the
-    message is dead-lettered instead. Returns whether this call dead-lettered it, which is False for
-    a retried request. Raises LockLost.
+    A positive `delay_ms` delays the next delivery; the message keeps its place in its FIFO group.
+    With `snooze`, the delivery neither counts as a failure nor enters the history.
+
+    Returns whether this call dead-lettered the message. A repeated request always returns False.
+    Raises LockLost.
     """
     queue = yield from resolve_settlement_queue(queue_name, seq, token)
     now: int = yield GET_TIME
@@ -192,6 +195,7 @@ def reject(
         error = text_truncation.truncate_for_storage(
             f"{reason}: {description}" if description else reason
         )
+        # The delivery count is the first column after those of the `MessageRef`.
         delivery_count = row[message_refs.MESSAGE_REF_COLUMN_COUNT]
         failed = [(ref, delivery_count)]
         yield from failure_history.record_failures(failed, now, error, report, rejected=True)

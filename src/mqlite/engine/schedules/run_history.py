@@ -165,8 +165,8 @@ def _complete_finished_runs(run_ids: Sequence[int]) -> OperationSteps[None]:
 
 
 def clean_up_history(retention_ms: int) -> TransactionPlan[None]:
-    """Completes all runs whose messages have finished, and deletes the runs that finished more than
-    `retention_ms` ago. Each operation that this yields is a separate transaction."""
+    """Marks all runs whose messages have finished as completed. Then deletes the runs that finished
+    more than `retention_ms` ago. Each operation that this yields is a separate transaction."""
     cursor: tuple[int, int] | None = (0, 0)
     while cursor is not None:
         cursor = yield complete_after(*cursor)

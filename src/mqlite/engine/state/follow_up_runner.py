@@ -36,11 +36,13 @@ LOCK_AND_DELETE: Final = Sql.with_advisory_lock(
     """,
     key=LockKeySpec(parameter_indexes=(), json_list_index=1, kind="named"),
 )
-"""Deletes follow-ups by id, and returns them. The second parameter is a JSON list of lock names,
-which the store locks first on PostgreSQL; the SQL mentions it only so that it can be bound.
+"""Deletes follow-ups by id, and returns them. Parameters: JSON lists of their ids and lock names.
 
-Because of those locks, the statement waits for any other transaction that is running the same
-follow-ups. Whatever the caller does next, such as receiving messages, therefore sees their results.
+On PostgreSQL, the store first takes an advisory lock on each name. The statement therefore waits
+for any other transaction that is running the same follow-ups, and the caller then sees the results
+of that transaction.
+
+The `length(...)` condition is always true. It exists only so that the names can be a parameter.
 """
 
 
@@ -66,8 +68,9 @@ def run_due(
     """Runs up to `limit` due follow-ups, and returns how many. It also tells the store when the
     next one is due.
 
-    If another process is already running follow-ups, this returns 0. With `wait_for_lock`, it goes
-    ahead, and `LOCK_AND_DELETE` waits for that process where both have the same follow-ups.
+    Normally only one process at a time runs follow-ups, and this returns 0 if another is doing so.
+    With `wait_for_lock`, it skips that check. If the other process is running the same follow-ups,
+    `LOCK_AND_DELETE` then waits for it.
     """
     now: int = yield GET_TIME
     rows = yield Statement(SELECT_EARLIEST, (limit,))

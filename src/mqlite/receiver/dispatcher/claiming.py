@@ -1,13 +1,17 @@
 """Receives messages for a worker, and passes them on to their handlers.
 
 The receive requests go either to a database that this process has opened, or to a remote broker
-over HTTP. `Claimer` repeats these steps:
+over HTTP. Receiving a message leases it to the worker, which is called *claiming* it. `Claimer`
+repeats these steps:
 
-1. Choose a queue that might have messages, and reserve its free slots. A slot is the capacity for
-   one handler call. A queue's settings and state are in its `lane`.
-2. Send a receive request. Each message that it returns is leased, and is tracked as a `Claim`.
+1. Choose a queue that might have messages, and reserve its free *slots*. A slot is room for one
+   handler call, which may be running or waiting to start.
+2. Send a receive request, and create a `Claim` to track the lease of each message it returns.
 3. Group the claims into one `Batch` for each handler call, and start those calls.
-4. If the queue seems empty now, leave it alone until a hint says that it has new messages.
+4. If the queue seems empty now, leave it alone until `QueueHints` reports new messages.
+
+Most handlers take one message, so their batches have one claim. A batch handler takes a list, and
+filling that list can take several requests. Until then, the list is a *partial batch*.
 """
 
 from __future__ import annotations
@@ -56,17 +60,22 @@ class _PendingReceive:
         self.retry_at = 0
 
         batch_size = lane.settings.batch  # 0 if the handler takes single messages
+        # The number of reserved slots whose handler call could start immediately.
         idle_handlers = reservation.idle_handlers
         if self.partial_batch is None:
+            # Ask for one full batch, or for one message per slot. Wait for messages to arrive only
+            # if a handler is idle.
             self.max_messages = min(batch_size or reservation.slots, MAX_RECEIVE_BATCH)
             self.wait_ms = lane.settings.wait_ms if idle_handlers else 0
         else:
+            # Ask for the rest of the batch, and wait no longer than until the batch must start.
             self.max_messages = min(batch_size - len(self.partial_batch.claims), MAX_RECEIVE_BATCH)
             self.wait_ms = min(max(partial_batch_deadline(lane) - now, 0), lane.settings.wait_ms)
 
         # A queue delivers a message only a limited number of times. If this process dies while it
         # holds a message on its last delivery, the message becomes a dead letter, even if its
-        # handler never ran. So accept only as many such messages as can start immediately.
+        # handler never ran. So `max_last_deliveries` limits the number of such messages in the
+        # response to those that can start immediately.
         self.crash_kills_dispatcher = lane.group.executor.runs_in_dispatcher_process
         if batch_size:
             self.max_last_deliveries = self.max_messages  # a batch handler accepts any number
@@ -78,8 +87,11 @@ class _PendingReceive:
 
 
 class Claimer:
-    """Sends one receive request each time that `timer` is due. With `wait_for_queues`, a missing
-    queue is not an error."""
+    """Sends one receive request each time that `timer` is due.
+
+    If a queue does not exist, the worker stops with an error. With `wait_for_queues`, it waits for
+    the queue to be created instead.
+    """
 
     def __init__(
         self,
@@ -102,14 +114,16 @@ class Claimer:
         self._hints = hints
         """Notices when an empty queue gets messages."""
         self._track_claims = track_claims
+        """Has the dispatcher renew and watch the new leases."""
         self._start_or_release = start_or_release
         """Starts the handlers of batches. During a shutdown, it releases their messages instead."""
         self._stop_with_error = stop_with_error
         self._wait_for_queues = wait_for_queues
         queues = [*inflight.lanes]
         self._uses_long_polls = mq.remote and len(queues) == 1
-        """Whether the receive requests themselves wait for messages. With several queues they
-        cannot, because waiting on one queue would delay the others."""
+        """Whether the receive requests are *long polls*, which the broker holds until a message
+        arrives. With several queues they are not, because waiting on one queue would delay the
+        others."""
         too_many_to_list = mq.remote and len(queues) > _MAX_LISTED_QUEUES
         self._served_queues = queues if len(queues) > 1 and not too_many_to_list else []
         """The worker's queues, which each request lists. If their jobs share a concurrency limit,
@@ -142,13 +156,12 @@ class Claimer:
 
     def _interrupt_poll(self) -> None:
         """Interrupts the long poll by closing `claim_handle`, the client that sends the receive
-        requests.
+        requests. This runs in its own thread, because closing may wait for a connection attempt.
 
-        This runs in its own thread, because closing may wait for a connection attempt.
-
-        The poll may already have leased messages, which `_recover_claimed` then asks the broker
-        for. That second request would miss them if it arrived before the poll. So this method first
-        gives the poll time to reach the broker.
+        The broker may lease messages to the poll although we never read its response. To get those
+        messages, `_recover_claimed` repeats the request afterwards. That works only if the poll
+        reaches the broker before its repetition does, so this method first gives the poll time to
+        arrive.
         """
         self._responded.wait(max(self._request_began_s + _POLL_HEAD_START_S - time.monotonic(), 0))
         self._hints.claim_handle.close()
@@ -246,12 +259,14 @@ class Claimer:
             self._in_outage = False
             lane.reporter.write_log(logging.WARNING, "receiving from %r again", lane.queue)
         self._hints.on_queue_found(lane)
-        # Decide whether to receive from this queue again, or to wait for a hint. A full response
-        # suggests that more messages are left. If only one was requested from a local database,
-        # there is no need to guess: the database sends a hint if more are left.
+
+        # Receive from this queue again if it may have more messages. Otherwise leave it until
+        # `_hints` reports new ones. A full response suggests that there are more. But after a
+        # request for one message from a local database, there is no need to guess, because
+        # `_hints` reports any that are left.
         got_full_response = len(messages) == pending.max_messages
         more_are_likely = got_full_response and (self._remote or pending.max_messages > 1)
-        # If the request accepted no message on its last delivery, such messages may be left.
+        # With a limit of 0, the request has passed over any messages on their last delivery.
         may_have_skipped_messages = pending.max_last_deliveries == 0
         if self._uses_long_polls or more_are_likely or may_have_skipped_messages:
             self._inflight.mark_queues_ready([lane.queue])
@@ -274,7 +289,7 @@ class Claimer:
             request.report_due = True  # include when each message became due
             request.served_queues = self._served_queues
             request.strict_order = bool(self._served_queues) and self._inflight.strict_order
-            # The field `worker` says whether we will renew the leases.
+            # Ask for a worker's kind of lease only if the leases will be renewed automatically.
             request.worker = pending.lane.settings.auto_renew
             if pending.max_last_deliveries < pending.max_messages:
                 request.max_last_deliveries = pending.max_last_deliveries

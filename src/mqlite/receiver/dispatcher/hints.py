@@ -90,7 +90,8 @@ class QueueHints(ABC):
         because the store refuses to renew or complete a canceled job anyway.
         """
         request = CanceledJobs(known=[*self._canceled_job_ids], wait_time_ms=wait_ms)
-        if len(self._lanes) == 1 and mq.remote:  # the only form that an older broker accepts
+        if len(self._lanes) == 1 and mq.remote:
+            # Name the only queue in `queue`, because an older broker does not accept `queues`.
             [request.queue] = self._lanes
         else:
             request.queues = [*self._lanes]
@@ -105,8 +106,8 @@ class QueueHints(ABC):
         """Called after a receive request has left its queue empty, or found it missing."""
 
     def forward_unused_wakeups(self) -> None:  # noqa: B027
-        """Passes unused hints on to other receivers, which may have capacity for the messages.
-        These are the store's notifications of new messages that this receiver has not acted on."""
+        """Passes on the hints that this worker has not acted on. A database wakes only one receiver
+        for a new message, so a busy worker must let another receiver have that hint."""
 
     @abstractmethod
     def stop_claiming(self) -> None:

@@ -1,8 +1,9 @@
 """Implements `mq.keeping`, which renews the leases of messages until its `with` block ends.
 
 It serves applications that receive and complete messages themselves, without a worker. The
-application gets each message back as a `Delivery`. Behind each delivery is a `Claim`, which tracks
-the lease. A `Renewer` extends the leases of all the claims on its own thread.
+application gets each message back as a `Delivery`. `make_deliveries` creates these, and returns a
+`Claim` for each, which tracks the lease and holds the delivery as `claim.message`. A `Renewer`
+extends the leases of all the claims on its own thread.
 """
 
 from __future__ import annotations

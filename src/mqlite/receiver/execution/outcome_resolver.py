@@ -1,9 +1,11 @@
 """Decides what happens to each message after its handler has ended.
 
-A handler's *result* is either an `Outcome`, such as `Complete` or `Reject`, or an error. Both are
-exception objects. The resolver reports an error and turns it into an outcome, usually a retry. It
-also stores the job's return value, the reply and the error details on the message's `Claim` (the
-record of its lease), from which they are later sent to the database.
+A handler ends either with an `Outcome`, such as `Complete` or `Reject`, or with an error. Both are
+exception objects, and `HandlerResult` stands for either. The resolver reports an error and turns it
+into an outcome, usually a retry.
+
+It also stores the job's return value, the reply and the error details on the message's `Claim`, the
+record of its lease. From there they are later sent to the database.
 """
 
 from __future__ import annotations
@@ -45,8 +47,7 @@ class OutcomeResolver:
     ) -> list[tuple[Claim, Outcome]]:
         """Returns the outcome of each message, given the handler's result for it."""
         # If a handler fails for a whole list of messages, each of them has the same exception
-        # object. The first loop formats such an exception only once, and the second loop reports
-        # it only once.
+        # object. Describe that exception only once.
         previous_result = error_details = None
         for claim, result in zip(claims, results, strict=False):
             if not isinstance(result, Complete):
@@ -57,6 +58,7 @@ class OutcomeResolver:
                 claim.exception_details = error_details
             previous_result = result
 
+        # Likewise, report a shared exception only once.
         outcomes = []
         previous_result = None
         for claim, result in zip(claims, results, strict=False):
@@ -80,6 +82,7 @@ class OutcomeResolver:
             result = blocked.outcome
         if message.job_id and isinstance(result, Complete):
             try:
+                # Both `claim.result` and `answer` are the job's return value.
                 claim.result = encode_result(message, result.answer)
             except Unavailable as error:  # transient, so the job is retried
                 result = error

@@ -1,4 +1,4 @@
-"""Builds the statement that inserts a message, its payload and its job in one round trip.
+"""Builds the statement that inserts a message, and any job that it has, in one round trip.
 
 The statement runs outside a transaction. Its values come from this process's cached settings of the
 queue, which may be out of date. So the statement writes only if the catalog version is still the
@@ -77,11 +77,16 @@ has its own `seq` as its `workflow`."""
 
 @cache
 def build_sql(version_check: str, *, separate_payload: bool) -> str:
-    """Returns the statement that inserts a message which is in no FIFO group.
+    """Returns the statement that inserts a message which is in no FIFO group. It is one WITH query
+    that chains up to three inserts:
+
+    1. `payload`: the body and properties, as a row of `mqlite_payloads`. Without
+       `separate_payload`, this insert is left out, and both go into the message's own row.
+    2. `message`: the message.
+    3. `job`: the message's job, if it has one.
 
     The statement returns the new sequence number. It writes and returns nothing if the job's id is
     taken, or if the query `version_check` finds no row because the catalog version is not `$1`.
-    With `separate_payload`, the body and properties go into a row of `mqlite_payloads`.
     """
     # The first INSERT selects from this clause, which has one row if the send may go ahead.
     from_checks = f"""

@@ -26,8 +26,8 @@ CHECK_VERSION: Final = (
 """A subquery for a write that runs outside a transaction. It takes the shared lock that keeps
 queues from being deleted, and returns a row if the version is `$1`.
 
-At an isolation level stricter than READ COMMITTED, it never returns a row. There it would read the
-version from a snapshot that was taken before it got the lock, and that may be outdated.
+It also requires the isolation level READ COMMITTED. A stricter level would read the version from a
+snapshot that is older than the lock, so a match would prove nothing.
 """
 INCREMENT_VERSION: Final = "UPDATE mqlite_catalogue SET version = version + 1 RETURNING version"
 
@@ -42,14 +42,15 @@ def build_begin_sql(
 ) -> str:
     """Returns the statements that begin a transaction. The last one selects the version.
 
-    - `exclude_other_writers` locks the catalog table exclusively. Otherwise a writer takes a shared
-      lock on it, and a `read_only` transaction takes neither lock.
+    - A writer normally takes a shared lock on `mqlite_catalogue`, and a `read_only` transaction
+      takes none. `exclude_other_writers` locks that table exclusively instead.
     - `block_catalog_changes` also locks the version's row, so that no other transaction can change
       a queue or topic until this one ends.
     - A `lock_timeout_ms` of 0 leaves the session's timeout in place.
     """
     commands = ["BEGIN ISOLATION LEVEL READ COMMITTED"]
     if exclude_other_writers:
+        # The wait for the exclusive lock has its own, possibly shorter timeout.
         exclusive_timeout_ms = min(lock_timeout_ms, catalog_lock.EXCLUSIVE_WAIT_MS)
         commands.append(f"SET LOCAL lock_timeout = {exclusive_timeout_ms}")
         commands.append(qualify_tables(schema, catalog_lock.LOCK_EXCLUSIVE))

@@ -41,14 +41,17 @@ EXTEND_IF_NEEDED: Final = Sql.write(f"""
      WHERE {_ID_IN_LIST} AND ({_HAS_MESSAGE} OR {_HAS_DEPENDENT_WITH_MESSAGE})
     RETURNING job_id
 """)
-"""Sets a later `forget_at` on each given job that meets either condition above, and returns its
-id."""
+"""Sets a later `forget_at` on each given job that has a dead letter, or a dependent that can still
+run. Returns the ids of those jobs."""
 SET_FORGET_AT: Final = Sql.write(f"UPDATE mqlite_jobs SET forget_at = ? WHERE {_ID_IN_LIST}")
 LOCK_FINISHED: Final = Sql.skip_locked(f"""
     SELECT job_id FROM mqlite_jobs WHERE {_ID_IN_LIST} AND forget_at + 0 > 0 AND lease_until <= ?
 """)
-"""Locks the given jobs if they are finished. It excludes a job that was canceled while running,
-until its lease would have ended. The `+ 0` keeps the planner from choosing a worse index."""
+"""Locks those of the given jobs that are finished. Parameters: the job ids and the current time.
+
+A job that was canceled while running is left out until `lease_until`, when its lease would have
+ended. The `+ 0` keeps the planner from choosing a worse index.
+"""
 DELETE_JOB_ROWS: Final = (
     Sql.write(f"DELETE FROM mqlite_jobs WHERE {_ID_IN_LIST} RETURNING seq, step"),
     Sql.write(f"DELETE FROM mqlite_dependencies WHERE {_ID_IN_LIST}"),
@@ -94,22 +97,24 @@ def delete_finished(
 def _delete_unless_needed(
     job_ids: set[str], now: int, *, keep_if_needed_for_retry: bool
 ) -> OperationSteps[int]:
-    """Deletes these jobs with their related rows, and returns how many.
+    """Deletes these jobs with their related rows, and returns how many. A job that is still needed
+    gets a later `forget_at` instead. That is the case if:
 
-    A job is still needed if it has a dead letter, or if a dependent can still run. With
-    `keep_if_needed_for_retry`, it is also needed if retrying a failed job would restore it or read
-    its result. A needed job gets a later `forget_at` instead.
+    - the job has a dead letter;
+    - one of its dependents can still run; or
+    - `keep_if_needed_for_retry` is set, and retrying some failed job would restore this job or read
+      its result.
     """
     new_forget_at = now + _RETENTION_EXTENSION_MS
     if keep_if_needed_for_retry:
-        needed_ids = yield from canceled_dependents.find_jobs_needed_for_retry(job_ids)
-        if needed_ids:
-            yield ExecuteMany(SET_FORGET_AT, [(new_forget_at, json.dumps([*needed_ids]))])
-            job_ids = job_ids - needed_ids
+        ids_needed_for_retry = yield from canceled_dependents.find_jobs_needed_for_retry(job_ids)
+        if ids_needed_for_retry:
+            yield ExecuteMany(SET_FORGET_AT, [(new_forget_at, json.dumps([*ids_needed_for_retry]))])
+            job_ids = job_ids - ids_needed_for_retry
     if not job_ids:
         return 0
-    extended = yield Statement(EXTEND_IF_NEEDED, (new_forget_at, json.dumps([*job_ids])))
-    unneeded_ids = job_ids - {job_id for (job_id,) in extended}
+    extended_rows = yield Statement(EXTEND_IF_NEEDED, (new_forget_at, json.dumps([*job_ids])))
+    unneeded_ids = job_ids - {job_id for (job_id,) in extended_rows}
     ids_json = json.dumps([*unneeded_ids])
     # Yielding a tuple of statements returns one list of rows for each.
     deleted_jobs, _, _ = yield tuple(Statement(sql, (ids_json,)) for sql in DELETE_JOB_ROWS)

@@ -1,15 +1,15 @@
 """Finds the paused jobs that can resume, and the child jobs of canceled jobs.
 
-A running job can *park* (pause) until a time, until the application sends it a signal, or until the
-child jobs that it has enqueued end. This *wait* is a row of `mqlite_checkpoints`, and the job's
-`parked_in` column has that row's id. The same table holds the job's saved progress and its signals.
+A running job can *park* (pause) to wait for one of three things: a time, a signal from the
+application, or the end of the child jobs that it has enqueued. Three tables record that:
 
-A row of `mqlite_dependencies` links a waiting parent (`job_id`) to one child (`after_id`). These
-links have a negative number in the column `place`; see `first_child_place`.
+- `mqlite_checkpoints` has a row for the wait. It also holds the job's signals and saved progress.
+- `mqlite_jobs` has the id of that row, in the job's column `parked_in`.
+- `mqlite_dependencies` links the waiting parent (`job_id`) to each child (`after_id`). A negative
+  `place` tells these links from other dependencies; see `first_child_place`.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
-sequence number of its message, and its `forget_at` is 0 while it is unfinished. In SQL, `+ 0` and
-`|| ''` keep the planner from choosing a worse index.
+sequence number of its message.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, IN_APP_TRANSACTION, ExecuteMany, OperationSteps, Statement
 from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE
 
+# In the SQL below, `forget_at + 0 = 0` means that a job is unfinished: it has no time yet at which
+# to delete it. Adding `+ 0` or `|| ''` to a column keeps the planner from choosing a worse index.
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 _ID_IN_LIST: Final = "job_id IN (SELECT value FROM json_each(?))"
 
@@ -34,7 +36,8 @@ _CHILDREN_OF_WAIT: Final = f"""
     mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
     WHERE d.job_id = c.job_id
       AND d.place >= {_FIRST_CHILD_PLACE} AND d.place < {_FIRST_CHILD_PLACE} + c.children"""
-"""SQL to follow FROM: the child jobs `a` of the wait `c`, and their links `d`."""
+"""A FROM clause with its WHERE, for the child jobs `a` of the wait `c` and their links `d`.
+`c.children` is the number of children."""
 WAIT_IS_OVER_SQL: Final = f"""CASE c.kind
     WHEN 'wait' THEN (
         SELECT s.id FROM mqlite_checkpoints AS s
@@ -42,12 +45,12 @@ WAIT_IS_OVER_SQL: Final = f"""CASE c.kind
     WHEN 'gather' THEN (
         SELECT a.seq FROM {_CHILDREN_OF_WAIT} AND a.forget_at + 0 = 0 ORDER BY d.place DESC LIMIT 1) IS NULL
     ELSE 1 = 0 END"""
-"""SQL for whether the wait in the checkpoint `c` is over. That depends on its kind:
+"""The SQL condition that the wait in the checkpoint row `c` is over. That depends on its `kind`:
 
-- 'wait': its signal has arrived.
-- 'gather': all its children have ended. The last child usually ends last, so searching backwards
-  finds an unfinished one quickly.
-- Any other wait ends only with time, so the condition is false.
+- 'wait' waits for a signal. It is over once the job has a signal of the same name.
+- 'gather' waits for children. It is over once none is unfinished. The last child usually ends last,
+  so searching backwards finds an unfinished one quickly.
+- Any other kind waits only for a time, and the condition is false.
 """
 HAS_CHECKPOINTS_SQL: Final = """(
     SELECT c.id FROM mqlite_checkpoints AS c
@@ -77,8 +80,9 @@ is backing off before a retry.
 DEFER_RESUMED_MESSAGES: Final = Sql.write(
     f"UPDATE mqlite_messages SET state = 'deferred', visible_at = ?, sort_at = 0 WHERE {_SEQ_IN_LIST}"
 )
-"""Hides messages from receivers until the caller activates them, and resets their positions in
-their queues (`sort_at`). Parameters: the current time and the sequence numbers."""
+"""Puts the messages of resuming jobs into the state "deferred", which receivers do not see. It also
+resets their positions in their queues (`sort_at`). Parameters: the current time and the sequence
+numbers."""
 CLEAR_TTL: Final = Sql.write(f"""
     UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE {_SEQ_IN_LIST} AND {HAS_CHECKPOINTS_SQL}
 """)
@@ -132,16 +136,18 @@ def select_parent_ids(child_ids: Collection[str]) -> OperationSteps[set[str]]:
 
 
 def prepare_to_resume(job_ids: Collection[str]) -> OperationSteps[list[int]]:
-    """Returns the sequence number of each of these jobs that is parked and whose wait is over.
+    """Finds those of the jobs that are parked in a wait that is over, and returns their sequence
+    numbers.
 
-    Their messages stay locked, in the hidden state "deferred". The caller,
-    `job_phases.resume_parked_jobs`, then activates them.
+    Their messages are left locked, and hidden from receivers in the state "deferred". The caller,
+    `job_phases.resume_parked_jobs`, then makes them available.
     """
     if not job_ids:
         return []
     if (yield IN_APP_TRANSACTION):
         # The application's transaction can stay open for long, and so must not lock the messages.
-        # Record a follow-up, which calls this function again after the commit.
+        # Record a follow-up instead: a row that has maintenance call this function again after the
+        # commit.
         yield from follow_ups.record(follow_ups.CHECK_WAITS, job_ids)
         return []
     job_id_by_seq = dict((yield Statement(SELECT_UNFINISHED, (json.dumps([*job_ids]),))))
@@ -151,8 +157,9 @@ def prepare_to_resume(job_ids: Collection[str]) -> OperationSteps[list[int]]:
     if not messages:
         return []
     if seqs_with_ttl := [message.ref.seq for message in messages if message.expires_at]:
-        # A job must not expire once it has a checkpoint. If the application's transaction stored
-        # the checkpoint, it could not update the message, and left that to this follow-up.
+        # A job must not expire once it has a checkpoint. Saving a checkpoint normally clears the
+        # time to live. In an application's transaction it records a follow-up instead, which ends
+        # up here.
         yield ExecuteMany(CLEAR_TTL, [(json.dumps(seqs_with_ttl),)])
     locked_seqs = [message.ref.seq for message in messages]
     rows = yield Statement(SELECT_WITH_ENDED_WAIT, (json.dumps(locked_seqs),))
@@ -187,9 +194,11 @@ def delete_orphaned_checkpoints(job_ids: Collection[str]) -> OperationSteps[None
 def _lock_messages_or_retry_later(
     job_id_by_seq: dict[int, str],
 ) -> OperationSteps[list[_LockedJobMessage]]:
-    """Locks the messages with these sequence numbers, and skips those that another transaction has
-    locked. For each skipped message, the job `job_id_by_seq[seq]` is checked again shortly after
-    the commit."""
+    """Locks and returns the messages whose sequence numbers are the keys of `job_id_by_seq`.
+
+    A message that another transaction has locked is skipped. A follow-up then checks the job
+    `job_id_by_seq[seq]` again, shortly after the commit.
+    """
     if not job_id_by_seq:
         return []
     rows = yield Statement(LOCK_MESSAGES, (json.dumps([*job_id_by_seq]),))

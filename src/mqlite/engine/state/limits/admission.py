@@ -1,12 +1,14 @@
 """Decides which jobs may run under a concurrency or rate limit.
 
-Jobs with the same limit key share a number of *slots*, and a job needs one to run. A due job
-without a slot waits, and workers cannot claim (receive) its message. Free slots go to the waiting
-jobs by priority and then by age. Each such job becomes a slot *holder*, and its message becomes
-claimable.
+Jobs with the same limit key share a number of *slots*, and a job needs one to run. With a
+concurrency limit of 2, for example, there are two slots. A due job without a slot waits, and
+workers cannot *claim* (receive) its message. Free slots go to the waiting jobs by priority and then
+by age. A job that gets one is a *holder*, and workers can now claim its message.
 
-Until a holder starts, it can lose its slot in two ways: to a job of higher priority, or to a job in
-another queue that a worker claims from first.
+Until a worker claims it, a holder is *unstarted* and can lose its slot in two ways:
+
+- A job of higher priority needs the slot.
+- A job in another queue shares the key, and a worker claims from that queue first.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
 sequence number of its message.
@@ -34,7 +36,8 @@ def assign_slots(
 
     1. Free slots go to the waiting jobs.
     2. Unstarted holders lose their slots to waiting jobs of higher priority.
-    3. Waiting jobs in other queues get a chance to take the slots of unstarted holders.
+    3. If an unstarted holder is in one queue, the first waiting job of each other queue can become
+       claimable too; see `_add_standbys`.
 
     A job that had to wait for its slot gets a new position in its queue; see `entry_positions`. The
     jobs in `newly_due_seqs` have not waited, so they keep their positions.
@@ -56,7 +59,7 @@ def assign_slots(
             yield from _fill_free_slots(keys_with_freed_slots, newly_due_seqs)
     multi_queue_keys = [key for key in keys if key.next_waiting_job and key.spans_queues]
     yield from _add_standbys(multi_queue_keys, newly_due_seqs, claiming_queue_id)
-    # A job is skipped if its message could not be locked. Try the keys of such jobs again shortly.
+    # If a job was skipped, have maintenance call this function for its key again shortly.
     yield from follow_ups.record_retry(
         follow_ups.ASSIGN_SLOTS, [key.name for key in keys if key.skipped_seqs]
     )
@@ -66,10 +69,15 @@ def _fill_free_slots(
     keys: Sequence[LimitKeyState], newly_due_seqs: Collection[int]
 ) -> OperationSteps[None]:
     """Gives out the free slots, and sets each key's `next_waiting_job` to the first job that got
-    none."""
+    none.
+
+    A job cannot get a slot now if another transaction has locked its message. `give_slots` then
+    adds the job to its key's `skipped_seqs`, and the next round of the loop offers the slot to a
+    later job.
+    """
     while True:
-        # Read one job for each free slot, and one more to become `next_waiting_job`. The query also
-        # returns the jobs that were skipped earlier (`skipped_seqs`), so allow for those.
+        # Read one job for each free slot, and one more to become `next_waiting_job`. The skipped
+        # jobs are still waiting and show up in the query too, so read that many extra rows.
         rows_to_read: dict[LimitKeyState, int] = {}
         for key in keys:
             free_slots = key.free_slot_count(key.next_waiting_job) if key.next_waiting_job else 0
@@ -83,8 +91,8 @@ def _fill_free_slots(
         chosen: list[tuple[LimitKeyState, WaitingJob]] = []
         for key, rows in zip(rows_to_read, row_lists, strict=True):
             jobs = [job for job in starmap(WaitingJob, rows) if job.seq not in key.skipped_seqs]
-            # If more jobs might be waiting, hold the last one back as `next_waiting_job`. The loop
-            # then reads again if slots are still free.
+            # A full result means that more jobs might be waiting. The last job then gets no slot in
+            # this round, so that `next_waiting_job` stays set and the loop can continue with it.
             more_may_wait = len(rows) == rows_to_read[key]
             admitted = key.jobs_that_fit(jobs[:-1] if more_may_wait else jobs)
             chosen += [(key, job) for job in admitted]
@@ -109,7 +117,7 @@ def _revoke_for_higher_priority(
     for key, unstarted in zip(contested_keys, unstarted_lists, strict=True):
         if holders := [job for job in unstarted if job.seq not in key.skipped_seqs]:
             holders_by_key[key] = holders
-    # Read one waiting job for each holder, and again allow for the skipped jobs.
+    # Read one waiting job for each unstarted holder, plus extra rows for the skipped jobs.
     row_lists = yield from slot_queries.select_each(
         slot_queries.SELECT_WAITING,
         [(key.name, len(jobs) + len(key.skipped_seqs)) for key, jobs in holders_by_key.items()],
@@ -129,12 +137,12 @@ def _revoke_for_higher_priority(
 def _add_standbys(
     keys: Sequence[LimitKeyState], newly_due_seqs: Collection[int], claiming_queue_id: int
 ) -> OperationSteps[None]:
-    """Makes each queue's first waiting job a *standby*, if that job could use a slot that an
-    unstarted job in another queue holds.
+    """Lets the queues that share a limit key compete for the slots of unstarted holders.
 
-    Without this, the worker of one queue could be idle while the only slot goes unused in another.
-    A standby is claimable although it has no slot. Its message has the `standby` flag, which makes
-    the claim call `standbys.reassign_slots` to decide who gets the slot.
+    Suppose that the only slot belongs to a job in queue A, whose worker is busy. The worker of
+    queue B is idle, but B's jobs have no slot. So this function makes B's first waiting job a
+    *standby*: a job that is claimable without a slot. The `standby` flag on its message makes the
+    claim call `standbys.reassign_slots`, which decides who gets the slot.
     """
     unstarted_lists = yield from slot_queries.select_unstarted_jobs(keys)
     holders_by_key = {key: jobs for key, jobs in zip(keys, unstarted_lists, strict=True) if jobs}
@@ -145,13 +153,15 @@ def _add_standbys(
     standbys = []
     for key, job in first_waiting:
         slots_in_other_queues = len(holders_by_key[key]) - holder_counts[key, job.queue_id]
-        # `free_slot_count` is negative if more slots are in use than this job's own limit allows.
+        # Could this job run if those slots were freed? Each job has its own limit, and
+        # `free_slot_count` is negative if more slots are in use than that limit allows.
         if slots_in_other_queues and key.free_slot_count(job) + slots_in_other_queues > 0:
             standbys.append((key, job))
     yield from slot_changes.activate_messages(standbys, newly_due_seqs, as_standbys=True)
-    # Flag the holders too, so that claiming one also calls `reassign_slots`. That call moves the
-    # slot if the worker prefers a standby's queue. Omit the holders in the queue that is being
-    # claimed from, because the current claim is about to take them.
+
+    # A worker may serve both queues, and prefer the standby's. So set the flag on the holders too:
+    # claiming a holder then calls `reassign_slots`, which can move the slot to the standby. Omit
+    # the holders in `claiming_queue_id`, because the current claim is about to take them.
     keys_with_standby = {key for key, _ in standbys}
     seqs_to_flag = [
         job.seq

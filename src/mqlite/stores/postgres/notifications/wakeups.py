@@ -113,6 +113,9 @@ class Wakeups:
             thread.start()
 
     def stop(self) -> None:
+        """Ends both threads, and waits briefly for them."""
+        # Once there has been a waiter, the listener may be blocked on its connection. The sender
+        # must then wake it with a notification.
         self._sender.must_interrupt_listener = self._first_waiter_arrived.is_set()
         self._stopped.set()
         self._sender.has_work.set()
@@ -122,8 +125,12 @@ class Wakeups:
                 thread.join(_POLL_S)
 
     def on_commit(self, effects: Sequence[Effect]) -> None:
-        """Notifies other processes of the committed changes that must wake all waiters. New
-        messages are announced through `waiters.notify_other_processes` instead."""
+        """Tells other processes to wake all their waiters on an id, if the commit requires that.
+        `effects` lists what the transaction asked to happen after its commit.
+
+        A new message wakes only one receiver, and goes through `waiters.notify_other_processes`
+        instead.
+        """
         for effect in effects:
             if isinstance(effect, QueuePaused | QueueDeleted):
                 self._sender.wake_all_waiters(effect.queue_id)
@@ -176,8 +183,8 @@ class Wakeups:
             self._fall_back_to_polling(connection)
         self._is_polling_only = not gets_notifications
         subscribed_channels = {self._common_channel}
-        # Notifications that were sent before a LISTEN are lost. A quick poll would make up only for
-        # those about queues. A full poll also wakes the waiters on other events.
+        # Notifications that were sent before a LISTEN are lost, so a poll must make up for them.
+        # Most polls look only for messages. A "full" poll also wakes the waiters on other events.
         self._poller.make_next_poll_full()
         while not self._stopped.is_set():
             new_channels = self._wanted_channels - subscribed_channels
@@ -225,7 +232,7 @@ class Wakeups:
             wake_codes = {code for each in notifications for code in each.payload.split(",")}
             if FOLLOW_UP_WAKE_CODE in wake_codes:  # a transaction has left work for maintenance
                 self._poller.schedule_follow_ups()
-            for id_ in self._waiters.active_channels():
+            for id_ in self._waiters.active_channels():  # the awaited ids, not LISTEN channels
                 if f"-{id_}" in wake_codes:
                     self._waiters.wake_channel(id_)
                 elif str(id_) in wake_codes:

@@ -99,6 +99,7 @@ class FileAccess:
             _check_no_hard_links(database)
         check_no_wal_under_other_name(database)
 
+        # The registry and the inode lock must agree that no other process is there.
         self.is_only_process = self.registry.is_first_process and not (
             self.inode_lock and self.inode_lock.has_other_holders()
         )
@@ -140,6 +141,8 @@ class FileAccess:
                 old_lock_file = self._lock_file
                 self._lock_file = _acquire_lock_file(self._database, share=self._share)
                 old_lock_file.close()
+            # Another process "challenges" the owner file by changing it, to test whether the owner
+            # is alive. Rewriting the file is the answer.
             owner_file.rewrite_if_missing_or_challenged(self._database, share=self._share)
             return self.registry.reregister_if_files_replaced(now_ms)
         return False
@@ -215,15 +218,16 @@ def _remove_unreadable_lock_file(database: Path) -> bool:
 def _raise_unless_worth_waiting(
     database: Path, lock_file: CompanionFile, *, share: bool, timed_out: bool
 ) -> None:
-    """Decides what follows a failed attempt to lock `lock_file`: returns if the caller should
-    retry, and otherwise raises DatabaseLocked.
+    """Decides whether to retry after a failed attempt to lock `lock_file`. Returns if so, and
+    otherwise raises DatabaseLocked.
 
-    The caller normally retries until it has `timed_out`. But a request for exclusive access fails
-    at once if the holder runs this version of mqlite.
+    The caller retries until it has `timed_out`, with one exception. If it wants exclusive access
+    and the holder runs this version of mqlite, it fails at once.
     """
     wants_exclusive = not share
-    # Only this version of mqlite takes the lock in shared mode, or registers its processes.
-    # If a shared lock succeeds where an exclusive one has failed, the holder's lock is shared.
+    # Two signs show that the holder runs this version: it holds the lock in shared mode, or it is
+    # in the process registry. To test for the first, try a shared lock after the exclusive one has
+    # failed.
     is_held_shared = wants_exclusive and lock_file.try_lock(shared=True)
     held_by_this_version = is_held_shared or _has_registered_process(database)
     must_fail_at_once = held_by_this_version and wants_exclusive
@@ -257,8 +261,8 @@ def _in_use_error(database: Path, *, share: bool) -> DatabaseLocked:
 
 def _older_version_error(database: Path) -> DatabaseLocked:
     owner = owner_file.read(database)
-    # Only name the owner if its record is certainly from an older version. This version sets
-    # `alone` in every record that it writes.
+    # Name the process in the owner file only if an older version has certainly written that file.
+    # This version always sets the flag `alone` there, so a file without the flag is an older one.
     where = f", in {owner}" if owner and not owner.alone else ""
     return DatabaseLocked(
         f"an older version of mqlite has {database} open{where}: stop all of its processes before "

@@ -35,8 +35,13 @@ queues."""
 
 # The layout of a record. The file's record 0 holds no counts, because `registry.py` writes there.
 _KEY_INDEX: Final = 0
-"""The key says what the record counts. A positive key is a queue's id, a negative key is `~kind`
-for a kind of storage operation, and 0 marks an unused record."""
+"""The index of the record's key, which says what the record counts:
+
+- A positive key is a queue's id.
+- A negative key is a kind of storage operation. Kinds are numbered from 0, so the key is `~kind`:
+  -1 for kind 0, -2 for kind 1, and so on.
+- 0 marks an unused record.
+"""
 _EVENT_NAMES: Final = (*MESSAGE_EVENTS, *FILTER_EVENTS)
 _INDEX_BY_EVENT: Final = {name: index for index, name in enumerate(_EVENT_NAMES, start=1)}
 """In a queue's record, the index of each event's count."""
@@ -69,6 +74,7 @@ class SharedCounters:
             self.detach()
             self._slot = slot
             with CompanionFile(self._database, slot_suffix(slot), create=False) as file:
+                # Merge those earlier counts now, because later merges skip this process's own slot.
                 self._merge_slot_file(file)
                 record_count = file.size // _RECORD_BYTES
                 if record_count > 1:
