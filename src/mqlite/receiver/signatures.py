@@ -103,9 +103,9 @@ def effective_signature(handler: Any, *, lenient: bool = False) -> Signature:
     """Returns the signature with which the handler must be called, allowing for arguments that its
     decorators supply or consume.
 
-    A wrapper that cannot be fully analyzed might supply any argument itself. With `lenient`, an
-    inner parameter is therefore reported as optional if it is reached through the `*args` or
-    `**kwargs` of such a wrapper.
+    `lenient` matters for a wrapper that cannot be fully analyzed, and so might supply any argument
+    itself. The inner parameters that such a wrapper fills from its `*args` or `**kwargs` are then
+    reported as optional.
 
     Raises TypeError and ValueError, as `inspect.signature` does.
     """
@@ -156,10 +156,9 @@ def _wrapper_signature(wrapper: Any, inner_signature: Signature, *, lenient: boo
     # 1. The parameters that the wrapper declares by name.
     parameters = _named_wrapper_parameters(own_signature, inner_signature, forwarding)
     # 2. The inner parameters that the wrapper fills from its `*args` and `**kwargs`.
+    may_supply_any = lenient and not forwarding.is_exhaustive
     for parameter in _passed_through_parameters(own_signature, inner_signature, forwarding):
-        may_be_supplied = parameter.name in forwarding.optional_keywords or (
-            lenient and not forwarding.is_exhaustive
-        )
+        may_be_supplied = parameter.name in forwarding.optional_keywords or may_supply_any
         parameters[parameter.name] = _make_optional(parameter) if may_be_supplied else parameter
     # 3. The keywords that the wrapper takes out of `kwargs` for its own use.
     for name in forwarding.removed_keywords:
@@ -312,4 +311,5 @@ def may_be_message(annotation: Any, *, batch: bool = False) -> bool:
         return (
             accepts_list and origin not in (str, bytes) and all(map(may_be_message, type_arguments))
         )
+    # Accept subclasses of `BaseMessage`, and also its base classes.
     return issubclass(origin, BaseMessage) or origin in BaseMessage.__mro__

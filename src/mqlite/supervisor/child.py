@@ -1,10 +1,11 @@
 """The main object of a worker's child process, which runs the application's handlers.
 
-A batch of messages (those of one handler call) passes through these steps:
+The child's parent process is the *supervisor*. A batch of messages (those of one handler call)
+passes through these steps:
 
-1. The supervisor process receives the messages, and sends them here over a socket, as a *frame*
-   (see `protocol`). It identifies the batch by a *slot*, a small record in shared memory.
-2. The child wraps each leased message in a `Claim`, and calls the handler.
+1. The supervisor receives the messages, and sends them here over a socket, as a *frame* (see
+   `protocol`). It identifies the batch by a *slot*, a small record in shared memory.
+2. The child wraps each message in a `Claim`, which tracks its lease, and calls the handler.
 3. The child reports each message's outcome, such as "complete" or "retry".
 4. The supervisor *settles* the messages: it stores their outcomes in the database. A handler can
    also settle a message itself.
@@ -62,8 +63,8 @@ class Child:
         self._workers = workers
         self._connection_settings = connection_settings
         self._handlers_by_queue = {handler.lane.queue: handler for handler in workers.prepare()}
-        """The handler of each queue. A handler's `lane` holds that queue's settings and
-        counters."""
+        """The `QueueHandler` of each queue, which wraps the application's handler. Its `lane` holds
+        the queue's settings and counters."""
         self._batches_by_slot: dict[int, ChildBatch] = {}
         """The batches that have not been reported on yet, by their slot in shared memory."""
         self._retired = False
@@ -102,8 +103,8 @@ class Child:
         self._executor.listener = self
         self._executor.link = self._link
         self._workers.attach(self)
-        # A child that joins a running worker starts with the writing of schedules suspended,
-        # because its code may be older than the stored schedules. Its start is over now.
+        # A child that joins a running worker must not write schedules while it starts, because
+        # its code may be older than the stored ones. Startup is complete, so allow writes again.
         reconciler.set_suspended(suspended=False)
         self._last_measured_memory_bytes = processes.resident_memory_bytes(os.getpid())
         descriptions = [
@@ -252,8 +253,9 @@ class Child:
         batch.ended_at = _clock.elapsed()
         timed_out = batch.forced_error is not None
         if timed_out:
-            # At the timeout, the handler was forbidden to settle its messages, which makes them
-            # count as lost. Undo that, so that the timeout is reported as their outcome.
+            # The timeout took the messages from the handler, so that it could not settle them. A
+            # taken message counts as lost, and gets no outcome. Give them back until
+            # `submit_outcomes`, so that the timeout is reported as their outcome.
             for claim in batch.claims:
                 claim.set_taken_from_handler(taken=False)
         return True
@@ -283,9 +285,9 @@ class Child:
             claim.set_taken_from_handler(taken=timed_out)
             claim.hand_over_to_supervisor()
 
-        # A plain success needs no frame, if it can be recorded in the batch's slot instead.
-        fits_shared_memory = type(report) is protocol.MessageCompleted and report.result is None
-        reported_in_shared_memory = fits_shared_memory and self._shared_slots.try_report_completion(
+        # A success without a result can be recorded in the batch's slot, which saves a frame.
+        fits_in_slot = type(report) is protocol.MessageCompleted and report.result is None
+        reported_in_shared_memory = fits_in_slot and self._shared_slots.try_report_completion(
             batch.slot_index, batch.ended_at
         )
         if not reported_in_shared_memory:
@@ -319,7 +321,8 @@ class Child:
                     claim.exception_details,
                 )
             )
-        # An additional thread can be attributed to this handler only if no other batch is here.
+        # Find out whether the handler has left threads running. A rise in the thread count shows
+        # that only if this child has no other batch, whose handler might have started them.
         has_new_threads = (
             not self._batches_by_slot and threading.active_count() > batch.thread_count_at_start
         )

@@ -7,9 +7,9 @@ depends on its part in the crash:
 - If it was canceled or its lease has expired, it ends without an outcome.
 - Any other running batch was merely *interrupted*, and normally returns to its queue.
 
-There are two exceptions for interrupted batches. One that must not start twice fails. And if one of
-them might have caused the crash, each of the rest reruns in a process of its own (in *isolation*),
-where another crash shows which one is at fault.
+An interrupted batch fails instead if it must not start twice. If one of the interrupted batches
+might have caused the crash, those that may start again rerun in *isolation*. Each then has a
+process of its own, so that another crash shows which one is at fault.
 """
 
 from __future__ import annotations
@@ -51,6 +51,7 @@ def recover_batches(pool: ChildPool, child: ChildHandle, exit_code: int) -> None
     # confirm that. Let the supervisor settle them instead.
     for claim in child.claims_being_settled.values():
         claim.abort_settlement()
+    # An assignment is a batch that was sent to the child, and whose report is still outstanding.
     for assignment in child.assignments.values():
         pool.record_start_if_started(assignment)
     analysis = analyze_crash(child, exit_code, now())
@@ -97,7 +98,7 @@ def _isolate_from_now_on(pool: ChildPool, batch: Batch, child: ChildHandle) -> N
 
 
 def _recover_interrupted(pool: ChildPool, analysis: CrashAnalysis) -> None:
-    """Fails, reruns or releases the batches that are not known to have caused the child's end."""
+    """Fails, reruns or releases the interrupted batches."""
     interrupted = [batch for batch, _ in analysis.interrupted]
     single_attempt_queues = _find_single_attempt_queues(
         pool.mq, {batch.lane.queue for batch in interrupted}

@@ -1,12 +1,12 @@
-"""Keeps the child processes of one pool running: starts them, has them checked, and reaps them.
+"""Keeps one pool's child processes running: starts them, checks their health, and reaps them.
 
 A worker has one pool for each of its `--processes`. The pool normally runs all handlers in a single
 *main* child. It adds *isolated* children for jobs that might crash their process, one job in each.
 To replace a child, the monitor *retires* it: the child gets no new jobs, and exits after its
 current ones.
 
-A child's `hello` is the message that it sends once it is ready, and None before that. Its
-`assignments` are the jobs that it was sent and has not reported on yet.
+A child sends a `hello` message once it is ready; until then, `child.hello` is None. The pool then
+sends it jobs, which stay in `child.assignments` until the child has reported on them.
 
 Two threads of the supervisor call into this module. The dispatcher's loop thread reads the
 children's reports as they arrive, and the watchdog thread makes the periodic checks.
@@ -29,8 +29,8 @@ from mqlite.supervisor.start_backoff import ChildStartBackoff
 _BUSY_CHECK_INTERVAL_MS: Final = 25
 """The interval between checks while any work is pending, or a child cannot take work."""
 _RECENTLY_BUSY_CHECK_INTERVAL_MS: Final = 100
-"""The interval between checks shortly after a job has ended. It is short enough that `send` need
-not wake the watchdog for the next job."""
+"""The interval between checks shortly after a job has ended. If another job follows, a check is
+then due soon enough, and `send` need not wake the watchdog."""
 _IDLE_CHECK_INTERVAL_MS: Final = 1000
 _REFUSED_LOGIN_RESTART_MS: Final = 3000
 """While the database refuses the login, each main child is replaced this long after it became
@@ -113,7 +113,8 @@ class Monitor:
 
     @property
     def is_waiting_for_exit(self) -> bool:
-        """Whether a stop or kill is still waiting for a child to exit."""
+        """Whether a child has yet to exit: any child once the pool has stopped, or a child with
+        work after `kill_busy_children`."""
         return any(
             self.stopped or (self.killing_all and child.assignments) for child in self.children
         )
@@ -129,6 +130,7 @@ class Monitor:
     def update_receive_pause(self) -> None:
         """Pauses the receiving of messages while the main child cannot take work, or resumes it."""
         should_pause = self.main_child is None or not self.main_child.available
+        # `lane_group` is the dispatcher's state for this pool's queues.
         if should_pause != self._pool.lane_group.paused:
             self._pool.dispatcher.set_paused(self._pool.lane_group, should_pause)
 

@@ -37,6 +37,8 @@ _RATE_LIMIT_STEP_MS: Final = 1000
 limit."""
 _MAX_CLOCK_ADVANCES: Final = 100_000
 _WAITING_STATES: Final[tuple[JobState, ...]] = ("scheduled", "limited", "blocked")
+"""The states of a job that waits for a time, for a concurrency or rate limit, and for other jobs or
+a signal."""
 _inside_async_hooks: Final = ContextVar("mqlite_in_hooks", default=False)
 """True between the app's async start hooks and its stop hooks."""
 
@@ -136,7 +138,8 @@ def _refuse_running_loop() -> None:
 class InlineConnection(AppConnection):
     """An app's connection in a test. Waiting for a job runs the due jobs in the caller's thread.
 
-    The parameter `on` is the application's transaction that was passed as `on=`, or None.
+    An application can enqueue or signal inside its own transaction, by passing it as `on=`. The
+    methods here get that transaction as `on`, or None.
     """
 
     def __init__(self, app: App, mq: Embedded, *, raise_errors: bool, run_hooks: bool) -> None:
@@ -348,7 +351,8 @@ class InlineConnection(AppConnection):
             message.body,
             {**message.properties},
         )
-        # If the task stores a job step in its own transaction, hold that step until the commit.
+        # A task can record its progress (a step) inside its own transaction. `held_jobs` then holds
+        # that request back until the commit, as it does with enqueued jobs.
         token = test_request_holder.set(self.held_jobs)
         try:
             yield

@@ -69,9 +69,9 @@ def run_supervised(
     supervisor = Supervisor(options, processes, relay)
     refused_login: _RefusedLogin | None = None
     while True:
-        # The first child normally writes the application's schedules to the database. After a
-        # refused login, `worker_is_running` prevents that write, because a newer release of the
-        # application may have updated the schedules meanwhile.
+        # The first child of a new worker writes the application's schedules to the database. A
+        # restart after a refused login must not write them, because a newer release of the
+        # application may have updated them meanwhile. `worker_is_running` prevents the write.
         child = start_child(options, relay, worker_is_running=refused_login is not None)
         assert child.hello is not None
         address = msgspec.convert(child.hello.connection_settings, StoreAddress)
@@ -82,8 +82,8 @@ def run_supervised(
             # The credentials have not changed, so another try would fail too.
             stop_unused_child(child)
             raise refused_login.error
-        # Without a path or URL, this process must import the application to connect. That also
-        # loads the application's logging configuration, so the relay is no longer needed.
+        # If the child has reported no path or URL, this process must import the application to
+        # connect. That also loads the application's logging configuration, so the relay can go.
         if not address.location:
             logging.root.removeHandler(relay)
         try:

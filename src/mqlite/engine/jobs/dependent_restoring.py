@@ -58,7 +58,8 @@ RESTORE_MESSAGES: Final = Sql.write(f"""
     RETURNING state, visible_at
 """)
 """Copies kept messages back into their queue. One that is not scheduled for later becomes
-'deferred', which hides it from receivers while its job waits for predecessors.
+'deferred', which hides it from receivers while its job waits for predecessors. Parameters: the
+queue's id, the time, twice whether the queue is `strict_fifo`, and the sequence numbers.
 
 `line` is the message's FIFO group; in a `strict_fifo` queue, all messages form the group ''. `head`
 is 1 if no earlier message of the group is in the way. A grouped message is inserted with 0, and
@@ -97,15 +98,16 @@ def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[Rest
         # Read the dependents again, because they may have changed before they were locked.
         canceled = yield from dependents.find_canceled_dependents(retried_seq_by_id)
 
-    # Several jobs may have held the same key in turn, but only one can get it back. The failed jobs
-    # that are being retried come before the dependents.
+    # Decide which job gets each free key back. Several jobs may have held the same key in turn, so
+    # the first one wins. The failed jobs that are being retried go first.
     owner_seq_by_key: dict[UniqueKey, int] = {}
-    for seq in sorted(retried_seqs - {dependent.seq for dependent in canceled}):
+    failed_seqs = retried_seqs - {dependent.seq for dependent in canceled}
+    for seq in sorted(failed_seqs):
         if key := free_key_by_seq.get(seq):
             owner_seq_by_key.setdefault(key, seq)
 
-    # `canceled` lists each dependent after its predecessors, so `_can_run` sees in `phase_by_id`
-    # which of those predecessors this loop has decided to restore.
+    # Decide which dependents to restore. `canceled` lists each one after its predecessors. So
+    # `_can_run` can see in `phase_by_id` which of those predecessors this loop has chosen.
     restorable = []
     for dependent in canceled:
         if not _can_run(dependent, queues.get(dependent.queue_id), phase_by_id):
@@ -114,6 +116,7 @@ def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[Rest
         if key is not None:
             owner_seq_by_key.setdefault(key, dependent.seq)
         gets_key_back = key is not None and owner_seq_by_key[key] == dependent.seq
+        # If another job has the key, that job may be doing this dependent's work already.
         is_duplicate = not gets_key_back and _key_identifies_its_work(dependent)
         if not is_duplicate:
             phase_by_id[dependent.id] = "blocked"
@@ -234,10 +237,12 @@ def _restore_messages_and_jobs(
 
 
 def _update_blocked_jobs(restored: Sequence[CanceledDependent]) -> OperationSteps[None]:
-    """Recounts the predecessors that each restored job waits for.
+    """Recounts how many predecessors a job still waits for, and cancels the job if it can never
+    run. This covers two groups:
 
-    It then recounts for the blocked jobs that run after the restored ones. Those are failure
-    handlers, which run only if a predecessor fails. Either recount cancels a job that cannot run.
+    1. The restored jobs.
+    2. The blocked jobs that run after the restored ones. These are failure handlers, which run only
+       if a predecessor fails.
     """
     canceled_messages, _ = yield from job_propagation.recount_predecessors(
         [job.seq for job in restored]

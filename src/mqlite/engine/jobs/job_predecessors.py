@@ -61,17 +61,18 @@ class WorkflowPosition(NamedTuple):
 def lock_stored_predecessors(
     new_jobs: Sequence[OutJob],
 ) -> OperationSteps[dict[str, WorkflowPosition]]:
-    """Locks the predecessors that are not earlier jobs of this batch, and returns their positions
-    by job id. Raises NotFound."""
-    earlier_ids: set[str] = set()
+    """Locks the predecessors that are already in the database, and returns their positions by job
+    id. A predecessor can instead be an earlier job of this batch, which is skipped here. Raises
+    NotFound if it is neither."""
+    earlier_ids_in_batch: set[str] = set()
     predecessor_ids: dict[str, None] = {}  # an ordered set
     for job in new_jobs:
-        predecessor_ids.update((id_, None) for id_ in job.after if id_ not in earlier_ids)
-        earlier_ids.add(job.id)
+        predecessor_ids.update((id_, None) for id_ in job.after if id_ not in earlier_ids_in_batch)
+        earlier_ids_in_batch.add(job.id)
     if not predecessor_ids:
         return {}
-    # An application's own PostgreSQL transaction may stay open for long. Setting `followed` would
-    # lock the predecessors, which could not end meanwhile. So the flag is set after the commit.
+    # Setting `followed` locks the predecessors, and a locked job cannot end. An application's own
+    # PostgreSQL transaction may stay open for long, so there the flag is set after the commit.
     in_app_transaction = yield IN_APP_TRANSACTION
     sql = PROTECT_PREDECESSORS if in_app_transaction else MARK_FOLLOWED
     rows = yield Statement(sql, (json.dumps([*predecessor_ids]),))
@@ -102,7 +103,8 @@ def place_in_workflows(
         if predecessors := [positions[id_] for id_ in job.after]:
             merged_workflows.merge(seq, *(each.workflow for each in predecessors))
             depth = 1 + max(each.depth for each in predecessors)
-            # A failure handler (`if_failed`) waits only for its predecessors to end, in any way.
+            # A job normally waits until its predecessors have completed. A job that handles their
+            # failure (`if_failed`) waits until they have ended in any way.
             unblocking_phases = job_ending.FINAL_PHASES if job.if_failed else ("completed",)
             blocker_count = sum(each.phase not in unblocking_phases for each in predecessors)
         positions[job.id] = WorkflowPosition(

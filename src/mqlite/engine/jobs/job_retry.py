@@ -2,8 +2,8 @@
 
 1. It *redrives* the job: the job's dead letter becomes an active message again.
 2. It restores the job's *dependents*: the jobs that were to run after it, and were canceled.
-3. The job may have failed while waiting, because no signal came in time or a child failed. That
-   *wait* is reset, or the job would fail again immediately.
+3. It resets any *fatal wait*: a wait that made the job fail, because no signal came in time or a
+   child job failed. Without the reset, the job would fail again immediately.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -36,9 +36,11 @@ SELECT_JOB: Final = Sql.no_lock("SELECT seq, phase, queue_id FROM mqlite_jobs WH
 
 
 def retry_job(job_id: str) -> TransactionPlan[Job]:
-    """Retries a failed job, or restores a canceled dependent whose failed predecessors have been
-    redriven. This takes two transactions. Raises InvalidArgument for any other job, and
-    NotFound."""
+    """Retries a failed job, in two transactions.
+
+    The job can also be a canceled dependent, which is restored if its failed predecessors have been
+    redriven. Raises InvalidArgument for any other job, and NotFound.
+    """
     check_name(job_id, "id")
     yield settle_follow_ups()
     job: Job = yield _retry_job(job_id)
@@ -107,8 +109,8 @@ def _cannot_retry_error(job: Job) -> InvalidArgument | NotFound:
 
 
 def restore_dependents_and_waits(seq_by_job_id: dict[str, int]) -> OperationSteps[RestoreOutcome]:
-    """Undoes the consequences of a failure, for jobs that were just redriven or that are canceled
-    dependents themselves. `seq_by_job_id` has their sequence numbers.
+    """Restores the dependents of these jobs, and resets their fatal waits. Each job has just been
+    redriven, or is itself a canceled dependent.
 
     If a job failed because its child jobs failed, those children are retried in the same way, one
     generation after another.

@@ -142,11 +142,13 @@ def _search(
         and loader.remaining_bytes > 0
     ):
         yield from _extend_page(page, job_filter, window_size, loader)
+        # Quadruple the window up to its maximum, but never shrink it.
         window_size = max(min(4 * window_size, _MAX_WINDOW_SIZE), window_size)
-    if len(page.jobs) > limit:
+    if len(page.jobs) > limit:  # leave the surplus for the next page
         del page.jobs[limit:]
         page.next_before_seq = page.jobs[-1].seq_number
-    if not job_filter.arguments:  # otherwise filtering has already loaded them
+    # Load the page's arguments, unless the search had to load them for its filter.
+    if not job_filter.arguments:
         loaded_count = yield from loader.load(page.jobs)
         for job in page.jobs[loaded_count:]:
             job.arguments_cut = loader.size_by_seq[job.seq_number] > 0
@@ -252,6 +254,7 @@ def _job_index_queries(job_filter: JobFilter, before_seq: int, size: int) -> lis
         queries.append((select("phase", job_filter.state),))
     if job_filter.queue:
         queries.append((select("queue", job_filter.queue),))
+    # If the filter can use no index, scan all jobs by their sequence number.
     return queries or [(select("number", 0),)]
 
 

@@ -1,7 +1,7 @@
 """Parks a running job: ends its lease, and makes it wait without occupying a worker.
 
-The wait is stored as a row of `mqlite_checkpoints`, and `state/jobs/waits.py` ends it. Its kind
-says what the job waits for:
+The wait is stored as a row of `mqlite_checkpoints`, the table that holds a job's progress from one
+run to the next. `state/jobs/waits.py` ends the wait. Its kind says what the job waits for:
 
 - "sleep": a time.
 - "wait": a signal, which the application sends to the job by name.
@@ -57,6 +57,7 @@ SELECT_WAIT: Final = Sql.no_lock(f"""
 PARK_JOB: Final = Sql.write(
     "UPDATE mqlite_jobs SET parked_in = ?, phase = ? WHERE seq = ? RETURNING seq, limit_key"
 )
+"""Records the id of the job's wait (`parked_in`), and the job's new state (`phase`)."""
 PARK_MESSAGE: Final = Sql.write("""
     UPDATE mqlite_messages
        SET state = ?1, visible_at = ?2, sort_at = ?2, enqueued_at = ?2, ttl_ms = 0, expires_at = 0,
@@ -127,11 +128,11 @@ def _park(
     yield MARK_SAFE_TO_RETRY
     queue = yield from settle.resolve_settlement_queue(queue_name, seq, token)
     now: int = yield GET_TIME
-    # This request may arrive twice. The last statement below stores its digest as a *receipt*, so
-    # that a repetition can be recognized and ignored.
+    # This request may arrive twice. The last statement below stores its digest as a *receipt*, by
+    # which `lock_leased_row` recognizes the repetition.
     request_digest = receipts.digest(queue.id, seq, token, "parked", kind, name)
     message_row = yield from settle.lock_leased_row(queue, seq, token, now, request_digest)
-    if message_row is None:  # the receipt exists, so an earlier try has parked the job
+    if message_row is None:  # this is a repetition, so the job is parked already
         return
     job_id = message_refs.message_ref_from_row(message_row).job_id
     if not job_id:
@@ -140,14 +141,14 @@ def _park(
     must_wait = False
     if has_wait:
         has_deadline = kind == "sleep" or duration_ms != 0
-        due_at = now + duration_ms if has_deadline else 0
+        new_due_at = now + duration_ms if has_deadline else 0
         started_rows = yield Statement(
-            INSERT_WAIT, (job_id, kind, name, now, due_at, len(children))
+            INSERT_WAIT, (job_id, kind, name, now, new_due_at, len(children))
         )
         if started_rows and children:
             [(gather_id,)] = started_rows
             yield from child_jobs.enqueue_children(job_id, gather_id, children, max_bytes)
-        # An earlier run of the job may have stored the wait, and its deadline then still applies.
+        # Read the wait back. If an earlier run of the job stored it, the old deadline applies.
         [(wait_id, due_at, is_over)] = yield Statement(SELECT_WAIT, (job_id, name, kind))
         deadline_has_passed = 0 < due_at <= now
         must_wait = not (is_over or deadline_has_passed)

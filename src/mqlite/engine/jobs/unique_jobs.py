@@ -1,8 +1,8 @@
 """Filters the duplicates out of a batch of jobs that is being enqueued.
 
 A job is a duplicate if an earlier, unfinished job has the same unique key. It is then not inserted,
-and the application gets that earlier job, the original. A debounced duplicate is also merged into
-its original; see `debouncing`.
+and the application gets that earlier job, the original. A job can also be debounced, which turns a
+burst of calls into one run. Its duplicates are then merged into the original; see `debouncing`.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -31,16 +31,16 @@ class DeduplicatedJobs(NamedTuple):
     original."""
     original_id_by_duplicate_id: dict[str, str]
     supersedable_ids: set[str]
-    """The ids of stored jobs that a new debounced job with the same key replaces, because it came
-    too late to be merged into them. A replaced job must not be retried; see
-    `state/superseded.py`."""
+    """The ids of the stored jobs that new debounced jobs replace. That happens when the new job has
+    the same key, but comes too late to be merged into the stored one. A replaced job must not be
+    retried; see `state/superseded.py`."""
 
 
 def deduplicate_jobs(
     jobs: Sequence[OutJob], queues: Mapping[str, Queue], now: int
 ) -> OperationSteps[DeduplicatedJobs]:
-    """Separates new jobs from duplicates, and merges debounced duplicates into their originals. No
-    stored job may have the id of one of `jobs`."""
+    """Separates new jobs from duplicates, and merges debounced duplicates into their originals. The
+    ids of `jobs` must all be new to the database."""
     if not any(job.unique for job in jobs):
         return DeduplicatedJobs([*jobs], original_id_by_duplicate_id={}, supersedable_ids=set())
     # Load the holders: the stored jobs that already have one of the batch's unique keys.
@@ -70,8 +70,9 @@ def deduplicate_jobs(
             if job.debounce_ms:
                 last_debounced_duplicates[original] = job
         else:
-            # The job is new. A stored job can still have its key, for example one that has started
-            # and so cannot be debounced. A suffix then satisfies the database's unique index.
+            # The job is new, but a stored job may still have its key: for example, a job that has
+            # started, and so cannot be debounced. The database's unique index would then refuse the
+            # key, so the new job's id is appended to it.
             new_id_by_key[key] = job.id
             _, key_text = key
             if key in holders.taken_keys:

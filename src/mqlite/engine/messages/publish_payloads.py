@@ -38,6 +38,8 @@ _FROM_PAYLOAD_OF_MESSAGE: Final = f"""
      WHERE d.message_id = ?1 AND d.message_id <> '' AND p.fingerprint IS NOT NULL
        AND {queue_exists_sql("d")}
 """
+"""Finds the messages `d` of a table that have the id `?1`, with their payloads `p`. It skips
+payloads without a fingerprint, and messages whose queue was deleted."""
 SELECT_EARLIER_PUBLICATION: Final = Sql.with_advisory_lock(
     f"""
     SELECT p.id, p.fingerprint, p.scheduled_at {_FROM_PAYLOAD_OF_MESSAGE.format(table="mqlite_messages")}
@@ -140,7 +142,8 @@ def restore_payload(message: MessageData, options_json: str) -> OperationSteps[C
 
 
 def content_in_payload(payload_id: int) -> ContentColumns:
-    """Returns the content columns of a message's row if a payload holds the properties and body."""
+    """Returns the payload id, properties and body for the row of a message that has a payload. The
+    last two are empty, because the payload holds them."""
     return payload_id, "", b""
 
 

@@ -58,8 +58,9 @@ def publish(
     - `routes`: the subscriptions that each message matches, if they were computed in advance.
     - `all_or_none`: if true, a conflict fails the whole call. If false, only the conflicting
       message fails, and the result lists it in `conflicts`.
-    - `caller_waits`: false if the publisher does not wait for the result, and so never sees that
-      list. A counter on the earlier message then records the conflict, for status queries.
+    - `caller_waits`: false if the publisher does not wait for the result, and so never sees
+      `conflicts`. Each conflict is then counted on the earlier message, where a status query can
+      find it.
 
     Raises InvalidArgument, MessageTooLarge, NotFound, NoSubscription, GroupRequired, DedupConflict.
     """
@@ -198,6 +199,7 @@ def _check_idempotency_keys(
                 continue
             payload_id, earlier_fingerprint, earlier_visible_at = rows[0]
 
+        # The same content makes this message a duplicate. Different content is a conflict.
         if fingerprint == earlier_fingerprint:
             results[index] = Published(message.message_id, earlier_visible_at, duplicate=True)
         elif all_or_none and is_repeated_in_call:

@@ -6,8 +6,9 @@ A transaction postpones work in two cases:
   not lock a row that consumers or maintenance need.
 - It is mqlite's own transaction, and would have to wait for a row that another one has locked.
 
-A follow-up has a kind, and the name of the FIFO group, limit or job to examine. It stores no
-decision, so running it twice is harmless. `follow_up_runner` runs the follow-ups.
+A follow-up has a kind, and the name of a FIFO group, limit or job. `follow_up_runner` later reads
+the current state of that group, limit or job, and decides what to do. Running a follow-up twice is
+therefore harmless.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
@@ -38,8 +39,8 @@ CHECK_WAITS: Final = "waits"
 cancel its child jobs."""
 
 FOLLOW_UP_DUE: Final = LIMIT_SLOT_DUE
-"""The maintenance timer for follow-ups. It is also the timer of concurrency and rate limits,
-because the same maintenance pass (one run of the task) handles both."""
+"""The maintenance timer for follow-ups. One maintenance task handles both the follow-ups and the
+concurrency and rate limits, so they share a timer. A *pass* is one run of that task."""
 LOCKED_ROW_RETRY_MS: Final = 50
 """The delay before retrying work on a row that another transaction has locked."""
 
@@ -50,8 +51,8 @@ TRY_PASS_LOCK: Final = Sql.no_lock(
     "SELECT 1",
     postgres="SELECT pg_try_advisory_xact_lock('mqlite_follow_ups'::regclass::oid::int4, 0)",
 )
-"""Selects whether it got the lock of that maintenance pass. Only PostgreSQL needs a real lock,
-because the other databases have a single writer."""
+"""Tries to take the lock that a pass needs, and selects whether it succeeded. Only PostgreSQL needs
+a real lock, because the other databases have a single writer."""
 
 
 def record(

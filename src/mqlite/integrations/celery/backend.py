@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 ResultMeta = dict[str, Any]
+"""Celery's record of a task, with keys such as "status" and "result". Celery calls it `meta`."""
 
 _MAX_POLLED_KEYS: Final = 100
 """`get_many` long-polls at most this many keys. To notice the others, it reads all keys every
@@ -100,9 +101,9 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         if self._shares_broker_database:
             connection = database.app_transaction_connection()
         else:
-            # The results are in another database than the broker's, so a transaction on the
-            # broker's database is of no use here. But this thread's Django transaction may hold the
-            # write lock of the results' SQLite file. Use that transaction, or we would wait for it.
+            # The results have a database of their own, which a transaction on the broker's database
+            # cannot reach. But this thread's Django transaction may hold the write lock of the
+            # results' SQLite file. Use that transaction then, or the thread would wait for itself.
             connection = database.django_connection_holding_lock()
         if connection is not None:
             return call(database.outbox_or_handle(connection))
@@ -260,6 +261,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         rounds = 0
         while pending:
             now = time.monotonic()
+            # Read all keys at intervals. In between, long-poll as many of them as possible.
             if now >= next_full_read_at:
                 next_full_read_at = now + _READ_ALL_INTERVAL_S
                 changed = self._read_changed([*pending], seen_versions, wait_s=0.0)

@@ -50,6 +50,7 @@ _IGNORED: Final = frozenset(
         "visibility_timeout",
     ]
 )
+"""The options that both the broker and the result backend ignore."""
 
 _warned: Final[dict[DatabaseAddress, set[str]]] = {}
 """The options for which this process has already warned, by database."""

@@ -20,9 +20,9 @@ from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 
 _LAST_OLD_MIGRATION: Final = 12
 """The last migration of version 0.2.0."""
-_SELECT_APPLIED: Final = "SELECT version, applied_at FROM public.mqlite_ledger"
+_SELECT_APPLIED_MIGRATIONS: Final = "SELECT version, applied_at FROM public.mqlite_ledger"
 """Selects the applied migrations. `mqlite_ledger` has one row for each."""
-_SELECT_MESSAGE: Final = "SELECT 1 FROM public.mqlite_messages LIMIT 1"
+_SELECT_ANY_PUBLIC_MESSAGE: Final = "SELECT 1 FROM public.mqlite_messages LIMIT 1"
 
 _log: Final = logging.getLogger("mqlite")
 
@@ -51,7 +51,7 @@ def with_schema(url: str, schema: str) -> str:
                 )
                 return url
             # Both schemas have tables. The requested one is used.
-            if connection.execute(_SELECT_MESSAGE).fetchall():
+            if connection.execute(_SELECT_ANY_PUBLIC_MESSAGE).fetchall():
                 _log.warning(
                     "using schema %s, but schema public also holds messages, which this app does not"
                     " run; put ?schema= in the URL to choose one",
@@ -68,7 +68,8 @@ def _has_query(url: str) -> bool:
     """Whether the URL has a query. A question mark in the password does not count."""
     rest = url.partition("://")[2]
     credentials, at, address = rest.partition("@")
-    return "?" in (address if at and "/" not in credentials else rest)
+    has_credentials = at and "/" not in credentials  # an "@" after a "/" is in the path or query
+    return "?" in (address if has_credentials else rest)
 
 
 def _created_by_old_version(connection: Connection) -> bool:
@@ -77,6 +78,6 @@ def _created_by_old_version(connection: Connection) -> bool:
     All migrations that run when a schema is created get one timestamp. So if an old version created
     it, the first migration after 0.2.0 is missing, or has a later timestamp than migration 1.
     """
-    # The time of each migration, by its number.
-    applied_at = {row[0]: row[1] for row in connection.execute(_SELECT_APPLIED)}
-    return bool(applied_at.get(_LAST_OLD_MIGRATION + 1) != applied_at.get(1))
+    rows = connection.execute(_SELECT_APPLIED_MIGRATIONS).fetchall()
+    time_by_migration: dict[int, object] = dict(rows)
+    return time_by_migration.get(_LAST_OLD_MIGRATION + 1) != time_by_migration.get(1)

@@ -74,7 +74,9 @@ class ForkGuard:
 
     @property
     def was_idle_at_fork(self) -> bool:
-        """In a forked child: whether the connections were idle at the fork."""
+        """In a forked child: whether the connections were idle at the fork. They were if `pause`
+        took each lock, or nobody held it. The lock of a writer that was only waiting does not
+        count."""
         locks = self._reader_locks if self._writer_is_waiting() else self._all_locks
         return all(lock in self._acquired or not lock.locked() for lock in locks)
 
@@ -85,9 +87,10 @@ class ForkGuard:
         for lock in self._all_locks:
             if not try_acquire(lock, max(deadline - monotonic(), 0)):
                 # The lock's holder may be a writer that is waiting for another process. Such a
-                # writer keeps its lock and retries, with short sleeps in between. A fork during one
-                # of those sleeps is safe, so wait for one. The writer cannot wake up before the
-                # fork, unless a later fork hook releases the GIL.
+                # writer keeps its lock, and sleeps briefly between its tries. It has no transaction
+                # open while it sleeps, so wait for that moment and let the fork proceed. This
+                # thread then keeps the GIL, so the writer cannot wake up before the fork (unless a
+                # later fork hook releases the GIL).
                 while (
                     not self._writer_is_waiting()
                     and lock.locked()

@@ -1,7 +1,9 @@
 """The store that runs mqlite's operations on a SQLite file, or in memory.
 
-It passes writes to the `Writer`, and reads to read-only connections; `components.py` builds these
-parts. It also schedules maintenance, such as ending expired leases, in recurring *passes*.
+An *operation* is the work of one transaction, such as a send. The store gives an operation that
+writes to the `Writer`, and one that only reads to a read-only connection; `components.py` builds
+these parts. The store also schedules maintenance, as recurring tasks called *passes*. One pass
+ends expired leases, for example.
 
 Background threads start with `start`, or with the first async call. Until then, maintenance runs
 *inline*: on the application's threads, before their own operations. A store that was given a
@@ -91,6 +93,7 @@ class SqliteStore(Store):
         synchronous = parse_synchronous(synchronous)
         check_sqlite_library()
         self._coordinator = ProcessCoordinator(self.location.path, self.clock, self.meters)
+        """Coordinates this process with the others that have the file open."""
         self.name_cache = SqliteNameCache(self._coordinator.shared_state)
         self._is_shared = share
         self._threads_started = False
@@ -132,6 +135,7 @@ class SqliteStore(Store):
         self._pragmas = parts.pragmas
         self._connection = parts.connection
         self._committer = parts.committer
+        """Runs operations on the writer's connection, and commits them."""
         self._writer = parts.writer
         self._upkeep = parts.upkeep
         """The periodic care of the files, such as checkpoints of the write-ahead log."""
@@ -191,12 +195,12 @@ class SqliteStore(Store):
         """Like `run_async`, but returns at once, and sets the outcome on `waiter` as on a future.
 
         `is_only_request` means that no other request is expected in this iteration of the event
-        loop.
+        loop. The operation then has no other with which it could share a commit.
         """
         self.check_usable()
         if not self._threads_started:
             self._start_threads()
-        # With nothing to share a commit with, try to run the operation at once.
+        # Try to run a lone request at once. Everything else goes to the writer thread.
         if not (is_only_request and self._try_run_on_loop(operation, waiter)):
             measured = MeasuredWaiter(self._storage_meter, operation, waiter)
             self._writer.submit(operation, monotonic() + DEFAULT_LOCK_TIMEOUT_S, measured)
@@ -251,7 +255,8 @@ class SqliteStore(Store):
             # Maintenance runs inline until the background threads start.
             self._maintenance.mark_enabled_in_metrics()
             self._upkeep.set_inline(enabled=True)
-            # If commits do not wait for the disk, callers write on their own threads meanwhile.
+            # Until then, each caller also writes on its own thread, provided that commits are fast
+            # (do not wait for the disk). A process that only sends then needs no writer thread.
             self._writer.bypasses_writer_thread = self._writer.commits_are_fast
             self._committer.wal.on_size_check_due = self._check_wal_size
 
@@ -267,8 +272,8 @@ class SqliteStore(Store):
     def _catch_up_and_start_threads(self) -> None:
         if self._auto_maintenance:
             self._run_maintenance_inline()
-        # A pre-forking server's master process must run no background threads. There, a thread that
-        # waits for messages does the polling and maintenance itself.
+        # The master process of a pre-forking server must not start threads. Instead, each of its
+        # threads that waits for messages polls other processes and runs maintenance itself.
         if forks.is_prefork_master():
             self._register_as_lease_holder()
             self.waiters.poll_other_processes = self.run_overdue_maintenance
@@ -277,8 +282,8 @@ class SqliteStore(Store):
                 self._start_threads()
 
     def _start_threads(self) -> None:
-        """Starts the writer, maintenance and watcher threads, as far as the store needs them.
-        Inline maintenance then stops."""
+        """Starts the background threads that the store needs: for writing, for maintenance, and for
+        watching other processes' commits. Inline maintenance then stops."""
         with self._thread_start_lock:
             if self._threads_started or self.closing:
                 return
@@ -305,7 +310,8 @@ class SqliteStore(Store):
         self._committer.runner.lease_holder_id = self._coordinator.register_lease_holder()
 
     def run_overdue_maintenance(self) -> None:
-        """Runs due maintenance inline, unless the threads of some process take care of it."""
+        """Runs due maintenance inline, unless this or another process has background threads for
+        it."""
         if (
             self._auto_maintenance
             and not self._threads_started
@@ -369,6 +375,7 @@ class SqliteStore(Store):
 
     @property
     def can_postpone_expiry(self) -> bool:
+        """Whether `postpone_expiry` works. It needs the memory that the processes share."""
         return self._coordinator.shared_state.attached
 
     def postpone_expiry(self, until: int) -> int:

@@ -49,8 +49,8 @@ SELECT_UNSUCCESSFUL_PREDECESSORS: Final = Sql.no_lock(f"""
      WHERE j.{_SEQ_IN_LIST} AND {_IS_PREDECESSOR_LINK} AND a.phase || '' IN ('failed', 'canceled')
 """)
 """Selects a row for each failed or canceled predecessor `a` of the given jobs `j`. The last column
-is 1 if a failure is the cause: either `a` has failed, or an earlier failure has canceled `a`, whose
-message is then kept."""
+is 1 if a failure ended `a`. That is so if `a` itself has failed. It is also so if the message of
+`a` is kept, which shows that an earlier failure canceled `a`."""
 KEEP_MESSAGES: Final = Sql.write(f"""
     INSERT INTO mqlite_finished (
         seq, queue_id, outcome, finished_at, delivery_count, failure_count, enqueued_at, visible_at,
@@ -61,8 +61,8 @@ KEEP_MESSAGES: Final = Sql.write(f"""
 """Copies messages to `mqlite_finished`. Parameters: the time and the sequence numbers.
 
 The copies have no table of their own, because older versions of mqlite may share the database. A
-large body is stored in a separate row, and those versions would delete that row unless a table that
-they know refers to it.
+large body is stored in a separate row. Those versions keep that row only while one of the tables
+that they know refers to it.
 """
 DELETE_KEPT_MESSAGES: Final = Sql.write(
     f"DELETE FROM mqlite_finished WHERE {_SEQ_IN_LIST} AND queue_id + 0 = 0 RETURNING payload_id"

@@ -43,8 +43,8 @@ _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 ACTIVATE: Final = Sql.write(f"""
     UPDATE mqlite_messages SET state = 'active', standby = ?, sort_at = max(sort_at, ?) WHERE {_SEQ_IN_LIST}
 """)
-"""Makes messages active, and moves each back in its queue if its position (`sort_at`) is below a
-minimum. Parameters: the `standby` flag, that minimum, and the sequence numbers."""
+"""Makes messages active. A message's position in its queue is the time `sort_at`, which this raises
+to a minimum. Parameters: the `standby` flag, that minimum, and the sequence numbers."""
 SET_STANDBY: Final = Sql.write(f"UPDATE mqlite_messages SET standby = ? WHERE {_SEQ_IN_LIST}")
 DEFER: Final = Sql.write(
     f"UPDATE mqlite_messages SET state = 'deferred', standby = 0 WHERE {_SEQ_IN_LIST}"
@@ -138,9 +138,9 @@ def activate_messages(
 def revoke_slots(
     holders: Sequence[tuple[LimitKeyState, UnstartedJob]], *, make_standbys: bool
 ) -> OperationSteps[list[LimitKeyState]]:
-    """Takes the slots away from these jobs, except from those that a worker has claimed meanwhile.
-    The jobs become standbys if `make_standbys` is set, and are otherwise deferred. Returns the keys
-    that gained a free slot."""
+    """Takes the slots away from these jobs. A job that a worker has claimed meanwhile keeps its
+    slot. The others become standbys if `make_standbys` is set, and are otherwise deferred. Returns
+    the keys that gained a free slot."""
     if not holders:
         return []
     rows = yield Statement(LOCK_DEFERRED_OR_ACTIVE, (json.dumps([job.seq for _, job in holders]),))
@@ -153,7 +153,8 @@ def revoke_slots(
     if revoked_seqs:
         seqs_json = json.dumps([*revoked_seqs])
         if make_standbys:
-            yield ExecuteMany(SET_STANDBY, [(1, seqs_json)])
+            standby = 1
+            yield ExecuteMany(SET_STANDBY, [(standby, seqs_json)])
         else:
             yield ExecuteMany(DEFER, [(seqs_json,)])
         missed_claim = 0
@@ -166,4 +167,5 @@ def set_standby_flag_if_active(seqs: Sequence[int]) -> OperationSteps[None]:
     """Flags those of the messages that are active and not locked by another transaction."""
     rows = yield Statement(LOCK_DEFERRED_OR_ACTIVE, (json.dumps(seqs),))
     active_seqs = [seq for seq, state, _, _ in rows if state == "active"]
-    yield ExecuteMany(SET_STANDBY, [(1, json.dumps(active_seqs))])
+    standby = 1
+    yield ExecuteMany(SET_STANDBY, [(standby, json.dumps(active_seqs))])

@@ -10,6 +10,9 @@ a job by *claiming* (receiving) its message. Suppose that there is only one slot
 3. B's worker claims first. It finds the flag and calls `reassign_slots`, which moves the slot from
    A's job to B's job. Had A's worker claimed first, A's job would have kept the slot.
 
+If a worker finds no slot for a job, the job's next slot is *reserved* for its queue for a short
+time. That keeps the workers of other queues from always taking the slot first.
+
 The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
 sequence number of its message.
 """
@@ -54,15 +57,18 @@ class Claimant(NamedTuple):
 def reassign_slots(
     queue: Queue, flagged_seqs: Sequence[int], max_messages: int, claimant: Claimant
 ) -> OperationSteps[None]:
-    """Decides which jobs get the slots, after a claim of up to `max_messages` from `queue` has
-    found and locked messages with the `standby` flag.
+    """Decides which jobs get the slots. A claim of up to `max_messages` from `queue` calls this
+    when it finds messages with the `standby` flag. The claim has locked them, and passes them as
+    `flagged_seqs`.
 
     Afterwards none of these messages has the flag, and each either has a slot or is deferred
     (hidden from claims). Other waiting jobs with the same limit keys may get slots too.
     """
     now: int = yield GET_TIME
     rows = yield Statement(SELECT_LIMIT_KEYS, (json.dumps(flagged_seqs),))
-    keys = yield from slot_queries.lock_limit_keys(sorted({name for _, name, _ in rows}))
+    key_names = sorted({limit_key for _, limit_key, _ in rows})
+    keys = yield from slot_queries.lock_limit_keys(key_names)
+
     # For each key, find the candidates (waiting jobs that should get a slot now), and the jobs that
     # have a slot but have not started.
     target_queues = yield from _choose_target_queues(keys, queue, claimant)
@@ -86,6 +92,8 @@ def reassign_slots(
                 shortage = max(len(candidates) - free_slots, 0)
                 to_revoke += [(key, job) for job in revocable[:shortage]]
     yield from slot_changes.revoke_slots(to_revoke, make_standbys=True)
+
+    # Give slots to as many candidates as now fit. They keep their positions in the queue.
     to_admit = [
         (key, job) for key, jobs in candidates_by_key.items() for job in key.jobs_that_fit(jobs)
     ]
@@ -94,9 +102,9 @@ def reassign_slots(
     )
 
     # Give out any slots that are still free, and choose new standbys.
-    changed_keys = {key.name for key, _ in (*to_revoke, *to_admit)}
-    yield from admission.assign_slots(changed_keys, claiming_queue_id=queue.id)
-    keys_without_slot = yield from _clear_flags_and_defer_waiting(flagged_seqs, claimant)
+    changed_key_names = {key.name for key, _ in (*to_revoke, *to_admit)}
+    yield from admission.assign_slots(changed_key_names, claiming_queue_id=queue.id)
+    key_names_without_slot = yield from _clear_flags_and_defer_waiting(flagged_seqs, claimant)
 
     # Leave two kinds of work to background maintenance, as `follow_ups`. First, retry the keys that
     # have a job whose message could not be locked.
@@ -105,12 +113,12 @@ def reassign_slots(
     )
     # Second, a slot that this claim could not take may be reserved for another queue. Check again
     # when the reservation has ended, in case no worker has used the slot.
-    keys_with_unstarted = {
+    key_names_with_unstarted = {
         key.name for key, unstarted_jobs in unstarted_by_key.items() if unstarted_jobs
     }
     yield from follow_ups.record(
         follow_ups.ASSIGN_SLOTS,
-        keys_without_slot & keys_with_unstarted,
+        key_names_without_slot & key_names_with_unstarted,
         due_at_ms=now + slot_changes.SLOT_RESERVATION_MS,
     )
 

@@ -30,7 +30,7 @@ class CheckpointSchedule:
 
     def checkpoint_if_due(self) -> TransactionPlan[None]:
         """Runs one check. It is a generator only because the maintenance scheduler expects one."""
-        commits = self._wal.commit_count
+        commits = self._wal.commit_count  # also counts the commits of other connections
         own_commits = self._wal.own_commit_count
         is_quiet = commits == self._commits_at_last_check
         # One commit still counts as idle, because it might be only a worker's heartbeat.
@@ -61,8 +61,8 @@ class CheckpointSchedule:
     ) -> None:
         """Runs a checkpoint if the database is quiet or the WAL is large."""
         if is_quiet and self._checkpointer.would_block_others_for_long():
-            # Sync the WAL to disk instead of checkpointing. That makes the commits just as durable
-            # and needs no lock, so they can count as copied.
+            # Sync the WAL to disk instead, which needs no lock. The commits are then as durable as
+            # after a checkpoint, so record them as handled.
             sync_wal(self._checkpointer.wal_path)
             self._wal.commit_count_at_checkpoint = commits
         elif is_quiet or self._checkpointer.is_checkpoint_urgent():

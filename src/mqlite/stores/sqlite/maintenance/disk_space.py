@@ -1,14 +1,17 @@
 """Returns the space that a database no longer needs to the disk, and recovers from a full disk.
 
 A commit only appends to the write-ahead log (WAL). A *checkpoint* later copies the WAL into the
-database file, which may then grow; that amount is the *pending growth*. Space has three sources:
+database file. The amount by which the file will then grow is the *pending growth*.
+
+This module can free space in three places:
 
 - the free pages in the database file;
 - the WAL, which can be truncated after a checkpoint;
 - the *reserve*, a placeholder file. It is deleted ("released") so that consumers can still write on
   a full disk. Sends are then refused until the reserve is restored.
 
-Long tasks are generators (`TransactionPlan`). Each `Pause(0)` lets the caller stop them.
+Long tasks are generators (`TransactionPlan`). The caller can stop one wherever it yields
+`Pause(0)`.
 """
 
 from __future__ import annotations
@@ -62,10 +65,13 @@ class DiskSpaceManager:
     # Methods for a caller that already has sole use of the writer connection.
 
     def free_disk_space(self, *, for_send: bool) -> bool:
-        """Tries to make room after a write has found the disk full. Returns whether to retry it.
+        """Tries to make room after a write has found the disk full. Returns whether to retry the
+        write.
 
-        Any write can trigger a checkpoint. But the space is meant for consumers, so a send
-        (`for_send`) does not get the reserve, and is never retried.
+        There are two ways to make room: releasing the reserve, and a checkpoint. The write is
+        retried if either succeeds. A send (`for_send`) is treated differently, because the space is
+        meant for consumers. It can cause the checkpoint, but it never releases the reserve and is
+        never retried.
         """
         should_retry = not for_send and self._reserve.release()
         has_uncopied_commits = self._wal.commit_count != self._wal.commit_count_at_checkpoint
@@ -113,8 +119,11 @@ class DiskSpaceManager:
         return False
 
     def on_last_close(self) -> None:
-        """Empties the WAL before the last process closes the file. Otherwise SQLite would start its
-        own checkpoint, which on a full disk could fail halfway and use up the consumers' space."""
+        """Empties the WAL before the last process closes the file.
+
+        Otherwise SQLite would start its own checkpoint. On a full disk, that checkpoint could fail
+        halfway, and use up the space that consumers need.
+        """
         if self._checkpointer.pending_growth_bytes() > self._reserve.growable_bytes:
             self._reserve.release()
         self._file_monitor.inspect_files()
@@ -124,16 +133,19 @@ class DiskSpaceManager:
     # Methods that take the writer connection themselves.
 
     def restore_reserve(self) -> TransactionPlan[None]:
-        """Restores as much of the reserve as fits on the disk. Before that, it reclaims the file's
-        free pages and the WAL's space, if they are enough for sends to be accepted again."""
+        """Restores as much of the reserve as fits on the disk.
+
+        If the disk lacks space for sends, this first reclaims the file's free pages and the WAL's
+        space. It does so only if that would free enough for sends to be accepted again.
+        """
         if self._file_monitor.problem:  # the database was moved, deleted or overwritten
             return
-        # The space that is needed to accept sends again, and to fit the largest refused send.
+        # How much must be freed to accept sends again, including the largest one that was refused.
         lacking_bytes = self._reserve.shortfall_bytes + self._reserve.largest_refused_send_bytes
-        # The WAL's space counts only if the whole reserve no longer fits on the disk.
-        wal_bytes = self._checkpointer.wal_bytes() if self._reserve.is_depleted else 0
+        # The WAL is truncated only if the disk has no room for the whole reserve (`is_depleted`).
+        reclaimable_wal_bytes = self._checkpointer.wal_bytes() if self._reserve.is_depleted else 0
         try:
-            reclaiming_helps = 0 < lacking_bytes <= self._free_page_bytes() + wal_bytes
+            reclaiming_helps = 0 < lacking_bytes <= self._free_page_bytes() + reclaimable_wal_bytes
             if reclaiming_helps and self._checkpointer.checkpoint():
                 if self._free_page_bytes():
                     self._reserve.release()  # reclaiming pages needs space in the WAL

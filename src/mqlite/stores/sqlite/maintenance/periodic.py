@@ -53,7 +53,8 @@ class FileUpkeep:
         logger: logging.Logger,
     ) -> None:
         self.due_at = float("inf")
-        """When (monotonic) the store should next call `run_inline`, or infinity for never."""
+        """The monotonic time at which the store should next call `run_inline`: 0 for immediately,
+        and infinity for never."""
         self._location = location
         self._file_monitor = file_monitor
         self._coordinator = coordinator
@@ -63,9 +64,10 @@ class FileUpkeep:
         self._wake_all_receivers = wake_all_receivers
         self._logger = logger
         self._runs_inline = False
-        self._restore_files_at = monotonic() + _SLOW_INTERVAL_S
+        self._next_file_restore_at = monotonic() + _SLOW_INTERVAL_S
+        """When to look next for deleted files that mqlite keeps beside the database."""
         # If the disk was full, try at once to restore the reserved space.
-        self._restore_reserve_at = 0 if reserve.refuses_sends else self._restore_files_at
+        self._next_reserve_restore_at = 0 if reserve.refuses_sends else self._next_file_restore_at
 
     def set_inline(self, *, enabled: bool) -> None:
         self._runs_inline = enabled and self._checkpointer is not None
@@ -73,8 +75,11 @@ class FileUpkeep:
 
     def check_wal_size(self) -> None:
         """Accounts for the disk space that a growing WAL needs, and makes an inline checkpoint due
-        if the WAL is too large. The writer calls this, holding its connection, each time that a
-        certain amount has been written."""
+        if the WAL is too large.
+
+        The writer calls this after a commit, once enough has been written since the previous call.
+        It still holds its connection then.
+        """
         if self._checkpointer is None or self._disk_space is None:
             return
         self._disk_space.report_pending_growth()
@@ -100,8 +105,8 @@ class FileUpkeep:
                 self.due_at = monotonic() + _SLOW_INTERVAL_S
             if self._file_monitor.problem:  # the database was moved or deleted
                 return
-            if started >= self._restore_reserve_at:
-                self._restore_reserve_at = started + _SLOW_INTERVAL_S
+            if started >= self._next_reserve_restore_at:
+                self._next_reserve_restore_at = started + _SLOW_INTERVAL_S
                 for _ in self._disk_space.restore_reserve():  # run it, skipping its pauses
                     pass
             if self._checkpointer.is_checkpoint_urgent(_INLINE_CHECKPOINT_BYTES):
@@ -113,8 +118,8 @@ class FileUpkeep:
         self._file_monitor.inspect_files()
         if self._file_monitor.consume_problem_change():
             self._on_database_gone_or_back()
-        if monotonic() >= self._restore_files_at and not self._file_monitor.problem:
-            self._restore_files_at = monotonic() + _SLOW_INTERVAL_S
+        if monotonic() >= self._next_file_restore_at and not self._file_monitor.problem:
+            self._next_file_restore_at = monotonic() + _SLOW_INTERVAL_S
             self._coordinator.restore_companion_files()
         return not self._file_monitor.problem
 
@@ -130,8 +135,8 @@ class FileUpkeep:
             self._file_monitor.problem,
         )
         self._wake_all_receivers()
-        # Copy acknowledged writes into the database, wherever it is now. The WAL must also not
-        # remain next to a replacement file, because SQLite would apply it to that file.
+        # Empty the WAL, for two reasons. Its commits must reach the database, wherever that is now.
+        # And if another file takes the database's place, SQLite would apply the WAL to that file.
         deadline = monotonic() + DEFAULT_LOCK_TIMEOUT_S
         while self._disk_space is not None and monotonic() < deadline:
             with self._hold_writer_connection(deadline):

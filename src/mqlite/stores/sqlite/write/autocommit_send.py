@@ -3,8 +3,9 @@
 SQLite then takes and releases the write lock inside one call into C. A transaction would hold the
 lock while Python runs, which takes many milliseconds in a process with busy threads.
 
-A send that writes only to `mqlite_messages` uses `insert_if_catalog_current`. One that may also
-write a payload or job row uses `INSERT_THROUGH_TRIGGER`.
+A send that writes only to `mqlite_messages` uses `insert_if_catalog_current`. A send may also need
+a row for a job, or for a *payload*: a body and properties that are stored apart from the message.
+Such a send uses `INSERT_THROUGH_TRIGGER`.
 
 Both rely on cached queue settings, which may be stale. So the sender passes the *catalog version*
 of its cache, a number that changes with any queue or topic. If the database has a different
@@ -59,8 +60,8 @@ _CREATE_VIEW: Final = f"""CREATE TEMP VIEW IF NOT EXISTS mqlite_append ({", ".jo
 _CREATE_RESULT_TABLE: Final = (
     "CREATE TEMP TABLE IF NOT EXISTS mqlite_appended AS SELECT 0 AS seq, 0 AS head"
 )
-"""A trigger cannot return values, so it stores its result in this table's only row.
-`SELECT_TRIGGER_RESULT` reads that row."""
+"""A trigger cannot return values, so it stores its result in this table's only row: the new
+message's sequence number, and whether it is first in its FIFO group (`head`)."""
 
 _PAYLOAD_VALUES: Final = {
     "payload_id": "CASE WHEN NEW.apart THEN last_insert_rowid() END",
@@ -92,9 +93,9 @@ _INSERT_JOB_IF_ANY: Final = """
         SELECT last_insert_rowid(), NEW.job_id, id, name, NEW.job_subject, NEW.priority, '', '', 0,
                0, 0, last_insert_rowid(), 0, 0, NEW.enqueued_at, NEW.job_retain_ms, NEW.job_call_id
           FROM mqlite_queues WHERE NEW.job_id <> '' AND id = NEW.queue_id;"""
-"""Writes the job's row if the message is a job. Such a job has no unique key, no limit and no
-predecessors, so those columns are empty or 0. It forms a `workflow` of its own, named by its
-`seq`."""
+"""Writes the job's row if the message is a job. A job that is sent this way has no unique key, no
+limit and no predecessors, so those columns are empty or 0. `workflow` identifies a set of jobs that
+depend on each other, and is the job's own `seq` here."""
 
 _TRIGGER_BODY: Final = (
     _INSERT_PAYLOAD_IF_SEPARATE + _INSERT_MESSAGE + _STORE_RESULT + _INSERT_JOB_IF_ANY
