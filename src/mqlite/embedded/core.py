@@ -1,8 +1,10 @@
 """`OpenDatabase`: everything that this process keeps for one open database.
 
-It owns the store, which runs operations (one transaction each), and the helpers that send, receive
-and collect metrics through that store. The objects that `mqlite.open` and `mqlite.open_async`
-return use it, and so does the broker. `dispatch.py` chooses the method or helper for each request.
+It owns the store, the database backend that runs operations (one transaction each). It also owns
+the helpers that send, receive and collect metrics through that store.
+
+The broker has an `OpenDatabase`, and so does each object from `mqlite.open` or `mqlite.open_async`.
+`dispatch.py` chooses the method or helper for each request.
 """
 
 from __future__ import annotations
@@ -174,8 +176,8 @@ class OpenDatabase:
             if isinstance(target, catalog.Topic)
             else None
         )
-        # A publish that does not wait goes to the buffer. But once the program is exiting, nothing
-        # would flush the buffer, so the messages are written directly.
+        # Write a publish directly if its caller waits for the commit. Do so too if the program is
+        # exiting, because nothing would flush the buffer. Any other publish goes to the buffer.
         if isinstance(request, Publish) and not (request.wait or self.publish_buffer.exiting):
             return self._publish_buffered(request, target, routes)
         operation = self.send_builder.build_operation(request, request.messages, routes)

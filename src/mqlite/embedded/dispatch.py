@@ -55,9 +55,9 @@ _SKIP_MAINTENANCE: Final = frozenset(
         reports.GetResultLimit,
     )
 )
-"""`dispatch` normally runs overdue maintenance first, such as expiring leases, so that a result
-shows the current state. These requests only add data or read a setting, so they do not wait for
-that."""
+"""The requests that do not wait for overdue maintenance, because they only add data or read a
+setting. `dispatch` normally runs such maintenance (for example, expiring leases) first, so that a
+result shows the current state."""
 _NEEDS_BACKGROUND_THREADS: Final = frozenset(
     (
         receiving.ReceiveDeferred,
@@ -116,9 +116,9 @@ def dispatch(
 ) -> T:
     """Runs a request, passes its result to `deliver`, and returns what `deliver` returns.
 
-    KeyboardInterrupt may arrive after a receive has claimed messages, but before the caller has
-    them. Because `deliver` runs inside the receive, the receive can then return the messages to
-    their queue.
+    `deliver` is the caller's remaining work on the result. KeyboardInterrupt may arrive during that
+    work, so that the application never gets the messages that a receive has claimed. The receive
+    therefore calls `deliver` itself. After an interrupt, it returns the messages to their queue.
 
     Raises the operation's errors, Unavailable, Closed, InTransaction and WrongProcess.
     """

@@ -1,11 +1,13 @@
 """Combines concurrent sends of one message each, so that they share one transaction.
 
-The store (the database backend) runs each transaction as an `Operation`. The overhead of an
-operation is a third of an HTTP request's cost at 64 connections, and a batch pays it only once.
-Each send still succeeds or fails independently.
+The store (the database backend) runs each transaction as an `Operation`, which has a fixed
+overhead. A batch pays that only once. Without batches, the overhead is a third of what an HTTP
+request costs a broker with 64 connections. Each send still succeeds or fails independently.
 
 On an event loop, `SendBatcher` collects the sends of one loop iteration. Sends from threads are
 collected by the store itself, and `SendBatcher.build_merge_spec` tells it how to combine them.
+
+A message to a topic comes with *routes*, which say which of the topic's subscriptions accept it.
 """
 
 from __future__ import annotations
@@ -42,9 +44,8 @@ class BatchKey(msgspec.Struct, frozen=True):
     request_type: type[SendOrPublish]
     queue_or_topic: str
     topic_identity: int
-    """`id(routes.topic)`, or 0 without routes. A message's routes say which subscriptions of a
-    topic accept it. Routes that were computed from different cached copies of the topic must not
-    share a batch."""
+    """`id(routes.topic)`, or 0 without routes. Routes that were computed from different cached
+    copies of the topic must not share a batch."""
     scheduled_at_ms: int = 0
     ttl_ms: int = 0
 
@@ -70,8 +71,7 @@ class PendingSend(msgspec.Struct):
 
     message: OutMessage
     routes: Routes | None
-    """Which of a topic's subscriptions accept the message. It is None for a queue, and can be None
-    for a topic without filters."""
+    """None for a queue. It can also be None for a topic without filters."""
     result_sink: ResultSink
     """Gets the send's outcome, as a future would. It is `done` early if the send is canceled."""
 
@@ -151,6 +151,7 @@ class SendBatch:
     def set_exception(self, error: BaseException, /) -> None:
         """Handles the failure of the whole operation. If a single send could have caused the error,
         each send is retried separately, so that the others can succeed. Otherwise they all fail."""
+        # Unavailable, OutcomeUnknown and InTransaction say nothing about a particular send.
         may_concern_one_send = isinstance(error, LockContended) or (
             isinstance(error, MqliteError)
             and not isinstance(error, Unavailable | OutcomeUnknown | InTransaction)

@@ -35,7 +35,7 @@ class _CallbackEvent:
 
 
 class StoreWakeups:
-    """Keeps a waiter registered for each of a worker's queues, as a long poll does.
+    """Keeps a waiter registered for each of a worker's queues.
 
     The store calls `wake_loop` from any thread when there is a new wake-up. Call the methods from
     one thread only.
@@ -57,8 +57,8 @@ class StoreWakeups:
         return self._store.waiters.poll_other_processes is None
 
     def take_woken_queues(self) -> list[str]:
-        """Returns the queues that may have new messages. The caller must claim from each, or call
-        `pass_on_wakeups`."""
+        """Returns the queues that may have new messages. The caller must try to claim messages from
+        each of them, or call `pass_on_wakeups`."""
         # Pop the queues one by one, because other threads may add more meanwhile.
         queues = [self._woken_queues.popitem()[0] for _ in range(len(self._woken_queues))]
         for queue in queues:
@@ -73,8 +73,9 @@ class StoreWakeups:
             self._store.waiters.unregister(waiter)  # The store then wakes the next waiter.
 
     def before_claim(self, queue: str) -> None:
-        """Registers a new waiter before a claim, so that a message that arrives right after the
-        claim is not missed. Does nothing if the queue's id is not known yet."""
+        """Call this before claiming messages from the queue. It registers a new waiter, so that a
+        message that arrives right after the claim is not missed. Does nothing if the queue's id is
+        not known yet."""
         waiter = self._waiter_by_queue.get(queue)
         if waiter is not None:
             self._replace_waiter(queue, waiter.queue_id)

@@ -4,8 +4,9 @@ A `Delivery` is a `Message` with a `Claim`, the receiver's record of the message
 temporary lock). A handler can settle (complete, abandon and so on) or renew the message itself. The
 delivery then checks that the lease is still held, and records the change in the claim.
 
-All methods of a message send their requests through its `_runner`. So a delivery only has to wrap
-that one object, in a `_GuardedRunner`.
+All methods of a message send their requests through one object, the message's `_runner`. So a
+delivery overrides none of those methods. It wraps the runner in a `_GuardedRunner`, which does the
+checking and recording.
 """
 
 from __future__ import annotations
@@ -98,8 +99,8 @@ class _GuardedRunner:
         self._inner_runner = inner_runner
 
     def do(self, request: Request[T], /) -> T:
-        """Sends the request and returns its response. A request that fails the message, or that
-        settles a job, gets a report of the handler's timings and error attached."""
+        """Sends the request and returns its response. If the request settles a job, or marks any
+        message as failed, this first attaches a report of the handler's timings and error."""
         claim = self._claim
         request_with_report = attach_attempt_report(
             request, claim.batch, claim.message, claim.now()

@@ -34,7 +34,7 @@ from mqlite.stores.transactions.lifecycle import (
 T = TypeVar("T")
 
 _CANCEL_AFTER_S: Final = 0.1
-"""How long an interrupted statement may keep running before each attempt to cancel it."""
+"""How long to wait before trying to cancel an interrupted statement, and between further tries."""
 
 
 class ShieldedTransaction(HeldTransaction):
@@ -121,8 +121,9 @@ class ShieldedTransaction(HeldTransaction):
     def _release_when_closed(self) -> Generator[None]:
         """A generator that pauses at its `yield`, and tells the thread to end when it is closed.
 
-        Its `close` method serves as `release_resources`. That method is a single C call, so an
-        interrupt cannot skip it.
+        An interrupt can stop an ordinary Python method before its first line. A generator's `close`
+        is a C function that enters the `finally` block directly, so an interrupt cannot skip the
+        call. That is why `release_resources` is this generator's `close`.
         """
         try:
             yield

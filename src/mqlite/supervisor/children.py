@@ -59,16 +59,20 @@ class Assignment:
         self.batch = batch
         self.child = child
         self.slot_index = child.shared_slots.allocate(lease_deadline(batch))
-        """The index of the batch's record in shared memory. Frames use it as the batch's id."""
+        """The index of the batch's slot, its record in shared memory. Frames use this index as the
+        batch's id."""
         self.sent_at_ms = now
         self.prior_failure: Exception | None = None
-        """If set, the attempt has already failed with this error in another child. This child does
-        not call the handler, and only applies the application's retry rules to the error."""
+        """If set, the attempt has already failed with this error in another child. The batch was
+        sent to this child only because the supervisor does not have the application's retry rules.
+        The child applies those rules to the error, and does not call the handler."""
         self.grace_deadline_ms = NEVER
-        """When the handler's grace period ends. It is NEVER until the handler is asked to stop."""
+        """The time by which a handler that was asked to stop must have done so. It is NEVER until
+        the handler is asked."""
         self.timeout_ack_deadline_ms = NEVER
         """When the child must have acknowledged a `TimeOut` frame, or NEVER if none is pending. If
-        the child misses this time, a job is assumed to hold the GIL."""
+        the child misses this time, the supervisor assumes that a handler blocks the whole child by
+        holding the GIL."""
         self.deferred_report: protocol.AttemptEnded | None = None
         """The report of an interrupted handler that left threads or processes running. The
         supervisor applies it only after the child has ended."""

@@ -36,7 +36,9 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 _START_POLL_S: Final = 0.2
+"""How often to check on a child that is starting."""
 _EXIT_POLL_S: Final = _START_POLL_S / 10
+"""How often to check on a child that is exiting."""
 _EXIT_TIMEOUT_S: Final = 10
 """How long `stop_unused_child` waits for a child to exit before it kills the child."""
 _GC_THRESHOLD: Final = 50_000
@@ -58,7 +60,7 @@ def start_child(options: ChildOptions, relay: LogRelay, *, worker_is_running: bo
     """
     while True:
         try:
-            return _start_child_once(options, relay, worker_is_running)
+            return _start_child_once(options, relay, worker_is_running=worker_is_running)
         except Unavailable as error:
             log.warning("waiting to start: %s", error)
             # No child is ready yet, so let the held log records go to stderr sooner.
@@ -66,7 +68,7 @@ def start_child(options: ChildOptions, relay: LogRelay, *, worker_is_running: bo
 
 
 def _start_child_once(
-    options: ChildOptions, relay: LogRelay, worker_is_running: bool
+    options: ChildOptions, relay: LogRelay, *, worker_is_running: bool
 ) -> ChildHandle:
     try:
         child = ChildHandle(
@@ -110,7 +112,7 @@ def _wait_until_ready(child: ChildHandle, relay: LogRelay) -> None:
 
 
 def stop_unused_child(child: ChildHandle) -> None:
-    """Ends a child from `start_child` that no `ChildPool` has taken over."""
+    """Ends a child from `start_child` that `Supervisor.run` has not taken over."""
     child.send(protocol.Exit())
     deadline_s = time.monotonic() + _EXIT_TIMEOUT_S
     while child.process.poll() is None and time.monotonic() < deadline_s:
@@ -153,8 +155,8 @@ class Supervisor:
         assert first_child.hello is not None
         _collect_garbage_less_often()
         shared = self._create_shared_objects(first_child, adopt_connection_settings)
-        # There is one pool for each of `--processes`. A pool passes messages to its children, and
-        # its monitor starts and replaces them.
+        # `--processes N` makes N pools. Each pool passes messages to its own children, and has a
+        # monitor that starts and replaces those children.
         pools = [ChildPool(mq, first_child.hello, shared) for _ in range(self._process_count or 1)]
         dispatcher = Dispatcher(
             mq,
@@ -229,8 +231,8 @@ class Supervisor:
 
 
 def _collect_garbage_less_often() -> None:
-    """With the default settings, collections would take a sixth of the time needed to drain a
-    queue. Fewer are safe, because the supervisor holds only mqlite's own objects, which form few
-    cycles."""
+    """Makes the garbage collector run rarely. With the default settings, it would take a sixth of
+    the time needed to empty a queue. The change is safe, because the supervisor holds only mqlite's
+    own objects, which form few cycles."""
     gc.freeze()
     gc.set_threshold(_GC_THRESHOLD)

@@ -304,7 +304,7 @@ class TaskContext:
             )
         return self._job_run
 
-    # The worker's message handler uses these four after the task's function has ended.
+    # The worker's message handler uses the next four members after the task's function has ended.
 
     @property
     def _park_outcome(self) -> ParkOutcome | None:
@@ -312,9 +312,12 @@ class TaskContext:
         return self._cached_job_run.park_outcome if self._cached_job_run else None
 
     def _mark_records_that_caused(self, error: BaseException) -> None:
-        """If a stored timeout, signal or failed gather caused the attempt's error, marks that
-        record as replaceable by a manual retry of the job or by a new signal. Otherwise every later
-        run would read the same record, and fail again."""
+        """Marks the stored record, if any, that caused the attempt's error.
+
+        Such a record is a wait that timed out, a signal with an unusable value, or a failed gather.
+        Every later run would read the same record, and fail again. The mark allows a manual retry
+        of the job, or a new signal, to replace the record.
+        """
         if self._cached_job_run:
             self._execute(self._cached_job_run.mark_fatal_records(error))
 
@@ -407,6 +410,7 @@ class TaskContext:
             return []
         predecessor_ids = set((yield from jobs.get_job(self.id)).after)
         failed: list[Job] = []
+        # The pages list the newest jobs first. A page that is not full is the last one.
         page: list[Job] = yield jobs.list_jobs(
             workflow=self.id, state="failed", limit=MAX_JOBS_PER_PAGE
         )

@@ -51,7 +51,7 @@ class HeldJobs:
         # An object with `enqueue_batch` is one of mqlite's own handles or transactions.
         if on is None or hasattr(on, "enqueue_batch"):
             return False
-        in_memory = self._mq.opened.reopen_target is None  # it has no path or URL
+        in_memory = self._mq.opened.reopen_target is None  # mqlite's database has no path or URL
         if "sqlalchemy" in class_packages_of(on):
             return in_memory or (
                 is_postgres_connection(on)
@@ -67,8 +67,8 @@ class HeldJobs:
     def hold_jobs(self, on: Any, new_jobs: list[OutJob]) -> list[Job]:
         """Holds these jobs. Returns and raises what enqueueing them would.
 
-        To find that out, it enqueues them in a trial transaction, after the held calls that could
-        affect the result.
+        To find that out, it enqueues them in a trial transaction, which it then rolls back. The
+        trial first runs the held calls that could affect the result.
         """
         held = self._held_calls_of(_sync_session_or_connection(on))
         new_ids = {job.id for job in new_jobs}
@@ -99,10 +99,12 @@ class HeldJobs:
         return result
 
     def enqueue_visible_and_list_held_ids(self) -> list[str]:
-        """Enqueues the jobs that the test should already see, and returns the ids of the others.
+        """Sends the held calls that the test should already see, and returns the ids of the jobs
+        that are still held.
 
         A test can read uncommitted rows through a plain connection or a rollback fixture, and then
-        expects to see the jobs too. So those jobs are enqueued early, and a rollback deletes them.
+        expects to see the jobs too. So those calls are sent before their commit. If the transaction
+        rolls back instead, their jobs are deleted.
         """
         sessions = self._calls_by_session.values()
         in_fixtures = [held for held in sessions if held.fixture_connection is not None]
@@ -135,6 +137,8 @@ class HeldJobs:
         return self._calls_by_connection.get(on) or self._watch_connection(on)
 
     def _watch_session(self, session: Any) -> HeldCallStack:
+        """Creates a session's stack of held calls, which has a level for the transaction and for
+        each savepoint. Adds the listeners that keep the stack in step with the session."""
         open_savepoints = 0
         transaction = session.get_nested_transaction()
         while transaction is not None:
@@ -169,6 +173,7 @@ class HeldJobs:
         return held
 
     def _watch_connection(self, connection: Any) -> HeldCallStack:
+        """Like `_watch_session`, for a plain connection, which has different events."""
         open_savepoints = 0
         transaction = connection.get_nested_transaction()
         while transaction is not None:
@@ -197,7 +202,8 @@ class HeldJobs:
         self._listeners.append((target, name, listener))
 
     def _send_or_undo(self, held: HeldCallStack, calls: list[HeldCall], *, committed: bool) -> None:
-        """After a commit, sends the calls. After a rollback, deletes any jobs enqueued early."""
+        """After a commit, sends the calls. After a rollback, deletes the jobs of any calls that
+        were sent early."""
         if committed:
             self._send_unsent(held, calls)
         else:
@@ -221,8 +227,7 @@ class HeldJobs:
         return self._ids_by_fixture_connection[fixture_connection]
 
     def _delete_jobs(self, ids: list[str]) -> None:
-        """Deletes these jobs and all jobs connected to them by dependencies, and empties the
-        list."""
+        """Deletes these jobs and all jobs linked to them by dependencies. Empties `ids`."""
         while ids:
             with suppress(NotFound):
                 self._mq.delete_matching(workflow=ids.pop(), jobs_only=True)

@@ -104,6 +104,8 @@ def _run_follow_ups_and_free_slots() -> TransactionPlan[None]:
 
 
 def _delete_dedup_and_lock_rows() -> TransactionPlan[None]:
+    """Deletes the old records by which duplicate sends are detected, and the unused rows that
+    PostgreSQL transactions have created to lock a key."""
     yield from _run_until_done(janitor.forget_duplicates, janitor.CHUNK_ROWS)
     yield from _run_until_done(janitor.forget_locks, janitor.CHUNK_ROWS)
 

@@ -4,8 +4,14 @@ A job is *plain* if completing it affects only its own row and its message; `_IS
 `_IS_PLAIN_MESSAGE` are the exact conditions. `settle_batch.py` tries this path first, and completes
 all other jobs by its general path.
 
-`complete` is a generator. It yields SQL for a store (the database backend) to run, and is sent the
-resulting rows.
+Completing a plain job takes three writes:
+
+1. Mark the job as completed.
+2. Delete its message.
+3. Store a *receipt*, a record by which a retry of the same request is recognized.
+
+On PostgreSQL, the statement `COMPLETE` does all three. On other databases it does only the first,
+and the generator `complete` yields further statements for the store (the database backend) to run.
 """
 
 from __future__ import annotations
@@ -35,21 +41,20 @@ from mqlite.types.messages import Lease
 #   ?1  a JSON object with an entry for each lease: {seq: [lock token, result, attempt summary]}
 #   ?2  the queue id
 #   ?3  the current time
-#   ?4  a job keeps its arguments only if its `keep_arguments` column equals this value, which is
-#       normally 1. If disk space is low, it is -1, which matches no job.
+#   ?4  1 if the jobs that ask for it may keep their arguments, or -1 if disk space is too low
 #
 # No-ops such as `+ 0` and `|| ''` keep the planner from choosing a worse index.
 
 _IS_PLAIN_JOB: Final = """
     forget_at + 0 = 0 AND limit_key || '' = '' AND followed + awaited + parked_in = 0
 """
-"""The SQL condition that a job is unfinished and plain. Each of these columns must be 0 or empty:
+"""The SQL condition that a job is unfinished and plain. Each column is 0 or empty if:
 
-- `forget_at`: when a finished job is to be deleted.
-- `limit_key`: the job's concurrency or rate limit.
-- `followed`: another job is to run after this one.
-- `awaited`: a parent job waits for it.
-- `parked_in`: it has been suspended to wait for something.
+- `forget_at`: the job has not ended.
+- `limit_key`: the job has no concurrency or rate limit.
+- `followed`: no other job is to run after it.
+- `awaited`: no parent job waits for it.
+- `parked_in`: it has never been suspended to wait for something.
 """
 _IS_PLAIN_MESSAGE: Final = f"""
     m.queue_id = ?2 AND m.state || '' = 'locked' AND {lease_is_live_sql("?3", "m.")}
@@ -135,13 +140,9 @@ COMPLETE: Final = Sql.write(
 )
 """Completes the plain jobs among the given leases, and returns their sequence numbers and ids.
 
-The PostgreSQL version has three parts:
-
-- `ended` marks the jobs as completed.
-- `gone` deletes their messages. It also computes the same value as `receipts.digest`.
-- `noted` stores that digest in a receipt, by which a retry of this completion is recognized.
-
-The version for other stores does only the first part, and `complete` does the rest.
+In the PostgreSQL version, `ended` marks the jobs as completed, `gone` deletes their messages, and
+`noted` stores the receipts. The `digest` identifies the request, and has the same value as
+`receipts.digest`.
 """
 
 _TOKEN_INDEX: Final = 0

@@ -45,10 +45,12 @@ def delete_ready_messages(
     now: int,
     reserve_memory: ReserveMemory | None,
 ) -> OperationSteps[None]:
-    """Deletes up to `limit` ready messages, and adds them to `claimed`.
+    """Deletes up to `limit` ready messages, and adds them to `claimed`, the result of the receive.
 
     Deleting the first message of a FIFO group makes the next one ready. So this works in rounds
     until the batch is full, and the batch can hold several messages of one group, in order.
+
+    `reserve_memory`, if given, charges a number of bytes to the broker's memory budget.
     """
     bytes_left = max_bytes
     round_limit = limit

@@ -76,7 +76,8 @@ class SequenceNumbers(list[int]):
     """
 
     conflicts: Mapping[int, DedupConflict] = MappingProxyType({})
-    """The error of each message whose id was already used with another body, by its index."""
+    """The errors of the messages whose id was already used with another body. The keys are indexes
+    into the sent messages."""
 
 
 def send(
@@ -104,11 +105,12 @@ def send(
 
 
 def fits_one_statement(messages: Sequence[OutMessage], size: int) -> bool:
-    """Whether these messages can probably be sent by one statement, without a transaction.
+    """Whether these messages can probably be sent by one statement, without a transaction. `size`
+    is the result of `estimate_bytes`.
 
-    Large bodies and FIFO groups need further statements in a batch. The result is only a guess, so
-    just the average size and the first message's group are checked. `size` is the result of
-    `estimate_bytes`.
+    A single message always can. Several messages need further statements if they have large bodies
+    or belong to FIFO groups. A guess is good enough here, so this function checks just the average
+    size and the first message's group.
     """
     count = len(messages)
     if count <= 1:
@@ -156,9 +158,9 @@ def _send(
     # `contents` is None, and `store_contents` must write separate rows.
     contents = content.try_inline_contents(messages)
     if len(messages) == 1:
-        # The store may be trying this send without the database's write lock. It can then write
-        # with only one statement. A large body or a FIFO group normally takes several, so such a
-        # message needs the special insert that combines them.
+        # The store may be trying this send without the database's write lock. The send must then do
+        # all its writing in one statement. A large body or a FIFO group normally takes several
+        # statements, so `insert_without_write_lock` combines them into one.
         needs_several_statements = not contents or messages[0].group_id or queue.is_strict_fifo
         if needs_several_statements and (yield RUNS_WITHOUT_WRITE_LOCK):
             seq = yield from insert_without_write_lock(queue, messages[0], times)
@@ -276,6 +278,7 @@ def check_messages(
     total_size = 0
     for index, message in enumerate(messages):
         body_bytes, metadata_chars = len(message.body), metadata_length(message)
+        # Check the metadata in detail only if it could exceed a limit.
         if metadata_chars and (
             metadata_chars > _SHORT_METADATA_CHARS or len(message.properties) > MAX_PROPERTIES
         ):

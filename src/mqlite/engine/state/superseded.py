@@ -1,9 +1,9 @@
 """Cancels *superseded* jobs: those for which a later job with the same debounce key exists.
 
-With debouncing, an enqueue normally updates the waiting job that has the same key. If that is not
-possible, for example because the job is running, the enqueue creates a new job: the older job's
-*successor*. The older job must then not be retried. Otherwise it could run after its successor, and
-overwrite the successor's work using old arguments.
+Debouncing turns repeated enqueues with the same key into one job: each enqueue is merged into the
+job that is still waiting. If that is not possible, for example because the job is running, the
+enqueue creates a new job: the older job's *successor*. The older job must then not be retried.
+Otherwise it could run after its successor, and overwrite the successor's work using old arguments.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
 sequence number of its message.
@@ -32,8 +32,9 @@ SELECT_SUCCESSORS: Final = Sql.no_lock("""
       FROM mqlite_jobs AS j
      WHERE j.seq IN (SELECT value FROM json_each(?)) AND j.debounce_key || j.unique_key <> ''
 """)
-"""Selects the id of each given job `j`, with the id of its successor `n` or NULL. If `j` has no
-debounce key, its unique key is compared instead."""
+"""Selects the id of each given job `j`, with the id of its successor `n` or NULL. A debounce key is
+simply the unique key of a debounced job. So `n` can also supersede a job that was not debounced, if
+that job has the same unique key."""
 SELECT_UNFINISHED: Final = Sql.no_lock("""
     SELECT seq, job_id FROM mqlite_jobs
      WHERE job_id IN (SELECT value FROM json_each(?)) AND forget_at + 0 = 0
@@ -65,14 +66,14 @@ def cancel_after_enqueue(older_job_ids: Collection[str]) -> OperationSteps[None]
     """Cancels each of these jobs that a newly enqueued job supersedes, with two exceptions:
 
     - A running job finishes its attempt.
-    - A job that has never started still gets its first attempt. It can have a successor because,
-      for example, it had reached its maximum debounce wait, which prevented merging.
+    - A job that has never started still gets its first attempt. Such a job can have a successor if,
+      for example, it had reached its maximum debounce wait, so that the enqueue was not merged.
     """
     if not older_job_ids:
         return
     if (yield IN_APP_TRANSACTION):
         # The application's transaction can stay open for long, and so must not lock the messages.
-        # Record a follow-up, which calls this function again after the commit.
+        # Store a follow-up instead: a note to call this function again after the commit.
         yield from follow_ups.record(follow_ups.CANCEL_IF_SUPERSEDED, older_job_ids)
         return
     rows = yield Statement(SELECT_UNFINISHED, (json.dumps([*older_job_ids]),))

@@ -113,8 +113,8 @@ class Heartbeats:
         self._worker_stamp = WorkerStamp(
             id=self._new_worker_id(), epoch_ms=clock.now() - clock.elapsed()
         )
-        """The worker's id, and in `epoch_ms` the offset from `clock.elapsed()` to the database's
-        time. All queues share this object, and so see later changes to it."""
+        """The worker's id and clock offset. Adding the offset, `epoch_ms`, to `clock.elapsed()`
+        gives the database's time. All queues share this object, and so see later changes to it."""
         for group in dispatcher.groups:
             for lane in group.lanes.values():
                 lane.worker_stamp = self._worker_stamp
@@ -148,7 +148,8 @@ class Heartbeats:
             return
         message = claim.message
         ended_at = batch.ended_at or self._clock.elapsed()
-        # An outcome such as a release is neither a success nor a failure, so it is not counted.
+        # `failed` is None for an outcome that is neither a success nor a failure, such as returning
+        # the message to its queue. The statistics leave it out.
         if failed is None:
             if message.job_id:
                 claim.attempt_report = build_attempt_report(
@@ -251,7 +252,7 @@ class Heartbeats:
                 worker=worker,
                 draining=draining,
                 stopped=stopped,
-                batch=self._samples.serial_number,
+                batch=self._samples.serial_number,  # identifies this set of samples
                 samples=self._samples.unconfirmed,
             )
         )

@@ -3,11 +3,13 @@
 A message passes through the dispatcher like this:
 
 1. The `Claimer` leases it from its queue. A `Claim` object now stands for the message.
-2. An executor runs the handler on a `Batch`, which holds the claims for one handler call.
+2. The claims for one handler call form a `Batch`. An *executor*, the object that calls handlers in
+   this process or in a child process, runs the handler on that batch.
 3. The executor reports the outcome, such as "complete", to `Dispatcher.submit_outcomes`.
 4. The `Settler` *settles* the message, which means that it stores the outcome in the database.
 
-This module connects those parts. They run as timers on three threads:
+This module connects those parts. They run as timer callbacks on three threads, each of which has
+its own `TimerScheduler`:
 
 - The *loop* thread receives messages, starts their handlers, settles them, and sends heartbeats.
 - The *watchdog* thread detects handler timeouts and expired leases, and drives the shutdown. It
@@ -291,11 +293,11 @@ class Dispatcher:
         is_being_settled = claim.after_settling(resubmit)
         if is_being_settled:
             return
-        if claim.settled or not claim.lost:  # The other settlement has ended just now.
-            resubmit()
-        else:
+        if not claim.settled and claim.lost:
             self._report_lost([claim], "expired")
             self._settler.drop_without_settling(claim)
+        else:  # The other settlement has succeeded or failed just now.
+            resubmit()
 
     def release_batches(
         self, batches: Sequence[Batch], release_outcome: Outcome = RELEASE_AT_SHUTDOWN
@@ -335,9 +337,9 @@ class Dispatcher:
         if not claims or self.stopping:
             return
         now = self._clock.elapsed()
-        # `deadline` is counted from when the receive request was sent. If the request waited long
-        # for a message, little time seems to remain. So renew a lease at once if less than a
-        # quarter of it is left, even without `auto_renew`.
+        # A claim's `deadline` assumes that the lease began when the receive request was sent. If
+        # the request waited long for a message, the lease then seems almost over although it has
+        # just begun. So renew it at once if less than a quarter is left, even without `auto_renew`.
         expiring_soon = [claim for claim in claims if claim.deadline - now < claim.lease_ms // 4]
         if expiring_soon:
             self.renewer.renew(expiring_soon)
@@ -351,7 +353,8 @@ class Dispatcher:
         self._deadlines.lease_timer.schedule_by(min([claim.deadline for claim in claims]))
 
     def _start_or_release(self, batches: list[Batch]) -> None:
-        """Passes batches of one queue to their executor, or releases them during a shutdown."""
+        """Passes batches of one queue to their executor. During a shutdown, it releases their
+        messages (returns them to the queue) instead."""
         if not batches:
             return
         if self.stopping:
@@ -360,7 +363,8 @@ class Dispatcher:
         lane = batches[0].lane
         lane.group.executor.start(batches)
         if has_prefetched(lane):
-            # Some batches must wait for a handler. The watchdog releases them if that takes long.
+            # Some batches must wait for a free handler. If that takes long, the watchdog returns
+            # their messages to the queue.
             self._deadlines.handler_timer.schedule_by(batches[0].claimed_at + PREFETCH_WAIT_MS)
         if self._inflight.stopped:  # the shutdown has begun since the check above
             self._release_unstarted(batches)

@@ -56,10 +56,10 @@ _BATCH_WAIT_FRACTION: Final = 0.1
 """How long the thread pool waits for more operations to join a batch, as a fraction of the last
 round trip."""
 _MAX_BATCH_WAIT_S: Final = 0.005
-_MIN_PASS_PERIOD_MS: Final = 60_000
+_MIN_PASS_INTERVAL_MS: Final = 60_000
 """The shortest regular interval of a maintenance pass, which is a periodic task such as expiring
-leases. The interval can be this long because the `Watcher` polls for due work, and a pass also runs
-as soon as its work is due."""
+leases. A long interval does not delay work that has a due time: the `Watcher` polls for such work,
+and its pass then runs at once."""
 _END_LEASES_TIMEOUT_S: Final = 1.0
 """The timeout for ending one chunk of this store's leases when it closes."""
 _SELECT_SIZE: Final = Query(
@@ -133,10 +133,9 @@ class LibsqlStore(RemoteStore):
         return applied
 
     def _sync_clock(self, deadline: float) -> None:
-        """Measures the server's time, if it is not known or this machine's clock has jumped. Does
-        nothing if the store was given its own `clock`, in which case `_auto_maintenance` is
-        False."""
-        if self._auto_maintenance and self._server_clock.needs_measurement:
+        """Measures the server's time, if it is not known or this machine's clock has jumped."""
+        uses_server_clock = self._auto_maintenance  # False if the store was given a `clock`
+        if uses_server_clock and self._server_clock.needs_measurement:
             self._server_clock.measure_offset(self.server, deadline)
 
     def _start_threads(self) -> None:
@@ -145,6 +144,7 @@ class LibsqlStore(RemoteStore):
 
     def run_overdue_maintenance(self) -> None:
         super().run_overdue_maintenance()
+        # This process does more than send, so from now on it needs timely maintenance.
         self._watcher.use_short_refresh_interval()
 
     def _pool_for(self, ticket: Ticket) -> OperationPool:
@@ -269,7 +269,8 @@ class LibsqlStore(RemoteStore):
 
     def _create_maintenance(self, passes: Sequence[MaintenancePass]) -> Maintenance:
         infrequent_passes = [
-            each._replace(interval_ms=max(each.interval_ms, _MIN_PASS_PERIOD_MS)) for each in passes
+            each._replace(interval_ms=max(each.interval_ms, _MIN_PASS_INTERVAL_MS))
+            for each in passes
         ]
         return super()._create_maintenance(infrequent_passes)
 

@@ -65,17 +65,17 @@ def end_job_set_clause(
 ) -> str:
     """Returns the SET clause that ends a job. Each argument is an SQL expression:
 
-    - `canceled`: 1 if the job is canceled. If it was running, `lease_until` then records when its
-      lease ends, so that its worker can be notified until that time.
+    - `canceled`: 1 if the job is canceled. If the job was running, the column `lease_until` gets
+      the end of its lease. Until that time, its worker may still ask whether it was canceled.
     - `not_completed`: 1 if it failed or is canceled. Its unique key is then saved for a retry.
-    - `keep_flag`: the job's arguments are kept only if its `keep_arguments` column equals this
-      value, which comes from `keep_arguments_match_value`.
+    - `keep_flag`: 1 if a job that asks for it may keep its arguments, or -1 if no job may; see
+      `keep_arguments_match_value`.
     - `timing`: the last attempt's report as JSON; see `failure_history.attempt_summary_values`.
     """
-    # `awaited` is above 0 if a parent job has paused until this job ends. On PostgreSQL, a trigger
-    # notices the end of such a job, and arranges for the parent to be resumed after the commit.
-    # Here that is not needed, because this transaction resumes the parent itself. Incrementing
-    # `awaited` tells the trigger to do nothing. A value of 0 stays 0.
+    # `awaited` is above 0 if a parent job has paused until this job ends. The transaction that uses
+    # this clause resumes that parent itself. But PostgreSQL also has a trigger, which would arrange
+    # to resume the parent after the commit. The trigger does nothing if the UPDATE increments
+    # `awaited`. So increment it, but only if it is above 0.
     increment_if_awaited = "awaited = awaited + min(awaited, 1)"
     return f"""phase = {phase}, error = {error}, finished_at = {now}, forget_at = {now} + retain_ms,
            unique_key = '', {increment_if_awaited}, waiting_for = 0,
@@ -106,8 +106,8 @@ END_JOBS: Final = Sql.write(
     """,
     stores_error_text=True,
 )
-"""Ends unfinished jobs, and returns the fields of `EndedJob`. Parameters: those of the SET clause,
-in the order above, and the sequence numbers."""
+"""Ends unfinished jobs, and returns the fields of `EndedJob`. The parameters are those of
+`_END_JOBS_SET_CLAUSE` in the order of its arguments, and then the sequence numbers."""
 COPY_ATTEMPTS: Final = Sql.write("UPDATE mqlite_jobs SET attempts = ?, arguments = ? WHERE seq = ?")
 """Saves the delivery count and arguments of a job whose message is deleted before the job ends."""
 SET_ERROR: Final = Sql.write(
@@ -127,13 +127,14 @@ class EndedJob(NamedTuple):
     limit_key: str
     """The key of its concurrency or rate limit, or ""."""
     has_dependents: int
-    """1 if other jobs run after it."""
+    """The column `followed`: 1 if other jobs run after this job."""
     lease_until: int
     """When its lease would have ended, if it was canceled while running; otherwise 0."""
     has_paused: int
-    """Above 0 if it has ever paused to wait. Only such a job can have child jobs."""
+    """The column `parked_in`: above 0 if the job has ever paused to wait. Only such a job can have
+    child jobs."""
     is_awaited: int
-    """Above 0 if a parent job has paused until this job ends."""
+    """The column `awaited`: above 0 if a parent job has paused until this job ends."""
 
 
 def job_ended_signal(job_id: str) -> WakeWaiters:
@@ -180,13 +181,15 @@ def mark_ended(
     statements = []
     for start in range(0, len(seqs), batch_size):
         batch = seqs[start : start + batch_size]
-        timings = {
+        attempt_summaries = {
             seq: failure_history.attempt_summary_values(report_by_seq[seq])
             for seq in batch
             if seq in report_by_seq
         }
         results = {seq: result_by_seq[seq] for seq in batch if seq in result_by_seq}
-        json_parameters = [msgspec.json.encode(each).decode() for each in (results, timings, batch)]
+        json_parameters = [
+            msgspec.json.encode(each).decode() for each in (results, attempt_summaries, batch)
+        ]
         statements.append(Statement(END_JOBS, (*shared_parameters, *json_parameters)))
     if len(statements) == 1:
         row_lists = [(yield statements[0])]
@@ -199,7 +202,7 @@ def mark_ended(
         if job.lease_until:
             yield running_job_canceled_signal(job.queue_name)
             # Workers learn of canceled jobs by id, through long polls. Keep this job until those
-            # polls have ended. Otherwise a new job could reuse the id, and be taken for canceled.
+            # polls have ended. Otherwise a new job could reuse the id, and seem to be canceled.
             yield ExecuteMany(EXTEND_RETENTION, [(job.lease_until + MAX_WAIT_MS, job.seq)])
     if awaited_ids := [job.job_id for job in ended if job.is_awaited]:
         parent_ids = yield from waits.select_parent_ids(awaited_ids)

@@ -24,8 +24,12 @@ _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 _IS_IN_LISTED_WORKFLOW: Final = (
     "workflow IN (SELECT value FROM json_each(?)) AND followed + step > 0"
 )
-"""`followed + step > 0` means that a job has a dependent (`followed`) or a predecessor (`step` is
-its depth). The index of workflows covers only such jobs."""
+"""The SQL condition that a job is in one of the given workflows.
+
+`followed` is 1 if another job runs after this one, and `step` is above 0 if this job has a
+predecessor. The index of workflows covers only jobs with at least one of the two, so the condition
+must say `followed + step > 0` to use that index.
+"""
 
 SELECT_DEPENDENCIES: Final = Sql.no_lock("""
     SELECT d.job_id, j.seq, a.seq FROM mqlite_dependencies AS d
@@ -116,8 +120,8 @@ def link_to_predecessors(
     involved_seqs = {seq for each in dependencies for seq in (each.seq, each.predecessor_seq)}
     locked_rows = yield Statement(LOCK_JOBS, (json.dumps([*involved_seqs]),))
     workflow_by_seq: dict[int, int] = dict(locked_rows)
-    # `LOCK_JOBS` skips rows that another transaction has locked. Jobs that need such a row are
-    # retried later.
+    # `LOCK_JOBS` skips rows that another transaction has locked. A job that needs such a row cannot
+    # be linked now. The end of this function schedules another call for all such jobs.
     ids_to_retry = {
         each.job_id
         for each in dependencies
@@ -125,6 +129,7 @@ def link_to_predecessors(
     }
     linkable = [each for each in dependencies if each.job_id not in ids_to_retry]
 
+    # Mark the predecessors, and merge their workflows with those of the new jobs.
     predecessor_seqs = {each.predecessor_seq for each in linkable}
     yield ExecuteMany(MARK_HAS_DEPENDENTS, [(json.dumps([*predecessor_seqs]),)])
     merged_workflows = WorkflowUnion()
@@ -134,6 +139,7 @@ def link_to_predecessors(
     if not (yield from merged_workflows.try_renumber({*workflow_by_seq.values()})):
         ids_to_retry.update(job_id_by_seq.values())
 
+    # Unblock or cancel the jobs whose predecessors have ended in the meantime.
     canceled, skipped_seqs = yield from job_propagation.recount_predecessors([*job_id_by_seq])
     skipped_ids = {job_id_by_seq[seq] for seq in skipped_seqs}
     yield from follow_ups.record_retry(follow_ups.LINK_TO_PREDECESSORS, ids_to_retry | skipped_ids)

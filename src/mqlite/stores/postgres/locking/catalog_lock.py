@@ -8,8 +8,9 @@ blocks readers.
 Two other kinds of lock would be worse:
 
 - A shared row lock makes the server store a list of holders (a multixact) when writers overlap.
-- A statement that waits for an advisory lock already has its snapshot, so it would then read a
-  stale count. A table lock is taken before the snapshot.
+- A statement that waits for an advisory lock already has its snapshot. After the wait, it would
+  read the old count, and miss the change that it waited for. A table lock is taken before the
+  snapshot.
 """
 
 from __future__ import annotations
@@ -20,8 +21,8 @@ LOCK_SHARED: Final = "LOCK TABLE mqlite_catalogue IN ROW SHARE MODE"
 LOCK_SHARED_AS_CONDITION: Final = (
     "NOT EXISTS (SELECT FROM mqlite_catalogue WHERE false FOR KEY SHARE)"
 )
-"""An always true condition that takes the same table lock within another statement. It locks no
-row."""
+"""Takes the same table lock as `LOCK_SHARED`, from within another statement's WHERE clause. The
+condition is always true, and locks no row."""
 LOCK_EXCLUSIVE: Final = "LOCK TABLE mqlite_catalogue IN EXCLUSIVE MODE; SET LOCAL mqlite.alone = on"
 """Also sets `mqlite.alone`, by which a trigger can see that the transaction holds this lock."""
 EXCLUSIVE_WAIT_MS: Final = 250
@@ -34,7 +35,8 @@ EXCLUSIVE_WAIT_MS: Final = 250
 # - If this release deletes a queue, it waits for the older writers, because their row lock implies
 #   a shared lock on the table.
 # - If an older release deleted a queue, it would not wait for the writers of this release. So a
-#   trigger refuses to delete or reorder a queue unless `mqlite.alone` is set.
+#   trigger refuses the deletion unless `mqlite.alone` is set, which older releases never do. The
+#   trigger likewise refuses to switch a queue to or from strict FIFO order.
 
 CREATE_OLD_VERSION_TRIGGER: Final = """
 CREATE FUNCTION mqlite_guard() RETURNS trigger LANGUAGE plpgsql AS $$

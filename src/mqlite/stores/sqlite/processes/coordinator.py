@@ -39,9 +39,8 @@ class ProcessCoordinator:
     def __init__(self, database: Path | None, clock: Clock, meters: StoreMeters) -> None:
         self.shared_state = SharedMemoryState()
         self.is_server = False
-        """Whether other processes leave maintenance to this one. That is so for a broker (mqlite's
-        server). The main process of `mqlite worker` can take the same role, and then counts as a
-        broker here."""
+        """Whether this process is a *server*, to which other processes leave maintenance. A broker
+        is one, and the main process of `mqlite worker` can be one."""
         self.access: FileAccess | None = None
         """The locks on the database. It stays None for a database in memory."""
         self._database = database = database or Path()
@@ -98,8 +97,8 @@ class ProcessCoordinator:
                 self.listen()
 
     def register_lease_holder(self) -> str:
-        """Records that this process may lease messages, so that others end those leases if it dies.
-        Returns the id that the process must put into its lease tokens."""
+        """Records that this process may lease (temporarily lock) messages, so that others end those
+        leases if it dies. Returns the id that the process must put into its lease tokens."""
         return "" if self.access is None else self.access.registry.register_as_lease_holder()
 
     def find_dead_lease_holders(self, *, read_slot_files: bool) -> Iterable[str]:
@@ -136,7 +135,7 @@ class ProcessCoordinator:
         return abs(age_ms) < _HEARTBEAT_VALID_MS
 
     def other_process_is_server(self) -> bool:
-        """Whether another process is a broker with a recent heartbeat. Always False in a broker."""
+        """Whether another process is a server with a recent heartbeat. Always False in a server."""
         seen_at = self.shared_state.numbers[BROKER_SEEN_AT]
         return not self.is_server and abs(self._clock.now() - seen_at) < _HEARTBEAT_VALID_MS
 

@@ -9,8 +9,9 @@ each process. The number of a process's column is its *slot*.
    those processes a datagram, without blocking.
 3. The datagram wakes the process, which reads its flags to learn which buckets were signaled.
 
-So a writer makes no system call while no process waits, and a suspended process gets only one
-datagram per bucket. If a datagram is lost, the process still finds the flag at its next check.
+So a writer makes no system call while no process waits. A process that is slow to react gets only
+one datagram per bucket, because its flag is no longer armed. If a datagram is lost, the process
+still finds the flag at its next check.
 """
 
 from __future__ import annotations
@@ -47,7 +48,8 @@ BUCKET_BY_DUE_KIND: Final = {kind: bucket for bucket, kind in enumerate(DUE_KIND
 """One bucket for each kind of timed maintenance work. It is signaled when such work will soon be
 due."""
 _FIXED_BUCKET_COUNT: Final = 1 + len(BUCKET_BY_DUE_KIND)
-"""The number of buckets above, which a listener always keeps armed. Channels share the others."""
+"""The number of buckets above. A `WakeupListener` always keeps its flags in these buckets armed.
+Channels share the remaining buckets."""
 
 _IDLE, _ARMED, _SIGNALED = range(3)
 _ARMED_BYTE: Final = bytes([_ARMED])
@@ -198,9 +200,10 @@ class WakeupListener:
     def is_only_waiter(self, channel: int) -> bool:
         """Whether no other process waits on this channel's bucket.
 
-        The wake-up flags alone cannot tell, because a dead process leaves them set. So a process
-        counts only if shared memory also says that it may hold leases on messages. That second flag
-        is cleared after the process has died.
+        The wake-up flags alone cannot tell, because a dead process leaves them set. So this also
+        checks each process's lease holder flag, which says that the process may have received
+        messages. Unlike the wake-up flags, the lease holder flag is cleared after the process has
+        died.
         """
         row_start = _ROW_OFFSETS[bucket_of(channel)]
         flags = self._shared_state.memory[row_start : row_start + MAX_PROCESS_SLOTS].rstrip(b"\0")
@@ -285,6 +288,7 @@ def announce_outbox(database: Path) -> None:
 
 @atexit.register
 def _close_outbox_senders() -> None:
+    """Closes all cached senders, and empties the cache."""
     with suppress(KeyError):  # `popitem` raises it once the cache is empty
         while True:
             _outbox_senders.popitem()[1].sender.close()

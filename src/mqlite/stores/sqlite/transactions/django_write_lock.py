@@ -5,9 +5,13 @@ if another connection has committed since its first read, and mqlite's workers c
 `WriteLockWrapper` prevents that failure by taking the lock earlier or by beginning later: see
 `AtomicLock`.
 
-Two aliases (entries of Django's `DATABASES`) can name the same file. If one thread has a
-transaction on each, the second would wait for the lock that the first holds. So a transaction that
-has only read gives up the lock when the other one needs it.
+Taking the lock early causes a problem if two aliases (entries of Django's `DATABASES`) name the
+same file. For example, within one thread:
+
+1. A transaction on alias A reads, and so takes the lock.
+2. A statement on alias B wants to write. It would wait in vain for the lock that A holds.
+3. So B first makes A *give up* the lock: A's transaction restarts without it. That is possible only
+   if A has not written.
 """
 
 from __future__ import annotations
@@ -49,8 +53,8 @@ class AliasContext(NamedTuple):
     file: Path
     """This alias's database file."""
     is_queue_alias: bool
-    """Whether mqlite's queues use this alias. If two transactions have only read, the one on this
-    alias gets the lock, because it is more likely to write."""
+    """Whether mqlite's queues use this alias. If two transactions have only read, the one on the
+    queues' alias gets the lock, because it is more likely to write."""
     list_thread_connections: Callable[[], Iterable[Any]]
     """Returns the current thread's Django connections."""
 
@@ -73,9 +77,10 @@ class WriteLockWrapper:
         """SQLite's count of changed rows at BEGIN. A different count shows that the transaction has
         written."""
         self.took_lock = False
-        """Whether the mode "first_query" has taken the write lock."""
+        """Whether the transaction has taken the write lock, in the mode "first_query"."""
         self._must_try_lock = False
-        """Whether the mode "first_query" has yet to try to take the write lock."""
+        """Whether the transaction has yet to try to take the write lock, in the mode
+        "first_query"."""
         self._can_give_up_lock = False
         """Whether the transaction can be restarted without the lock, because it has only read."""
         self._savepoints_to_replay: list[str] = []
@@ -98,7 +103,7 @@ class WriteLockWrapper:
         mode = self.effective_mode(django_connection)
 
         with django_connection.wrap_database_errors:
-            has_begun = raw_connection.in_transaction
+            has_begun = raw_connection.in_transaction  # in SQLite, whatever Django believes
             if not has_begun:
                 self._reset_for_new_transaction(raw_connection, mode, sql)
                 if is_for_update or not only_reads(sql):
@@ -110,11 +115,11 @@ class WriteLockWrapper:
             if self.alias_context and not self.took_lock and (is_for_update or _needs_lock(sql)):
                 self.make_other_aliases_give_up_lock()
 
-            # In the mode "first_query", take the lock now. Also keep track of whether the
-            # transaction could still be restarted without the lock.
+            # In the mode "first_query", take the lock before the transaction's first query.
             if has_begun and mode == "first_query":
                 if self._must_try_lock:
                     self._try_take_lock(raw_connection, sql)
+                # Keep track of whether the transaction could still be restarted without the lock.
                 if self._can_give_up_lock and not only_reads(sql):
                     if TRANSACTION_CONTROL_PATTERN.match(sql):
                         # A savepoint statement writes nothing, but a restart must repeat it.
@@ -123,10 +128,11 @@ class WriteLockWrapper:
                         return result
                     self._can_give_up_lock = False  # the statement may write
 
-        # In the mode "first_write", Django's BEGIN was held back. Send it before the first write.
+        # In the mode "first_write", Django can be in a transaction that SQLite has not begun yet.
+        # Begin that transaction before its first write.
         begin_is_delayed = mode == "first_write" and not (has_begun or django_connection.autocommit)
         if begin_is_delayed and (is_for_update or _must_follow_begin(sql)):
-            execute("BEGIN IMMEDIATE", None, False, context)
+            execute("BEGIN IMMEDIATE", None, False, context)  # no parameters, and not `many`
         return execute(sql, parameters, many, context)
 
     def _reset_for_new_transaction(
@@ -222,6 +228,7 @@ def _must_follow_begin(sql: str) -> bool:
 
 
 def _prepare_for_write(raw_connection: sqlite3.Connection, writing_cursor: object) -> None:
+    """Runs before a statement outside a transaction, if that statement may write."""
     # Unread rows would keep the connection on an old snapshot, from which it cannot write.
     buffer_open_reads(raw_connection, except_for=writing_cursor)
     # After a checkpoint, the coming write can reuse the write-ahead log from its start.
@@ -241,8 +248,9 @@ def _iter_and_buffer_reads(
 def _restart_without_lock(raw_connection: sqlite3.Connection, savepoints: list[str]) -> None:
     """Replaces a transaction that has not written with a deferred one, which holds no lock.
 
-    A query is left unfinished meanwhile, which keeps the connection on the same snapshot. So SQLite
-    still refuses a later write if another connection has committed since the earlier reads.
+    The new transaction must keep the old one's snapshot, so that SQLite still refuses a write if
+    another connection has committed since the earlier reads. An unfinished query holds on to that
+    snapshot during the restart.
     """
     with closing(sqlite3.Cursor(raw_connection)) as unfinished_query:
         unfinished_query.execute("SELECT 1 FROM main.sqlite_master")

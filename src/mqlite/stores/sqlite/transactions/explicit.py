@@ -107,10 +107,16 @@ class SqliteTransaction(BackendTransaction):
         return self.connection.executemany(sql, rows)
 
     def _commit(self, collect_effects: Operation[None] | None) -> Sequence[Effect]:
+        """Commits, and publishes the transaction's effects, such as waking receivers. So it leaves
+        no effects for the base class to publish.
+
+        `collect_effects` is given if savepoints were used. That operation reads back the effects
+        that were stored in the database.
+        """
         self._close_cursors()
         if collect_effects is not None:
             self._run(collect_effects)
-        self._committer.commit()  # also publishes the effects (wake-ups), so we return none
+        self._committer.commit()
         self.warn_if_open_too_long()
         return ()
 

@@ -83,7 +83,7 @@ class AutocommitRunner(SqliteRunner):
     def _execute_final_statement(self, step: FinalStatement) -> Any:
         """Runs an operation's final statement if it is a send's INSERT, and returns the new row
         ids. Raises NeedsWriteLock for any other statement."""
-        insert = step.step
+        insert = step.step  # a `FinalStatement` wraps the actual step
         if not isinstance(insert, Insert) or not self.is_send or len(insert.rows) > MAX_INSERT_ROWS:
             raise NeedsWriteLock
         row_count = len(insert.rows)
@@ -95,8 +95,8 @@ class AutocommitRunner(SqliteRunner):
         return [last_id] if row_count == 1 else [*range(last_id - row_count + 1, last_id + 1)]
 
     def _insert_single_message(self, step: InsertSingleMessage) -> int:
-        """Writes a message with its payload and job in one statement, through a temporary trigger.
-        Returns the message's sequence number."""
+        """Writes a message's row, its separately stored body (payload) and its job in one
+        statement, through a temporary trigger. Returns the message's sequence number."""
         if not self._has_trigger:
             for sql in autocommit_send.CREATE_SEND_TRIGGER_STATEMENTS:
                 self.execute(sql)
