@@ -1,7 +1,8 @@
 """Restricts writes to the data that mqlite's Celery integration stores.
 
 Workers have the permission `manage`, and may write all of it. A producer, which submits tasks, has
-the permission `send`, and may write only what it needs for that. `listen` allows no such writes.
+the permission `send`. It may store groups, routes and the sizes of chords, delete results and
+groups, and revoke tasks. It may not store a task's result. `listen` allows no such writes.
 
 The data is in mqlite's key-value store, and in the queues for workers' remote-control commands. A
 "key" here is a key of that store, not an access key. Celery's data is recognized by its key or
@@ -44,15 +45,16 @@ _DataKind = Literal["result", "group", "chord", "routing"]
 callback), or routing data."""
 
 _AT_START_OR_AFTER_PREFIX: Final = r"(?<![^:_.-])"
-"""Matches at the start of a key, or after one of the characters `:_.-`, with which Celery ends a
-`global_keyprefix`."""
+"""Matches at the start of a key, or after one of the characters `:_.-`. Celery's setting
+`global_keyprefix` puts a prefix before every key, and that prefix ends with one of them."""
 _KEY_PATTERNS: Final[dict[_DataKind, re.Pattern[str]]] = {
     "result": re.compile(_AT_START_OR_AFTER_PREFIX + "celery-task-meta-"),
     "group": re.compile(_AT_START_OR_AFTER_PREFIX + "celery-taskset-meta-"),
     "chord": re.compile(_AT_START_OR_AFTER_PREFIX + "chord-unlock-"),
 }
 _DIGEST_KEY: Final = re.compile(HASHED_RESULT_KEY_PREFIX + "[0-9a-f]{64}")
-"""Matches the digest that replaces a long or unprintable key, and so hides the kind of data."""
+"""Matches a hashed key. The integration replaces a long or unprintable key with its digest, from
+which the kind of data cannot be told."""
 _ROUTING_DATA_KEY: Final = re.compile(f"{ROUTES_KEY}|{QUEUE_IN_USE_KEY_PREFIX}[0-9a-f]{{32}}")
 """Matches the key of the routing table, and the keys of the expiring markers that show that a
 temporary queue is still in use."""
@@ -209,6 +211,7 @@ def _check_in_use_marker(request: SetValue) -> None:
 
 
 def _check_may_replace(key: str, stored_data: bytes) -> None:
-    """Raises PermissionDenied if only a worker could have stored this data."""
+    """Keeps a producer from overwriting a worker's data, such as a result. Raises PermissionDenied
+    if the key holds data that only a worker could have stored."""
     if stored_data and not _producer_may_store(_possible_kinds(key), stored_data):
         raise _reserved_key_error(key, "manage")

@@ -69,8 +69,11 @@ class _Handle:
 
     def __init__(self, shared_core: SharedCore) -> None:
         self.opened = shared_core
-        """Holds the open database, and reopens it after a fork. Several handles may share it."""
+        """Holds the open database as `opened.core`, and reopens it after a fork. Several handles
+        may share this object."""
         self._context = LocalContext()
+        """The state that this handle does not share with others, such as its long polls in
+        progress."""
 
     @property
     def core(self) -> OpenDatabase:
@@ -98,9 +101,8 @@ class _Handle:
         Only results with leases change. The engine gives the end of a lease in wall-clock time,
         which can jump. So each lease also gets a deadline on the monotonic clock.
         """
-        # Results with leases, those of receives and renewals, are recognized by a method that only
-        # they have. An `isinstance` check would load the modules of their classes, which are
-        # imported lazily.
+        # Only the results of receives and renewals have this method. An `isinstance` check is
+        # avoided, because it would load the lazily imported modules of their classes.
         has_leases = hasattr(result, "check_leases_after_commit")
         if not has_leases:
             return result
@@ -140,8 +142,9 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
         return dispatch(self.opened.core, request, self._context, self._finish_request)  # type: ignore[no-any-return]
 
     def _claim(self, request: Request[T], deliver: Callable[[T], R]) -> R:
-        """Runs a receive and passes its result to `deliver`. If either is interrupted, for example
-        by Ctrl-C, the messages are returned to their queue."""
+        """Runs a receive request, which *claims* (leases) messages, and passes its result to
+        `deliver`. If the request or `deliver` is interrupted, for example by Ctrl-C, the messages
+        are returned to their queue."""
         return dispatch(
             self.opened.core,
             request,

@@ -114,10 +114,12 @@ class MessageClaimer:
                 # If this thread is interrupted, the store passes the result to `on_abandoned`.
                 claimed = self.store.run(operation, on_abandoned=cleanup.undo_claim_once)
 
-            # Each round of the outer loop registers a waiter under the queue's id. A second round
-            # is needed only if the queue is deleted and created again, which changes its id. If the
-            # first claim was skipped, one round runs even with no time left, so that the receive
-            # claims at least once.
+            # The long poll. `deadline` is 0 if the request does not wait.
+            # - The outer loop registers a waiter under the queue's id. It repeats only if the queue
+            #   is deleted and created again, which changes its id.
+            # - The inner loop sleeps and claims in turn.
+            # If the first claim was skipped, the outer loop runs even with no time left, so that
+            # the receive claims at least once.
             while skipped_first_claim or (
                 deadline and self._remaining_ms(claimed, deadline) > 0 and not long_polls.is_stopped
             ):
@@ -164,8 +166,8 @@ class MessageClaimer:
         operation = self._build_claim(request, reserve_memory, remote=remote)
         claimed = await self.claim_async(operation, wait_ms, long_polls)
         if reserve_memory is not None and operation.merge_spec is not None and claimed:
-            # The store may have batched this claim with others. A batch cannot reserve memory for
-            # each caller, so do that now.
+            # A claim with a `merge_spec` is for one message, and the store may batch it with
+            # others. A batch cannot reserve memory for each caller, so do that now.
             try:
                 reserve_memory(size_of(claimed[0]))
             except BaseException:
@@ -220,8 +222,9 @@ class MessageClaimer:
         return self._clock.elapsed() + wait_ms if wait_ms > 0 else 0
 
     def _remaining_ms(self, claimed: ClaimedMessages, deadline: int) -> int:
-        """Returns how many more milliseconds to wait. That is 0 if the claim has messages, or if it
-        replayed the result of an earlier attempt of the same receive."""
+        """Returns how many more milliseconds to wait. That is 0 if the claim has messages. It is
+        also 0 if the receive is a retry that got the stored result of its earlier attempt
+        (`replayed`)."""
         return 0 if claimed or claimed.replayed else deadline - self._clock.elapsed()
 
 
@@ -260,8 +263,8 @@ class _ReceiveCleanup:
         self.finished.acquire()
         self._receiver_thread_id = threading.get_ident()
         self._unused_undo = [claimer.undo_claim]
-        """A list that holds the undo function until a thread takes it. `pop` is atomic, so only one
-        thread can."""
+        """Holds the undo function, and is empty once a thread has taken it. It is a list because
+        `pop` is atomic, so that only one thread gets the function."""
         self._claimer = claimer
 
     def record_claim(self, claimed: ClaimedMessages) -> None:

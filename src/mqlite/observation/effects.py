@@ -65,10 +65,11 @@ class _DeletedQueueCounts:
     ) -> None:
         """Adds a deleted queue's counts. An empty `name` means that the name is unknown.
 
-        If there are too many names, this evicts the oldest. It spares the name of a recreated
-        queue, whose metrics include the old counts. Two maps from id to name show which names are
-        in use: `counted_names` has the queues with counts, and `live_names` those of the latest
-        snapshot.
+        If there are too many names, this evicts the oldest. But it keeps a name that belongs to an
+        existing queue again, because that queue's metrics include the old counts.
+
+        The last two arguments give the names of existing queues, by id. `counted_names` has the
+        queues that have counts, and `live_names` has all queues as of the latest snapshot.
         """
         self.total.update(counts)
         if not name:
@@ -103,7 +104,8 @@ class MessageEventCounter:
         count them twice."""
         self._counts_by_queue: dict[int, _CountsByEvent] = {}
         self._names_by_id: dict[int, str] = {}
-        """The names of the queues in `_counts_by_queue` by id, except those in `_unnamed_ids`."""
+        """The names of the queues that have counts, by id. A queue whose name is unknown is in
+        `_unnamed_ids` instead."""
         self._unnamed_ids: set[int] = set()
         """The ids of queues that have counts but whose names are not known yet."""
         self._live_names: Mapping[int, str] = {}
@@ -115,7 +117,7 @@ class MessageEventCounter:
         """Adds one committed event to its queue's counts."""
         try:
             self._counts_by_queue[committed.queue_id][committed.event] += committed.count
-        except KeyError:
+        except KeyError:  # no counter exists for this queue and event
             self._count_without_counter(committed)
 
     def record_queue_deleted(self, queue_id: int, name: str = "") -> None:
@@ -128,7 +130,8 @@ class MessageEventCounter:
             self._unnamed_ids.discard(queue_id)
             self._deleted.names_by_id[queue_id] = name
             if len(self._deleted.names_by_id) > MAX_DELETED_QUEUES:
-                del self._deleted.names_by_id[next(iter(self._deleted.names_by_id))]
+                oldest_id = next(iter(self._deleted.names_by_id))
+                del self._deleted.names_by_id[oldest_id]
             counts = self._counts_by_queue.pop(queue_id, None)
             if counts is not None:
                 self._deleted.add(name, counts, self._names_by_id, self._live_names)

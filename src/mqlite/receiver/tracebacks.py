@@ -67,7 +67,8 @@ def _cause_of(error: BaseException) -> BaseException:
         return error
     # Respect `raise ... from None`, unless it only hides another outcome.
     context_is_hidden = error.__suppress_context__ and not isinstance(error.__context__, Outcome)
-    return error.__cause__ or (None if context_is_hidden else error.__context__) or error
+    context = None if context_is_hidden else error.__context__
+    return error.__cause__ or context or error
 
 
 def _type_name(error: BaseException) -> str:

@@ -33,7 +33,8 @@ class _JobFormatter(SafeFormatter):
     alone, because they already name the job."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:
-        line, job = super().formatMessage(record), getattr(record, "job_id", "")
+        line = super().formatMessage(record)
+        job = getattr(record, "job_id", "")
         if not job or record.name.partition(".")[0] == "mqlite":
             return line
         details = f"logger={record.name} task={getattr(record, 'task', '')} job={job}"
@@ -85,7 +86,8 @@ def _escape_exception_texts(trace: TracebackException) -> bool:
     """Changes `trace` so that the text of each exception is formatted as one line without control
     characters. This includes causes, contexts and members of exception groups. Returns whether any
     text needed escaping."""
-    changed, pending = False, [trace]
+    changed = False
+    pending = [trace]
     while pending:
         exception = pending.pop()
         pending += filter(
@@ -93,7 +95,8 @@ def _escape_exception_texts(trace: TracebackException) -> bool:
         )
         text = "".join(exception.format_exception_only()).removesuffix("\n")
         if not text.isprintable():
-            changed, lines = True, [f"{escape_to_one_line(text)}\n"]
+            changed = True
+            lines = [f"{escape_to_one_line(text)}\n"]
             # The traceback module has no public way to change the text of an exception. So
             # replace the method that formats the text, on this one object.
             vars(exception)["format_exception_only"] = lambda lines=lines, **_: lines

@@ -21,7 +21,7 @@ import msgspec
 Schema = dict[str, Any]
 
 _RECORD_TYPES: Final = ("model-fields", "dataclass-args", "typed-dict")
-"""The types of core schemas that have named fields (records)."""
+"""The types of core schemas that have named fields. This module calls such a schema a *record*."""
 _NON_SCHEMA_KEYS: Final = ("default", "metadata", "serialization", "expected")
 """The keys of a schema that hold other data, which is not searched for nested schemas."""
 # Floats are kept as raw JSON, so that a field of type Decimal loses no digits in the translation.
@@ -187,6 +187,7 @@ class _Translator(NamedTuple):
         if in_union and not _could_have_written(fields, computed_keys, data):
             return data
         all_input_keys = {key for field in fields for key in field.input_keys}
+        # Drop the computed fields, but keep a key that an ordinary field is read from.
         translated = {
             key: value
             for key, value in data.items()
@@ -196,11 +197,12 @@ class _Translator(NamedTuple):
             # Find the key that validation will read: it tries the field's input keys in order,
             # and then the field's name.
             read_key = next((key for key in field.input_keys if key in data), field.name)
-            # A value must stay in place if any field is read from its key.
+            # If `data` lacks that key, move the value there from the key that it was written under.
+            # But leave the value in place if some field is read from the written key.
             can_move = field.output_key in translated and field.output_key not in all_input_keys
             if read_key not in data and can_move:
                 translated[read_key] = translated.pop(field.output_key)
-            if read_key in translated:
+            if read_key in translated:  # the value may contain nested records
                 translated[read_key] = self.translate(field.schema, translated[read_key])
         return translated
 

@@ -15,7 +15,8 @@ from typing import Final, Literal
 from mqlite.receiver.backoff import NEVER
 
 UNRESPONSIVE_MS: Final = 10_000
-"""How long a stalled child that runs no handler may stay silent before it is killed."""
+"""How long a child in the state STALLED may stay silent before it is killed. A child that is
+running a handler is exempt."""
 DISCONNECTED_GRACE_MS: Final = 3000
 """How long a child may live after closing its socket. A dying process closes it shortly before its
 exit status is available."""

@@ -1,4 +1,5 @@
-"""Generates the OpenAPI 3.1 document of `/v1` from the endpoints' request and response types."""
+"""Generates the OpenAPI 3.1 document of the broker's REST API, `/v1`, from the endpoints' request
+and response types. That API follows the HTTP contract of another queue server, BlockQueue."""
 
 from __future__ import annotations
 

@@ -100,7 +100,8 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationS
     deduplicated = yield from unique_jobs.deduplicate_jobs(jobs_with_new_ids, queues, now)
     yield from insert_jobs(deduplicated.new_jobs, queues, now, call_id)
     # A debounced job is normally merged into the earlier job with its key. If it came too late for
-    # that, it was inserted as a new job, and the earlier job must not be retried.
+    # that, it has just been inserted as a new job. It then replaces (supersedes) the earlier job,
+    # which must not be retried.
     yield from superseded.cancel_after_enqueue(deduplicated.supersedable_ids)
 
     # For a job whose unique key was taken, the result is the job that has the key.
@@ -110,6 +111,8 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationS
     if len(stored_jobs) < len({*result_ids}):
         # Another transaction has deleted a finished job since its id was read.
         raise Unavailable("a job with this id was being deleted; retry", reason="database_locked")
+    # A job is reported as a duplicate if its unique key was taken, or if another request has
+    # already used its id.
     ids_from_other_requests = {
         id_ for id_, stored_call_id in call_id_by_existing_id.items() if stored_call_id != call_id
     }
@@ -121,7 +124,8 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationS
 
 
 def _insert_in_one_statement(job: OutJob, now: int, call_id: int) -> OperationSteps[Job]:
-    """The fast path: writes a job together with its message, and returns the job."""
+    """The fast path: writes a job together with its message, and returns the new job. It has no
+    code for duplicates, which only the general path in `_enqueue` handles."""
     queue = yield from require_queue(job.queue)
     send.check_group_ids(queue, [job.message])
     send_times = job_send_times(job, now)

@@ -147,14 +147,14 @@ def _job_rows(
                 limit.rate,
                 limit.per_ms,
                 position.workflow,
-                position.depth,  # step; the comments name the columns
-                position.blocker_count,  # waiting_for
-                int(job.id in predecessor_ids),  # followed: whether another job runs after it
-                now,  # enqueued_at
+                position.depth,  # the column `step`
+                position.blocker_count,  # `waiting_for`
+                int(job.id in predecessor_ids),  # `followed`: whether another job runs after it
+                now,  # `enqueued_at`
                 job.retain_ms or DEFAULT_RETAIN_MS,
                 int(job.if_failed),
                 int(job.expire_running),
-                key_without_job_id(job.unique) if job.debounce_ms else "",  # debounce_key
+                key_without_job_id(job.unique) if job.debounce_ms else "",  # `debounce_key`
                 call_id,
                 int(job.keep_arguments),
             )

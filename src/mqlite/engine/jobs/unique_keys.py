@@ -26,8 +26,8 @@ UniqueKey = tuple[int, str]
 
 ID_SEPARATOR: Final = "\t"
 """Separates the key from the job's own id. A new job gets this suffix if it must exist alongside
-the job that holds its key. For example, a debounced job cannot be merged into a job that has
-already started."""
+the job that holds its key. For example, a debounced job is normally merged into the job that holds
+its key, but not if that job has already started."""
 DIGEST_SEPARATOR: Final = "\n"
 """Separates the key from a digest of the job's predecessors, the jobs that it runs after. Jobs with
 different predecessors therefore do not count as duplicates."""

@@ -4,9 +4,9 @@ Taking messages is called a *claim*. A claim either leases them, which gives the
 'locked', or deletes them. A message is *ready* if it is active, has not expired, and does not wait
 behind another message of its FIFO group.
 
-Some jobs share a concurrency or rate limit with jobs in other queues, and the engine must decide
-which of them may run. Such a job's message has `standby = 1`. If a claim finds one among its
-candidates, it takes nothing, so that the engine can decide first.
+A message with `standby = 1` belongs to a job that shares a concurrency or rate limit with jobs in
+other queues. This SQL cannot decide whether such a job may run. So if a claim would include such a
+message, it takes no messages at all, and leaves the decision to the engine's Python code.
 
 The file defines fragments for SQLite, then fragments for PostgreSQL, and then the statements.
 """
@@ -37,12 +37,13 @@ _SORT_AT_INDEX: Final = columns.MESSAGE_COLUMN_COUNT
 VISIBLE_AT_INDEX: Final = columns.MESSAGE_COLUMN_COUNT + 1
 MORE_READY_INDEX: Final = -1
 """The last column of `LEASE_ONE`, `LEASE_BATCH` and `DELETE_BATCH`, which says whether more
-messages are ready. If it is false in any returned row, the claim has left none; see
-`_MORE_READY`."""
+messages are ready. On SQLite the rows of one claim can disagree; see `_MORE_READY`. More messages
+are ready only if all rows say so."""
 
 TOKEN_SUFFIX_CHARS: Final = 8
-"""The lock tokens of a batch share a random prefix. Each ends with this many hex digits of its
-message's sequence number. To guess a token, a client would need another one of the same batch."""
+"""The length of a lock token's suffix. The tokens of a batch share a random prefix, and each ends
+with the last hex digits of its message's sequence number. So only a client that has one token of a
+batch can guess the others."""
 
 
 def sort_in_claim_order(rows: list[Row]) -> None:

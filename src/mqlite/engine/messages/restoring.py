@@ -1,8 +1,10 @@
 """Makes a receive-and-delete reversible, in case its response never reaches the receiver.
 
 Such a receive deletes messages as it returns them. Each deleted row becomes a `DeletedMessage`,
-from which `restore` can insert the row again. A message with an idempotency key also leaves a
-record in `mqlite_finished`, so that a repeated publish is still recognized.
+from which `restore` can insert the row again.
+
+A message's idempotency key must outlast the deletion, so that a repeated publish is still
+recognized. `retain_idempotency_keys` therefore records such messages in `mqlite_finished`.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -67,8 +69,8 @@ def deleted_message_from_row(row: Row) -> DeletedMessage:
     """Decodes a row that begins with `DELETED_MESSAGE_COLUMNS`, and counts this delivery."""
     message = columns.message_from_row(row)
     message.delivery_count += 1
-    other_fields = row[columns.MESSAGE_COLUMN_COUNT : DELETED_MESSAGE_COLUMN_COUNT]
-    return DeletedMessage(message, *other_fields)
+    internal_columns_and_terms = row[columns.MESSAGE_COLUMN_COUNT : DELETED_MESSAGE_COLUMN_COUNT]
+    return DeletedMessage(message, *internal_columns_and_terms)
 
 
 def retain_idempotency_keys(
@@ -117,8 +119,8 @@ def restore(queue: Queue, messages: Sequence[DeletedMessage]) -> OperationSteps[
             deleted.message.seq_number,
             queue.id,
             fifo_group,  # the column `line`
-            fifo_group is None,  # the column `head`: whether the message can be claimed
-            deleted.message.delivery_count - 1,
+            fifo_group is None,  # the column `head`: whether a receiver may take it
+            deleted.message.delivery_count - 1,  # the undone delivery does not count
             deleted.message.failure_count,
             deleted.message.enqueued_at_ms,
             deleted.sort_at,
@@ -140,7 +142,7 @@ def restore(queue: Queue, messages: Sequence[DeletedMessage]) -> OperationSteps[
         yield WorkDue(TTL_EXPIRY_DUE, min(expiry_times))
     if ungrouped_count := fifo_groups.count(None):
         yield MessagesReady(queue.id, ungrouped_count)
-    # Make the first message of each FIFO group claimable.
+    # Messages in FIFO groups were inserted with `head` unset. Set it on the first of each group.
     yield from fifo.correct_heads(queue.id, {group for group in fifo_groups if group is not None})
     return len(messages)
 

@@ -54,7 +54,8 @@ from mqlite.types.schedules import RunStatus, Schedule, ScheduleRun
 
 MINUTE_MS: Final = 60_000
 MAX_ON_TIME_DELAY_MS: Final = 60_000
-"""Under the misfire policy "skip", a run that is at most this late still counts as on time."""
+"""A schedule's *misfire policy* says how late a run may start, for example after downtime. Under
+the policy "skip", a run that is at most this late still counts as on time."""
 MAX_QUEUED_RUNS: Final = 100
 """The most queued runs of one schedule; further runs are skipped."""
 _POLL_INTERVAL_MS: Final = 1000
@@ -193,8 +194,10 @@ def next_due(blocked_row_ids: Collection[int] = ()) -> OperationSteps[tuple[Sche
         must_wait = yield from run_history.has_unfinished_run(row_id)
         if not must_wait:
             return (yield from _require_schedule_by_row_id(row_id)), scheduled_for
-    # Nothing can start now. Check again at the next regular run, and poll for the waiting runs.
+    # Nothing can start now. `WorkDue` sets the timer that calls this operation again: at the next
+    # regular run, or sooner if any run is queued or blocked.
     if unblocked:
+        _, next_run_at = unblocked[0]
         yield WorkDue(SCHEDULE_RUN_DUE, next_run_at)
     if queued_runs or blocked_row_ids:
         yield WorkDue(SCHEDULE_RUN_DUE, now + _POLL_INTERVAL_MS)
@@ -221,7 +224,7 @@ def run(schedule_id: str, scheduled_for: int, routes: Routes | None = None) -> O
     }
     earliest_allowed = now - allowed_lateness_ms[schedule.misfire_policy]
     was_queued = scheduled_for != schedule.next_run_at_ms
-    if was_queued:  # the schedule advanced when the run was queued
+    if was_queued:  # queuing the run has already advanced the schedule
         yield from _start_run(schedule, scheduled_for, now, routes)
     elif scheduled_for >= earliest_allowed:
         yield from _advance_schedule(schedule, after=now)
@@ -345,8 +348,11 @@ def _check_overlap(schedule: Schedule, scheduled_for: int) -> OperationSteps[_He
 def _record_and_send(
     schedule: Schedule, scheduled_for: int, now: int, routes: Routes | None
 ) -> OperationSteps[ScheduleRun]:
-    """Records the run as running, and publishes, enqueues or sends its message. Yielding from
-    `create_steps` makes the send a part of the current transaction."""
+    """Records the run as running, and publishes, enqueues or sends its message.
+
+    Each way of sending is an operation, which would normally be a transaction of its own. Calling
+    its `create_steps` runs its SQL in the current transaction instead.
+    """
     target: Queue | Topic | None = yield ResolveName(schedule.queue)
     # The id is random. A producer that could predict it could send a message with that id first,
     # and the run's message would then be dropped as a duplicate.
@@ -371,7 +377,8 @@ def _record_and_send(
 
 
 def maintain_runs(retention_ms: int) -> TransactionPlan[None]:
-    """The periodic maintenance of schedules. `retention_ms` is how long finished runs are kept."""
+    """The periodic maintenance of schedules: corrects their next run times if the clock was set
+    back, and deletes old runs. `retention_ms` is how long finished runs are kept."""
     yield come_back()
     yield from run_history.clean_up_history(retention_ms)
 

@@ -43,8 +43,9 @@ class MqliteConfig(AppConfig):  # type: ignore[misc]  # Django has no types
 
     def ready(self) -> None:
         connection_created.connect(_configure_connection)
-        # Tell mqlite that this process has connections that lock early, even while none is open.
-        # The function is meant for a SQLAlchemy engine, but accepts any object that stays alive.
+        # The SQLite store asks whether this process has connections that mqlite has configured.
+        # Make the answer yes, even while no connection is open. The mark lasts as long as the
+        # object that is passed, which is usually a SQLAlchemy engine.
         mark_engine_configured(self)
         # `pre_migrate` is needed because migrations and other apps' `post_migrate` receivers may
         # enqueue tasks. `post_migrate` is needed because Django's `flush` sends only that signal.
@@ -62,7 +63,8 @@ def _configure_existing_databases() -> None:
     """Makes the paths of existing SQLite files absolute, and configures connections that are
     already open.
 
-    A file that does not exist yet gets its absolute path at the first connection.
+    An absolute path still leads to the same file after the current directory changes. A file that
+    does not exist yet gets its absolute path at the first connection.
     """
     for backend in all_backends():
         file = _sqlite_file_of(backend.config.database)

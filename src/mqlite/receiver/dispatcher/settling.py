@@ -77,7 +77,7 @@ class Settler:
         """Functions that each send one prepared request and handle its result."""
         self._claims_to_retry: list[Claim] = []
         self._batch_window_end_s = 0.0
-        """The `monotonic` time until which new claims are collected for a batch, or 0."""
+        """The `monotonic` time at which the batch window ends, or 0 if no window is open."""
         self._stopped = False
         self.ignores_failures = False
         """Whether failed settlements are ignored. The shutdown sets this once it has reported the
@@ -97,8 +97,8 @@ class Settler:
             self._timer.wake()
 
     def drop_without_settling(self, claim: Claim) -> None:
-        """Drops a claim whose attempt has ended with nothing to settle. A canceled job is released
-        first."""
+        """Stops tracking a claim that has no outcome to send, for example because its lease has
+        expired. A canceled job is released first."""
         if claim.canceled:
             self._pending_requests.append(partial(self._release_canceled_job, claim))
             self._timer.wake()
@@ -106,14 +106,19 @@ class Settler:
             self._inflight.forget_claims([claim])
 
     def _release_canceled_job(self, claim: Claim) -> None:
-        """Releases a canceled job. Otherwise the job would count toward its concurrency limit until
-        its lease's deadline."""
+        """Tells the database that this worker has stopped running a canceled job, by sending a
+        release.
+
+        A job that is canceled while running loses its lease, but still counts toward its
+        concurrency limit. Without the release, it would do so until the lease's deadline.
+        """
         with suppress(MqliteError):
             self._send_releases([claim])
         self._inflight.forget_claims([claim])
 
     def _settle_for_time_slice(self, now: int) -> int:
-        """Sends settlements for one time slice. Returns when to run again; 0 means immediately."""
+        """Sends settlements for one time slice. This is the timer's callback, so it returns when to
+        run again: a time of `mq.clock`, 0 for immediately, or `NEVER`."""
         began_s = monotonic()
         if not self._pending_requests:
             self._update_batch_window(began_s)
@@ -143,7 +148,8 @@ class Settler:
         enough claims have been collected, or the worker is stopping."""
         end_s = self._batch_window_end_s
         new_claims = self._new_claims
-        # A lane is the receiver's state for one queue. Its prefetched messages wait for a handler.
+        # More messages will finish soon if some were prefetched, and are waiting for a handler. A
+        # claim's `lane` is the receiver's state for its queue.
         if not end_s and new_claims and has_prefetched(new_claims[0].lane):
             end_s = now_s + _BATCH_WINDOW_S
         is_open = now_s < end_s and len(new_claims) < _FLUSH_SIZE and not self._stopped
@@ -286,7 +292,8 @@ class Settler:
         claim.give_up_settlement()
         claim.lane.reporter.increment_count("lost")
         claim.lane.reporter.report_message_error("lease lost", error, claim.message)
-        # The job might have lost its lease by being canceled, in which case it must be released.
+        # The cause might be a cancellation that this worker has not noticed yet. So treat every job
+        # as canceled here.
         if claim.message.job_id:
             self._release_canceled_job(claim)
         else:

@@ -1,9 +1,9 @@
 """Tells a dispatcher with direct database access which of its queues might have messages.
 
-The dispatcher receives (*claims*) messages for a worker's handlers, and should not poll empty
-queues. So the store, the database layer, notifies this module of new messages and canceled jobs.
-Timers poll for the changes that the store does not announce. All timers run on the thread that
-sends the receive requests.
+The dispatcher receives messages for a worker's handlers, and should not poll empty queues. So the
+store, the database layer, notifies this module of new messages and canceled jobs. Timers poll for
+the changes that the store does not announce, such as the creation of a queue. All timers run on the
+thread that sends the receive requests.
 """
 
 from __future__ import annotations
@@ -28,7 +28,12 @@ messages, which saves a receive request for each empty queue."""
 
 
 class StoreHints(QueueHints):
-    """Marks queues as ready to receive from, and leased messages (claims) as canceled."""
+    """Marks queues as ready to receive from, and leased messages as canceled.
+
+    To *claim* is to receive and lease messages, and a `Claim` is one such message. The base class
+    provides `_lanes`, whose keys are the names of the worker's queues, and `_missing_queues`, the
+    names of those that do not exist.
+    """
 
     def __init__(self, mq: BaseMQ, inflight: InFlight, scheduler: TimerScheduler) -> None:
         super().__init__(mq, inflight)
@@ -36,6 +41,8 @@ class StoreHints(QueueHints):
         self._missing_queues_timer = scheduler.add(self._check_missing_queues)
         self._fallback_timer = scheduler.add(self._check_all_queues)
         self._fallback_timer.schedule_by(mq.clock.elapsed() + self._wait_ms)
+        # `_watcher` collects the store's notifications. It learns which queues to watch from the
+        # receive requests, which the dispatcher must send through `claim_handle`.
         self.claim_handle, self._watcher = mq._watch_queues(self._notification_timer.wake)
         self._must_read_cancellations = False
         """Stays set after a failed read, so that the next run of the timer tries again."""
@@ -60,9 +67,9 @@ class StoreHints(QueueHints):
             self._must_read_cancellations = True
         if not self._must_read_cancellations:
             return
-        # Forget the ids of earlier cancellations. They would be needed only if a receive request
-        # were about to return one of those jobs. But this thread sends the requests, so none is
-        # in progress.
+        # The ids of canceled jobs are kept in case a receive request in progress returns one of
+        # those jobs. This thread sends the requests, so none is in progress, and the old ids can
+        # be dropped.
         self._canceled_job_ids = frozenset()
         if held_claims := self._inflight.held_claims():
             self._read_cancellations(self._mq, wait_ms=0)
@@ -92,6 +99,7 @@ class StoreHints(QueueHints):
         return worth_receiving
 
     def _check_missing_queues(self, now: int) -> None:
+        """Checks whether the missing queues have been created, and schedules the next check."""
         if self._missing_queues and not self._stopped_claiming:
             self._missing_queues_timer.schedule_within_seconds(RECHECK_MS / 1000)
             self._mark_ready([*self._missing_queues], max_without_precheck=0)

@@ -3,6 +3,10 @@
 An operation is a generator that yields steps, such as SQL statements. The base class `Driver`
 passes each step to a method here. It also collects the operation's effects, such as wake-ups for
 waiting threads, which the store publishes after the commit.
+
+Operations look up queues and topics in the *catalog cache*, which another process can make
+outdated. So the runner adds a *version check* to a request: a query that compares the cache's
+version with the database's. If they differ, the store runs the operation again.
 """
 
 from __future__ import annotations
@@ -70,8 +74,7 @@ class LibsqlRunner(Driver):
     ) -> None:
         """Without an `operation`, the runner serves a transaction that the application holds open.
 
-        The catalog cache holds queues and topics. With `use_catalog_cache=False` the runner reads
-        them from the database instead.
+        With `use_catalog_cache=False`, the runner reads queues and topics from the database.
 
         The store sets `row_limit` after a response was too large; 0 means no limit. Queries then
         fetch their rows in pages. A claim, the statement that takes messages for a receiver, takes
@@ -83,6 +86,7 @@ class LibsqlRunner(Driver):
             shared_catalog_cache, read_only=self._read_only, use_shared_cache=use_catalog_cache
         )
         super().__init__(clock, self.catalog_cache, get_due_time)
+        # This step asks for the text that identifies this process in its lease tokens.
         self._handlers[GetProcessMark] = lambda _: get_lease_holder_id()
         self.is_safe_to_retry = operation is not None and operation.is_safe_to_retry
         self._is_app_transaction = operation is None
@@ -115,11 +119,11 @@ class LibsqlRunner(Driver):
         return result
 
     def _verify_catalog_cache(self) -> None:
-        """Asks the server to confirm the cache's version, if no request has done so yet.
+        """Sends the version check on its own, if no request has included it yet. Raises
+        OutdatedCatalogCache if the cache is outdated.
 
-        An outdated cache raises OutdatedCatalogCache, and the store then runs the operation again.
-        So a writing operation skips the check once it has sent a request, which might have
-        committed.
+        That error makes the store run the operation again, which must not happen after a commit.
+        Any request of a writing operation might have committed, so the check is skipped after one.
         """
         if self.catalog_cache.needs_version_check and (
             self._read_only or not self._has_sent_request
@@ -150,9 +154,9 @@ class LibsqlRunner(Driver):
         effects_after_commit = self.effects[self._effect_count_at_commit :]
         late_wakeup_queries = signals.queries_to_record_signals(effects_after_commit)
         if late_wakeup_queries:
-            # Other processes learn of wake-ups through the database. These were yielded too late
-            # for the commit, so store them now. If that fails, waiters merely sleep until their
-            # timeout.
+            # Other processes learn of wake-ups (signals) through the database. The operation
+            # yielded these after COMMIT was sent, so store them now. If that fails, waiters merely
+            # sleep until their timeout.
             with suppress(sqlite3.Error, *TRANSACTION_LOST_ERRORS):
                 self._stream.execute(late_wakeup_queries, self._deadline, close_stream=True)
         self.catalog_cache.on_commit()
@@ -187,8 +191,11 @@ class LibsqlRunner(Driver):
             self.buffer(query)
 
     def roll_back_to_savepoint(self, savepoint: Query, *, if_already_sent: Sequence[Query]) -> None:
-        """Undoes everything since the statement `savepoint`. If that is still buffered, dropping it
-        and the later statements is enough. Otherwise `if_already_sent` replaces the buffer."""
+        """Undoes everything since the statement `savepoint`.
+
+        If that statement is still buffered, this drops it and the later ones. Otherwise the server
+        must roll back, so this replaces the buffer with the statements in `if_already_sent`.
+        """
         if savepoint in self._buffered:
             del self._buffered[self._buffered.index(savepoint) :]
         else:

@@ -66,7 +66,8 @@ _SETTLEMENT_CONNECTIONS: Final = 2
 wait behind sends."""
 _FIRST_LOCK_WAIT_S: Final = 0.05
 """The lock timeout of an operation's first try. If it expires, the thread pool runs the operation
-again with a long timeout. Only half of the connections may wait that long at one time."""
+again with a long timeout. The thread pool lets only half of the connections make such long waits at
+one time."""
 _FAIL_FAST_LOCK_WAIT_S: Final = 0.25
 """The lock timeout of an operation that gives up if it is blocked. It is long enough for one of
 mqlite's own transactions to end."""
@@ -78,7 +79,8 @@ _MAX_CATALOG_CONFLICTS: Final = 2
 """How often an operation that changes the catalog (the queues and topics) may be restarted by
 concurrent changes. After that, it blocks other changes while it runs."""
 _EXPECT_FOLLOW_UPS_S: Final = 10.0
-"""How long receives look for follow-ups; see `_expect_follow_ups`."""
+"""After an application's transaction has stored work to do after its commit (*follow-ups*),
+receives check for that work for this long."""
 _INTERRUPTED_SEND_WAIT_S: Final = 1.0
 """How long closing waits for a send that a signal handler may have interrupted."""
 # The shortest intervals of maintenance passes; see `_create_maintenance`.
@@ -192,16 +194,20 @@ class PostgresStore(RemoteStore):
     def _dispatch(
         self, operation: Operation[T], deadline: float, on_abandoned: Callable[[T], object] | None
     ) -> T:
-        """Runs the operation inline if the store is idle, which saves two thread switches, and
-        otherwise in the thread pool."""
+        """Runs the operation, either in the thread pool or inline (on the calling thread).
+
+        Running inline saves two thread switches. It requires that the thread pool is idle, that no
+        other operation is running inline, and that `may_run_inline` below is true.
+        """
         is_interruptible = (
             threading.current_thread() is threading.main_thread() or forks.is_gevent_patched()
         )
-        # Recognize a send: no other operation both adds data and can do without a transaction.
+        # Only a send has both of these fields set: it adds data, and may need no transaction.
         is_send = operation.try_without_write_lock and operation.estimated_bytes
-        # A send is safe to run inline, because an interrupted one leaves nothing to undo. Any other
-        # operation needs the thread pool if a signal handler or gevent could interrupt it here, or
-        # if the pool can merge it with similar operations (`merge_spec`).
+        # A send may always run inline, because an interrupted one leaves nothing to undo. Any other
+        # operation goes to the thread pool in two cases:
+        # - A signal handler or gevent could interrupt it on this thread.
+        # - The pool can merge it with similar operations, which `merge_spec` indicates.
         may_run_inline = is_send or not (is_interruptible or operation.merge_spec)
         if may_run_inline and not self._thread_pool.is_busy:
             # This means `acquired = lock.acquire(blocking=False)`. Written that way, a signal
@@ -235,8 +241,9 @@ class PostgresStore(RemoteStore):
             try:
                 return self._run_and_commit(connection, operation, lock_timeout_s)
             except LockNotAvailable as error:
-                # The runner shortens the timeout where it risks a deadlock. So an early timeout
-                # calls for an ordinary retry, not for a longer wait.
+                # Re-raising leads to an ordinary retry. LockContended asks for a try with a longer
+                # timeout instead. A wait that ended early needs the ordinary retry, because the
+                # runner shortens the timeout on purpose where it risks a deadlock.
                 if waits_for_locks or monotonic() - started < lock_timeout_s:
                     raise
                 raise LockContended from error
@@ -252,8 +259,13 @@ class PostgresStore(RemoteStore):
     def _run_and_commit(
         self, connection: Connection, operation: Operation[T], lock_timeout_s: float
     ) -> T:
-        """Runs and commits the operation on this connection. If the runner finds that it should
-        have begun differently, for example with more locks, the operation starts again."""
+        """Runs and commits the operation on this connection.
+
+        The connection's *runner* executes the operation's SQL. Partway through, it may find that
+        the operation needed a different start, such as more locks. It then raises an exception that
+        says what was missing. This method rolls back, adjusts the settings, and runs the operation
+        again.
+        """
         runner = self.runner_for(connection)
         # A query plan that was made for a nearly empty table gets slow as the table grows, but the
         # server keeps it until the next ANALYZE. So discard the plans regularly. The interval
@@ -284,14 +296,14 @@ class PostgresStore(RemoteStore):
                 connection.rollback()
                 if runner.has_changed_catalog:
                     catalog_conflict_count += 1
-            except NeedsTransaction:
+            except NeedsTransaction:  # a send cannot run as one autocommitted statement after all
                 connection.rollback()
                 allow_autocommit_send = False
-            except NeedsExclusiveLock:
+            except NeedsExclusiveLock:  # it changes queues or topics that other writers rely on
                 connection.rollback()
                 allow_autocommit_send = False
                 exclude_other_writers = True
-            except RestartWithLocks as restart:
+            except RestartWithLocks as restart:  # it must take these locks first
                 connection.rollback()
                 allow_autocommit_send = False
                 initial_locks = restart.locks
@@ -375,8 +387,8 @@ class PostgresStore(RemoteStore):
         """Runs the periodic maintenance passes less often than they ask for."""
         slowed_passes = []
         for each in passes:
-            # For a pass with a `due_kind`, the poller finds due work within a second, and the pass
-            # then runs regardless of its interval.
+            # The poller watches for the work of each pass that has a `due_kind`, and starts that
+            # pass within a second of when it is due. Such a pass can have the longest interval.
             min_interval_ms = (
                 _MIN_POLLED_PASS_INTERVAL_MS if each.due_kind else _MIN_OTHER_PASS_INTERVAL_MS
             )
@@ -438,9 +450,9 @@ class PostgresStore(RemoteStore):
 
     def _drain(self, timeout: float) -> None:
         self._thread_pool.close_and_wait(timeout)
-        # Also wait for an operation that is running inline, by acquiring its lock. If a signal
-        # handler interrupted that operation to close the store, the operation cannot finish. So
-        # wait only briefly where that is possible.
+        # Also wait for an operation that is running inline, by acquiring its lock. But this call
+        # may come from a signal handler that has interrupted that very operation, which then cannot
+        # finish. So if the operation is interruptible, wait only briefly.
         if self._is_inline_run_interruptible:
             timeout = min(timeout, _INTERRUPTED_SEND_WAIT_S)
         if try_acquire(self._inline_run_lock, timeout):

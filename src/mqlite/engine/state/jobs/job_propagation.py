@@ -6,8 +6,8 @@ dependent: once its predecessors have ended, it runs if one failed, and is cance
 canceled job can have dependents of its own, so the functions here call each other recursively.
 
 A job may also end inside an application's own transaction (`IN_APP_TRANSACTION`). That transaction
-can stay open for long, so it must not lock other jobs. It therefore calls `follow_ups.record`,
-which stores a note to update those jobs after the commit.
+can stay open for long, so it must not lock other jobs. It therefore stores a *follow-up*: a note to
+update those jobs after the commit.
 
 The generators yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the sequence
 number of its message.
@@ -35,8 +35,8 @@ from mqlite.types.activity import AttemptReport
 from mqlite.types.jobs import HANDLER_NOT_NEEDED_ERROR
 
 _MAX_DEPTH: Final = 16
-"""How many levels of dependents or child jobs a cancellation handles one by one. Deeper dependents
-are then canceled all at once, and deeper child jobs after the commit."""
+"""Limits how far a cancellation proceeds level by level. Beyond this many levels, all remaining
+dependents are canceled at once, and child jobs are left to a follow-up."""
 
 CanceledMessagesByQueue = dict[int, list[MessageRef]]
 """The messages of the jobs that were canceled as a consequence, by queue id. Each public function
@@ -87,6 +87,7 @@ def cancel_children(
     """For each of these jobs that is canceled, cancels its *children*: the jobs that it has
     enqueued and paused for. Their children are canceled in turn."""
     if depth == _MAX_DEPTH or (yield IN_APP_TRANSACTION):
+        # Postpone the work. For a canceled job, this follow-up cancels the children.
         yield from follow_ups.record(follow_ups.CHECK_WAITS, job_ids)
         return {}
     children = yield from waits.lock_children_of_canceled(job_ids)
@@ -98,13 +99,15 @@ def cancel_children(
 
 
 def update_dependents(job_ids: Collection[str]) -> OperationSteps[CanceledMessagesByQueue]:
-    """Calls `recount_predecessors` for the dependents of jobs that have ended or were requeued."""
+    """Unblocks or cancels the dependents of these jobs, which have ended or were requeued,
+    according to the current state of their predecessors."""
     rows = []
     if job_ids:
         rows = yield Statement(
             job_dependents.SELECT_DEPENDENTS, (json.dumps([*job_ids]), *ALL_DEPENDENTS)
         )
     canceled, skipped_seqs = yield from recount_predecessors([*{seq for seq, _ in rows}])
+    # Another transaction has locked the skipped dependents, so try them again a little later.
     yield from follow_ups.record_retry(
         follow_ups.UPDATE_DEPENDENTS,
         (predecessor_id for seq, predecessor_id in rows if seq in skipped_seqs),
@@ -135,7 +138,8 @@ def recount_predecessors(
             newly_ended_counts[seq] = newly_ended_count
     recounted_rows = yield from job_dependents.subtract_from_waiting_for(newly_ended_counts)
 
-    # Cancel the jobs that have an unsuccessful predecessor, and then their own dependents.
+    # Cancel the jobs that have an unsuccessful predecessor. They are the predecessors of the next
+    # level, which is canceled in turn.
     error_by_predecessor_id: dict[str, str] = {}
     if cancel_error_by_seq:
         error_by_predecessor_id = yield from _cancel_one_level(cancel_error_by_seq)

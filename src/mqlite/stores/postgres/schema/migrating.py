@@ -52,9 +52,12 @@ topics."""
 _DISABLE_TIMEOUTS: Final = "SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0"
 """A migration may take long, or wait for another process that is running it."""
 
-# Installs the trigger that keeps an older release from deleting a queue or changing its ordering
-# mode. It also gives `mqlite_catalogue` a replica identity: the table has no primary key, so the
-# server would refuse to update it under logical replication.
+# Makes two changes:
+#
+# - It installs the trigger that keeps an older release of mqlite from deleting a queue or changing
+#   its ordering mode.
+# - It gives `mqlite_catalogue` a replica identity. The table has no primary key, so the server
+#   would otherwise refuse to update it under logical replication.
 #
 # Neither change is recorded as a migration, so that an older release can still open the schema.
 _INSTALL_OLD_VERSION_TRIGGER: Final = f"""
@@ -96,8 +99,9 @@ def migrate(
     """
     if not allow_unfinished_copy and UNFINISHED_COPY_TABLE in list_tables(connection, location):
         raise unfinished_copy_error(location)
+    # Return early, without a lock, if the schema is up to date. The suppressed errors mean that the
+    # schema or its ledger has yet to be created.
     tables_and_trigger_are_current = False
-    # These errors mean that the schema or its ledger has yet to be created.
     with suppress(UndefinedTable, InvalidSchemaName):
         if not _missing_migrations(connection, location):
             tables_and_trigger_are_current = _has_old_version_trigger(connection, location)
@@ -114,7 +118,8 @@ def migrate(
             ) from error
         except InsufficientPrivilege as error:
             if tables_and_trigger_are_current:
-                # Only the stored functions differ. They can between versions, so this is no error.
+                # Only the stored function `mqlite_send` differs, as it does if another release
+                # installed it. That is no reason to refuse the schema.
                 return ()
             raise SchemaMismatch(
                 f"the schema of {location} is not up to date, and this role may not change it: run"
@@ -127,6 +132,8 @@ def migrate(
 
 
 def _has_old_version_trigger(connection: Connection, location: PostgresLocation) -> bool:
+    """Whether the trigger that restricts older releases is installed; see
+    `_INSTALL_OLD_VERSION_TRIGGER`."""
     [(count,)] = connection.execute(_COUNT_OLD_VERSION_TRIGGERS, (location.schema,)).fetchall()
     return bool(count)
 
