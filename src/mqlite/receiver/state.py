@@ -1,15 +1,16 @@
 """The objects in which a receiver tracks its work in progress.
 
-From the smallest to the largest:
+A receiver's *dispatcher* leases messages from the database, and has an `Executor` run the
+application's handlers for them. The dispatcher then *settles* each message: it sends the handler's
+outcome, such as complete or abandon, to the database. If the handlers run in child processes, the
+dispatcher runs in their parent, the *supervisor*.
+
+From the smallest object to the largest:
 
 - A `Claim` is one leased message.
 - A `Batch` has the claims for one handler call.
 - A `QueueLane` has the settings and counters of one queue in one process.
 - A `LaneGroup` has the lanes of one process.
-
-The dispatcher creates claims and batches as it receives messages, and an `Executor` runs their
-handlers. The dispatcher then *settles* each message: it sends the handler's outcome, such as
-complete or abandon, to the database.
 """
 
 from __future__ import annotations
@@ -204,7 +205,8 @@ class Claim:
         self._transition("give_up_settlement")
 
     def hand_over_to_supervisor(self) -> None:
-        """Records, in a child process, that its parent (the supervisor) will settle the message."""
+        """Records, in a child process, that the supervisor will settle the message. For the child,
+        the message then counts as settled."""
         self._transition("hand_over_to_supervisor")
 
     def record_handler_settlement(self, outcome: Outcome, *, is_dead_lettered: bool) -> None:
@@ -425,9 +427,9 @@ class QueueLane:
         self.batch_blocking_receive: Batch | None = None
         """A batch that must start before the lane receives again.
 
-        The batch has a message that may be on its last allowed delivery. Suppose that a newer
-        message started first and crashed the process. The waiting message would then lose its last
-        delivery, and be dead-lettered without having run.
+        The batch has a message that may be on its last allowed delivery. If a newer message started
+        first and crashed the process, that delivery would be used up. The waiting message would
+        then be dead-lettered without having run.
         """
 
 
@@ -440,6 +442,7 @@ class LaneGroup:
         self.executor = executor
         self.max_running = pool.max_running or UNLIMITED
         self.capacity = min(sum(lane.concurrency for lane in lanes), self.max_running)
+        """How many handlers can run at once, over all lanes."""
         self.strict_order = pool.strict_order
         weights = {lane.settings.weight for lane in lanes}
         queues_compete = bool(pool.max_running) and len(lanes) > 1
@@ -453,9 +456,9 @@ class LaneGroup:
         self.last_chosen_rank = 0.0
         """The rank of the lane that was last chosen to receive.
 
-        A lane's rank does not grow while its queue is empty, so the lane would later win every turn
-        until it had caught up. To prevent that, its rank is raised to at least this value when its
-        queue gets messages again.
+        A lane's rank does not grow while its queue is empty. When messages arrive again, that lane
+        would win every turn until its rank had caught up with the others. So its rank is first
+        raised to at least this value.
         """
         self.paused = False
         """Whether receiving is paused, because the executor cannot start handlers."""

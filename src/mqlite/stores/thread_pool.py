@@ -7,8 +7,10 @@ Concurrent operations of one kind are merged, so that they share round trips and
    have the same merge key, and each merge key has its own lane.
 3. A pool thread takes a batch of tickets from one lane, and runs it as one transaction. In the
    lanes without a merge key, a batch is a single ticket.
-4. If a merged batch fails, and just one of its tickets may be to blame, they all run again singly.
-5. If a single ticket is blocked by a database lock, it runs again in a lane that waits for locks.
+4. If a merged batch fails, the cause may be a single ticket. So each ticket runs again on its own,
+   unless the failure concerns them all, as an outage does.
+5. At first, a ticket does not wait long for a database lock. If a lock blocks it, it runs again in
+   a separate lane, whose operations do wait.
 
 The pool never runs an operation on a caller's thread, where an exception from a signal handler
 could damage the work of other callers.
@@ -51,7 +53,7 @@ class _Lane:
 
     def __init__(
         self,
-        priority: _Priority,
+        priority: _PriorityLevel,
         max_batches: int,
         *,
         merge_key: Hashable = None,
@@ -73,7 +75,7 @@ class _Lane:
         """Whether the lane is in `priority.ready_lanes`."""
 
 
-class _Priority:
+class _PriorityLevel:
     """The lanes and running batches of one priority level. The pool has two: high and normal."""
 
     def __init__(self, max_threads: int, max_lock_waits: int) -> None:
@@ -93,7 +95,8 @@ class OperationPool:
     Settlements have high priority, so that finished work does not wait behind sends. They start
     first, and get `extra_settlement_threads` more threads.
 
-    `get_batch_wait_s` returns how long a small batch should wait for more operations.
+    `get_batch_wait_s` returns how long a batch waits for more tickets, if it is smaller than the
+    previous batch of its lane.
     """
 
     def __init__(
@@ -115,9 +118,9 @@ class OperationPool:
         # An operation occupies a connection while it waits for a lock, so each priority can use
         # only half of the connections for that.
         max_lock_waits = max(max_connections // 2, 1)
-        self._high_priority = _Priority(self._max_threads, max_lock_waits)
-        """For settlements, which are the tickets with `may_use_reserve` set."""
-        self._normal_priority = _Priority(self._max_threads, max_lock_waits)
+        self._high_priority = _PriorityLevel(self._max_threads, max_lock_waits)
+        """For settlements. A ticket is a settlement if it has `may_use_reserve` set."""
+        self._normal_priority = _PriorityLevel(self._max_threads, max_lock_waits)
         self._merge_lanes: dict[Hashable, _Lane] = {}
         """The lanes for operations that can be merged, by merge key."""
         self._wakeup: queue.SimpleQueue[None] = queue.SimpleQueue()

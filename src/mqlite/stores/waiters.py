@@ -155,9 +155,9 @@ class Waiters:
             if waiter.watched_channels:  # a watcher has no wake-up to pass on
                 return
             self._remove_sleeping(waiter)
-            has_unused_wakeup = waiter.woken or (failed and waiter.used_wakeup)
+            must_pass_on_wakeup = waiter.woken or (failed and waiter.used_wakeup)
             waiter.woken = waiter.used_wakeup = False
-        if has_unused_wakeup:
+        if must_pass_on_wakeup:
             self.wake_for_new_messages(waiter.queue_id, message_count=1)
 
     def _insert_sleeping(self, waiter: _BaseWaiter) -> None:

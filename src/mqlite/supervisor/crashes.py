@@ -1,15 +1,15 @@
 """Works out which jobs caused a worker's child process to die or to be killed.
 
-The child can no longer report, so the supervisor relies on its own records and on the memory that
-it shared with the child. It judges each batch (the leased messages of one handler call) that was
-running, and an `Assignment` is its record of such a batch. This module only classifies the batches,
-and `crash_recovery` acts on the result.
+The child can no longer report, so its parent, the supervisor, relies on its own records and on the
+memory that it shared with the child. This module only classifies the jobs that were running, and
+`crash_recovery` acts on the result. A "job" here is one handler call. A `Batch` has the messages of
+that call, and an `Assignment` is the supervisor's record that the child runs it.
 
-A batch is blamed in two cases:
+A job is blamed in two cases:
 
-- It timed out, and no other job can have kept it from running by blocking the event loop or by
-  holding the GIL.
-- A job may have caused the child's end, and this batch was the only one running.
+- It timed out by its own fault. The fault may be another job's if that job blocked the event loop
+  or held the GIL.
+- It was the only running job, and the child ended in a way that a job can cause, such as a crash.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ class CrashAnalysis(NamedTuple):
     canceled: list[Batch]
     """The batches whose job was canceled or whose lease has expired."""
     interrupted: list[BatchWithError]
-    """All other batches, which are not blamed. The error is used only for a batch that must not be
-    started twice, and so has to fail."""
+    """All other batches, which are not blamed. They can normally run again. A batch that must not
+    be started twice fails instead, with the error given here."""
     job_may_be_cause: bool
     """Whether one of the interrupted batches might have caused the child's end."""
     exit_description: str
@@ -144,8 +144,8 @@ def describe_overdue(child: ChildHandle, overdue: Sequence[Assignment], now: int
 def is_canceled_or_expired(batch: Batch) -> bool:
     """Returns whether each message of the batch was canceled or has an expired lease.
 
-    A lease does not count as expired if the database refused to renew it. The reason for the
-    refusal may be that the handler has completed the message in its own transaction.
+    A lost lease does not count as expired if the database refused to renew it. The database also
+    refuses when the handler has already completed the message in its own transaction.
     """
     auto_renew = batch.lane.settings.auto_renew
     return all(

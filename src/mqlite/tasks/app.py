@@ -198,7 +198,8 @@ class App:
     def enqueue_batch(self, calls: _Calls, /, *, on: Any = None) -> list[TaskJob[Any]]:
         """Enqueue up to 10,000 jobs from `task.job` or `mqlite.chain` in one transaction.
 
-        If `on` is given, the jobs are enqueued in your own open transaction, which `on` names.
+        To enqueue the jobs inside your own open transaction, pass its connection or session, or an
+        mqlite transaction, as `on`.
         """
         new_jobs = _flatten_and_validate(calls)
         return self._to_task_jobs(self._connection.enqueue(new_jobs, self.queues, on))

@@ -40,8 +40,8 @@ class Endpoint(NamedTuple):
 def parse_endpoint(text: str) -> Endpoint:
     """Parses `http(s)://...`, `mqlite://[token@]host[:port]` or `mqlites://...`.
 
-    An http(s) URL is kept as it is, except for trailing slashes. The other forms may carry a token,
-    default to port 6754, and take `?tls=true` or `?tls=false`; their path is dropped. Raises
+    An http(s) URL is kept as it is, except for trailing slashes. A mqlite(s) URL may carry a token,
+    defaults to port 6754, and takes `?tls=true` or `?tls=false`; its path is dropped. Raises
     InvalidArgument, whose message never includes a credential.
     """
     text = strip_quotes_and_whitespace(text)

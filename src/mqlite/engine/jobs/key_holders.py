@@ -1,14 +1,19 @@
 """Finds the stored jobs that have the same unique keys as a batch of new jobs.
 
-A job *holds* its key until it ends. A new job with the same key is usually a duplicate, and the
-holder is then its *original*. `unique_jobs` filters out the duplicates. A *debounced* duplicate is
-not just dropped: it postpones its original, provided that the original has not started.
+A job *holds* its unique key until it ends. A new job with the same key is usually a duplicate, and
+the holder is then its *original*. `unique_jobs` uses this lookup to drop the duplicates. A
+*debounced* duplicate also postpones its original, provided that the original has not started.
 
-A key is stored alone or with suffixes (see `unique_keys`):
+Two jobs can have the same key without being duplicates, so a key may be stored with a suffix. The
+key "report" is stored as:
 
-- key + job id, if another job already held the key but was not this job's original;
-- key + digest, if the job has *predecessors*, which are jobs that it runs after. The digest is a
-  hash of their ids.
+- "report" in the usual case.
+- "report<tab><job id>" if another job already holds "report", but is not the original. For example,
+  that job has started, so it is too late to postpone it.
+- "report<newline><digest>" if the job is a *dependent*: it runs after other jobs, its
+  *predecessors*. The digest is a hash of their ids.
+
+These forms sort next to each other, so the lookups read ranges of stored keys.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -51,17 +56,19 @@ _SELECT_HOLDERS_IN_RANGE: Final = """
 `?2` and less than `?3`.
 
 The last column is `is_ready_and_current`: the job waits for no predecessor, and no later debounced
-job `n` with the same key has taken its place.
+job `n` with the same key has superseded (replaced) it.
 """
 SELECT_HOLDERS: Final = Sql.no_lock(_SELECT_HOLDERS_IN_RANGE)
 SELECT_READY_DEPENDENT: Final = Sql.no_lock(
     f"{_SELECT_HOLDERS_IN_RANGE} AND waiting_for = 0 LIMIT 1"
 )
-"""Selects one job in the same kind of range that no longer waits for its predecessors."""
+"""Like `SELECT_HOLDERS`, but selects at most one job, which must be ready: it no longer waits for
+its predecessors."""
 SELECT_LAST_DEBOUNCED: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_jobs WHERE queue_id = ?1 AND debounce_key = ?2 AND debounce_key <> ''
      ORDER BY seq DESC LIMIT 1
 """)
+"""Selects the newest job of the queue `?1` that was debounced with the key `?2`."""
 LOCK_UNSTARTED: Final = Sql.for_update(f"""
     SELECT seq, payload_id FROM mqlite_messages
      WHERE {_SEQ_IN_LIST} AND delivery_count = 0 AND state <> 'dead_lettered' AND NOT {waits.HAS_CHECKPOINTS_SQL}
@@ -75,21 +82,23 @@ class KeyHolderLookup:
 
     def __init__(self, queues: Mapping[str, Queue], now: int) -> None:
         self.taken_keys: set[UniqueKey] = set()
-        """The keys that a stored job holds exactly, with no further suffix."""
+        """The keys whose exact text is already stored. A new job with such a key needs its job id
+        as a suffix."""
         self.payload_id_by_unstarted_seq: dict[int, int | None] = {}
-        """Has an entry for each holder that has not started, so that a debounced duplicate can
-        still change it. The holder's message is locked. The value is the id of the separate row
-        that stores a large body, or None."""
+        """The holders that debounced duplicates can still change, by sequence number. These holders
+        have not started, and this transaction has locked their messages. Each value is the id of
+        the separate row that stores a large body, or None."""
         self._queues = queues
         self._now = now
         self._holders: dict[UniqueKey, list[KeyHolder]] = {}
+        """The holders that can be the original of a new job, by that job's key."""
         self._ready_dependents: dict[UniqueKey, KeyHolder] = {}
-        """For a key that has no holder: a job that is stored as key + digest, and whose
-        predecessors no longer block it. That job counts as the original of a new job without
-        predecessors."""
+        """The fallback for a key without holders: a dependent with that key, which no longer waits
+        for its predecessors. For example, a new job "report" duplicates the stored job
+        "report<newline><digest>" once that job is ready to run."""
 
     def key_of(self, job: OutJob, predecessor_ids: Sequence[str]) -> UniqueKey:
-        """Returns the job's queue id and key text."""
+        """Returns the job's queue id and key text. The text of a dependent includes the digest."""
         queue_id = self._queues[job.queue].id
         if predecessor_ids and job.unique:
             return queue_id, key_with_predecessor_digest(job, predecessor_ids)
@@ -100,14 +109,15 @@ class KeyHolderLookup:
         if job.debounce_ms:
             holder = self._holder_to_postpone(job, key)
             return holder if holder and holder.seq in self.payload_id_by_unstarted_seq else None
-        return max(self._holders.get(key, ()), default=None) or self._ready_dependents.get(key)
+        newest_holder = max(self._holders.get(key, ()), default=None)
+        return newest_holder or self._ready_dependents.get(key)
 
     def _holder_to_postpone(self, job: OutJob, key: UniqueKey) -> KeyHolder | None:
         """Returns the newest holder of a debounced job's key. Returns None if there is none, or if
         it has already been postponed for the longest time allowed (`max_debounce_ms`).
 
-        Such an overdue holder must not even be locked. Overlapping transactions could keep it
-        locked forever, and no worker could receive it.
+        Returning None also keeps the overdue holder from being locked. Otherwise a steady stream of
+        duplicates could keep its message locked forever, and no worker could receive it.
         """
         holder = max(self._holders.get(key, ()), default=None)
         if holder and debounce_delay_ms(job, waited_ms=self._now - holder.enqueued_at):
@@ -130,6 +140,8 @@ class KeyHolderLookup:
         while True:
             this_round: dict[str, tuple[OutJob, UniqueKey]] = {}
             for job in pending:
+                # Look the job up once each of its predecessors (`after`) is known to be a stored
+                # job, or a duplicate of one.
                 if all(id_ in original_ids or id_ not in batch_ids for id_ in job.after):
                     predecessor_ids = [original_ids.get(id_, id_) for id_ in job.after]
                     this_round[job.id] = job, self.key_of(job, predecessor_ids)
@@ -168,7 +180,7 @@ class KeyHolderLookup:
         distinct_keys = [*dict.fromkeys(keys)]
         if not distinct_keys:
             return
-        # This range covers the key itself, and the key with a job id as its suffix.
+        # This range covers "report" and "report<tab><job id>": a tab sorts before a newline.
         rows_per_key = yield tuple(
             Statement(SELECT_HOLDERS, (queue_id, key_text, key_text + DIGEST_SEPARATOR))
             for queue_id, key_text in distinct_keys
@@ -179,9 +191,10 @@ class KeyHolderLookup:
             holders = [KeyHolder(*row) for row in rows]
             if any(holder.unique_key == key_text for holder in holders):
                 self.taken_keys.add(key)
-            # A key without a digest belongs to a new job without predecessors. Such a job does not
-            # duplicate a holder that was replaced, or one that still waits for predecessors. (A
-            # waiting holder can be in this range because version 0.2 stored no digests.)
+            # If the key has no digest, the new job has no predecessors. Two kinds of holder cannot
+            # be its original:
+            # - A holder that a later debounced job has superseded.
+            # - A holder that still waits for predecessors. Version 0.2 gave these no digest.
             if DIGEST_SEPARATOR not in key_text:
                 holders = [holder for holder in holders if holder.is_ready_and_current]
                 if not holders:
@@ -191,7 +204,7 @@ class KeyHolderLookup:
             yield from self._read_ready_dependents(unheld_keys)
 
     def _read_ready_dependents(self, keys: Sequence[UniqueKey]) -> OperationSteps[None]:
-        # This range covers the key with any digest as its suffix.
+        # This range covers "report<newline><digest>" with any digest.
         rows_per_key = yield tuple(
             Statement(
                 SELECT_READY_DEPENDENT,
@@ -204,7 +217,7 @@ class KeyHolderLookup:
                 self._ready_dependents[key] = KeyHolder(*rows[0])
 
     def find_supersedable_ids(self, keys: Sequence[UniqueKey]) -> OperationSteps[set[str]]:
-        """Returns the ids of the stored jobs that new debounced jobs with these keys will replace.
+        """Returns the ids of the stored jobs that new debounced jobs with these keys supersede.
 
         These are the keys' holders, and also the latest debounced job with each key. The latest job
         is not always a holder: a job gives up its key when it fails, but can be retried later.

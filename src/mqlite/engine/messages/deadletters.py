@@ -176,8 +176,8 @@ def _run_chunks(
     limit: int,
     rate_per_sec: int,
 ) -> TransactionPlan[MoveResult]:
-    """Runs one chunk after another. `make_chunk` takes the sequence number to start after, and the
-    chunk's size.
+    """Runs one chunk after another. `make_chunk(after_seq, size)` returns the transaction that
+    handles one chunk.
 
     If the work is canceled, this returns the count so far, with `complete=False`. It does the same
     after an error if some messages were already handled, because raising would lose their count.

@@ -266,8 +266,9 @@ def _lock_leased_rows(
     """Like `_lock_leased_row` for a batch, in one statement. Returns the rows by message id and
     token.
 
-    It misses an item whose lease has ended, or whose id is a UUID that the API derived from the
-    sequence number. The calling code must handle those items one by one.
+    It misses an item whose lease has ended. It also misses an item whose id is not stored in the
+    row, but is a UUID that the API derived from the sequence number. The calling code must handle
+    those items one by one.
     """
     requested = {(item.message_id, item.token) for item in items}
     message_ids = json.dumps([item.message_id for item in items])

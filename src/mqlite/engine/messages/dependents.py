@@ -5,8 +5,9 @@ connected in this way form a workflow. For example, B runs after A:
 
 1. A fails, which cancels B. A copy of B's message is *kept*, so that B can be restored.
 2. A *redrive* of A runs A again, but leaves B canceled. A *retry* of A also restores B.
-3. After a redrive, the application may enqueue a *replacement* for B. A later retry must detect
-   the replacement, so the redrive records which jobs existed at the time.
+3. After a redrive, the application may enqueue a new job as a *replacement* for B. A later retry
+   must detect that job. So the redrive *marks* B's kept message with the highest sequence number
+   that any job has at the time. Only a job with a higher number can be a replacement.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -33,8 +34,9 @@ _IS_CANCELED_IN_WORKFLOWS: Final = """
 """
 """The SQL condition that the job `j` is canceled and belongs to one of the given workflows.
 
-`followed` is positive if the job has a dependent, and `step` (its depth) if it has a predecessor.
-The index of workflows covers only such jobs, so the planner needs that sum to use the index.
+`followed + step > 0` means that the job has a dependent (`followed`) or a predecessor (`step` is
+its depth). The index of workflows covers only such jobs, so the planner needs this condition to use
+the index.
 """
 
 
@@ -65,7 +67,8 @@ SELECT_PREDECESSORS: Final = Sql.no_lock(f"""
     SELECT j.job_id, d.after_id FROM mqlite_jobs AS j
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id WHERE {_IS_CANCELED_IN_WORKFLOWS}
 """)
-"""Selects the id of each canceled job of the given workflows, with that of each predecessor."""
+"""Selects a pair (job's id, predecessor's id) for each dependency of a canceled job in the given
+workflows."""
 SELECT_REPLACED: Final = Sql.no_lock(f"""
     SELECT j.job_id FROM mqlite_jobs AS j WHERE j.seq IN (SELECT value FROM json_each(?)) AND (
         SELECT n.seq FROM mqlite_dependencies AS d
@@ -85,7 +88,8 @@ MARK_LEFT_CANCELED: Final = Sql.write("""
     UPDATE mqlite_finished SET redriven_after = (SELECT max(seq) FROM mqlite_jobs WHERE seq > 0)
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id + 0 = 0
 """)
-"""Sets `CanceledDependent.last_seq_at_redrive` for the given dependents."""
+"""Marks the kept messages of the given dependents with the highest sequence number of any job. The
+column `redriven_after` is read back as `CanceledDependent.last_seq_at_redrive`."""
 
 
 class RestoreOutcome(NamedTuple):
@@ -190,12 +194,12 @@ def _detect_replacements(
 ) -> OperationSteps[None]:
     """Sets `is_replaced` on each dependent that has a replacement, and on the dependents after it.
     It does not look for replacements of `requested_ids`, the jobs being redriven or retried."""
-    seqs = [
+    marked_seqs = [
         each.seq for each in dependents if each.was_left_canceled and each.id not in requested_ids
     ]
-    if not seqs:
+    if not marked_seqs:
         return
-    rows = yield Statement(SELECT_REPLACED, (json.dumps(seqs),))
+    rows = yield Statement(SELECT_REPLACED, (json.dumps(marked_seqs),))
     replaced_ids = {job_id for (job_id,) in rows}
     for dependent in dependents:
         follows_replaced_job = not replaced_ids.isdisjoint(dependent.predecessor_ids)

@@ -1,8 +1,8 @@
 """*Redrives* dead letters: makes them active again, in their own queue or in another.
 
 Each function here works within one transaction; `deadletters.py` splits a large redrive into
-several. If a dead letter belongs to a failed job, that job is reopened. The exception is a
-*superseded* job, whose place a later job with the same debounce key has taken. It is canceled.
+several. If a dead letter belongs to a failed job, that job becomes unfinished again. But if a later
+job with the same debounce key has taken its place, the job is *superseded* and is canceled instead.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """

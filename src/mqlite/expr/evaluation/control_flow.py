@@ -245,8 +245,8 @@ class LoopOver(CompoundExecutable):
     ) -> None:
         super().__init__(collection, body, *extra_arguments)
         self.start_loop = start_loop
-        """Creates the builtin's generator. `extra_arguments`, whose values it receives, are those
-        after the body, such as the initial value of `reduce`."""
+        """Creates the builtin's generator. It also receives the values of `extra_arguments`: the
+        arguments after the body, such as the initial value of `reduce`."""
         self.pos = pos
         self.slot = slot
         """The first of the loop's slots, which holds `#`."""

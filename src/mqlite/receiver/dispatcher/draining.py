@@ -1,7 +1,7 @@
 """Waits for the running handlers to end when a worker shuts down.
 
-Handlers that outlast the drain timeout are interrupted, and then killed. Their messages are
-released, which returns them to their queues.
+The drain timeout, a setting of each queue, limits this wait. Handlers that outlast it are
+interrupted, and then killed. Their messages are released, which returns them to their queues.
 
 This is the first phase of shutting down the dispatcher, which receives a worker's messages and
 starts their handlers. It runs on the dispatcher's watchdog thread, whose other timers keep running

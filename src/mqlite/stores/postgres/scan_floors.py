@@ -1,9 +1,9 @@
 """Keeps receiving fast while a long transaction stops PostgreSQL from removing finished messages.
 
-A *claim* is the statement that takes the first ready messages of a queue, by scanning an index.
-PostgreSQL keeps the index entries of finished messages for as long as any transaction's snapshot
-may need them. These dead entries pile up at the front of the index, and every claim would visit
-them all. This module skips them:
+A *claim* is the statement that takes a queue's next messages for a receiver. It scans the index of
+the messages that are ready to be received. PostgreSQL keeps the index entries of finished messages
+for as long as any transaction's snapshot may need them. These dead entries pile up at the front of
+the index, and every claim would visit them all. This module skips them:
 
 1. After a slow claim, a *probe* query counts the dead entries, and finds the first ready message of
    each priority.
@@ -11,9 +11,9 @@ them all. This module skips them:
    claims start their scan at the floor.
 3. Probes repeat and move the floors. Once the dead entries are gone, the floors are dropped.
 
-A retry or a late commit can put a message below a floor, where claims miss it until the next probe.
-This delay cannot reorder a FIFO group, because only the group's first message is ever ready (`head
-= 1`).
+A message can appear below a floor, if it is retried or if its sender commits late. Claims then miss
+it until the next probe. This delay cannot reorder a FIFO group, because only the group's first
+message is ever ready. In SQL, that message has `head = 1`.
 """
 
 from __future__ import annotations
@@ -41,7 +41,8 @@ QUEUE_ID_INDEX_BY_STATEMENT: Final = {
     claim_sql.SELECT_BATCH_BYTES: 0,
     claim_sql.SELECT_OBSTACLES: 0,
 }
-"""The statements that scan the ready index, and which of their parameters is the queue's id."""
+"""Maps each statement that scans the index of ready messages to the position of the queue's id
+among its parameters."""
 _SCANS_THAT_CLAIM_NOTHING: Final = (claim_sql.SELECT_BATCH_BYTES, claim_sql.SELECT_OBSTACLES)
 
 SLOW_CLAIM_SECONDS: Final = 0.001
@@ -58,7 +59,8 @@ _PROBE_PAUSE_FACTOR_IF_EMPTY: Final = 4
 """Replaces `_PROBE_PAUSE_FACTOR` after a claim that found nothing. It is smaller, because that
 claim may have missed a message below a floor."""
 _MAX_PRIORITIES: Final = 32
-"""Limits how many priorities a probe examines, and how many `ScanFloors` remembers a claim for."""
+"""The most priorities that a probe examines. It also limits the size of
+`ScanFloors._last_claimed`."""
 
 # The indexes of three columns in a claimed row.
 _SEQ_COLUMN: Final = 0
@@ -93,7 +95,8 @@ _READY_SCAN: Final = re.compile(
     r"(?P<row_lock> FOR UPDATE SKIP LOCKED)?",
     re.DOTALL,
 )
-"""Matches the part of a claim that scans the index."""
+"""Matches the part of a claim's SQL that scans the index, from FROM to LIMIT and an optional row
+lock. `rewrite_claim_with_floors` copies the named groups into the new scan."""
 
 Position = tuple[int, int]
 """A message's position within its priority: `sort_at` and `seq`."""
@@ -223,7 +226,8 @@ class ScanFloorsByQueue(dict[int, ScanFloors]):
 
 
 class FloorScanner:
-    """Runs one connection's statements, and makes those that scan the ready index use floors."""
+    """Runs one connection's statements. If a statement scans the index of ready messages, the scan
+    starts at the queue's floors."""
 
     def __init__(
         self, floors_by_queue: ScanFloorsByQueue, schema: str, run_probe: _RunQuery

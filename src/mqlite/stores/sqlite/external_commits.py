@@ -4,9 +4,10 @@ A send inside the application's own transaction cannot notify anyone, because th
 commits later. The send stores its effects (wake-ups and events) in the table `mqlite_effects`
 instead. A process that has the database open detects the commit, and then publishes those effects.
 
-This module also warns of the WAL-reset bug. Some SQLite versions can lose pages if two connections
-both write and run checkpoints. An application's connection is safe if it delegates checkpoints: it
-runs none, and leaves them to mqlite.
+The stored effects also show whether the application risks SQLite's WAL-reset bug. Some SQLite
+versions can lose pages if two connections both write and run checkpoints, which copy the
+write-ahead log (WAL) into the database. An application's connection is safe if it *delegates*
+checkpoints: it runs none, and leaves them to mqlite. Otherwise this module logs a warning.
 """
 
 from __future__ import annotations
@@ -52,8 +53,9 @@ class ExternalCommitWatcher:
         self.detection_count = 0
         """How many checks have found a new commit. The first check always counts."""
         self.detection_count_at_invalidation = 0
-        """`detection_count` when the store last discarded its cached due times of maintenance work.
-        If the two differ, a commit may have made those times stale."""
+        """The store caches when maintenance work is next due, and another connection's commit can
+        make those times stale. This is the value of `detection_count` when the store last discarded
+        them."""
         self.has_wal_reset_risk = False
         """Whether SQLite has the WAL-reset bug, and a connection that runs its own checkpoints may
         have committed."""
@@ -71,8 +73,11 @@ class ExternalCommitWatcher:
         return monotonic() < self._last_commit_seen_at + _RECENT_COMMIT_S
 
     def validate_name_cache(self) -> bool:
-        """Checks for new commits, which may have changed the cached queues and topics. Returns True
-        if that cache is still current. Otherwise clears it and returns False."""
+        """Checks for new commits, and increments `detection_count` if there are any.
+
+        Such a commit may have changed the cached queues and topics. Returns True if that cache is
+        still current. Otherwise clears it and returns False.
+        """
         [(data_version,)] = self._execute(_READ_DATA_VERSION).fetchall()
         cache = self._name_cache
         if data_version == self._data_version and not cache.needs_verification:

@@ -4,9 +4,9 @@ After a commit, mqlite sends a wake-up to the processes that wait for it. The th
 wake-ups on to this process's waiting threads and tasks. It also polls, to free the messages that
 dead processes had leased, and to find commits that came without a wake-up.
 
-An *outbox send* causes such a commit. It runs inside the application's own transaction, which the
-application commits later, without mqlite. So the send can only announce that a commit is coming,
-and the thread then polls faster for a while.
+An *outbox send* is a send inside the application's own transaction. The application commits that
+transaction later, without mqlite, so no wake-up follows the commit. Instead the send announces that
+a commit is coming, and the thread then polls faster for a while.
 """
 
 from __future__ import annotations
@@ -162,6 +162,8 @@ class ProcessWatcher:
                 self._logger.exception("could not check for other processes' commits")
 
     def _handle_wakeups(self) -> None:
+        # A bucket is a number that says what a wake-up is about, such as a group of queues. An
+        # outbox send announces its commit with `OUTBOX_BUCKET`.
         signaled_buckets = self._listener.take_signaled_buckets()
         if signaled_buckets:
             self._relay.relay(signaled_buckets)
@@ -169,9 +171,9 @@ class ProcessWatcher:
                 self._schedule.on_outbox_commit_announced()
 
     def _run_scheduled_poll(self, now: float) -> None:
-        # The committer, which runs this process's writes, checks now and then that the database
-        # file was not moved or deleted. Each poll checks that too, so turn the committer's check
-        # off. Turn it back on below if the database is idle, because polls are then rare.
+        # Each poll checks that the database file was not moved or deleted. The committer, which
+        # runs this process's writes, has the same check. That one is needed only while polls are
+        # rare. So turn it off here, and back on below if the database is idle.
         self._committer.next_file_check_at_s = inf
         self.poll(_POLL_LOCK_TIMEOUT_S, force_all_checks=False)
         self._schedule.update_is_idle(
@@ -207,8 +209,8 @@ class ProcessWatcher:
     def _publish_outbox_effects(self, deadline: float) -> None:
         """Carries out the wake-ups and events that outbox sends have stored in the database,
         because they could not act before the application's commit."""
-        # If no other mqlite process has opened the file, an outside commit must be the
-        # application's.
+        # If no other mqlite process has opened the file, a commit of another connection must come
+        # from the application.
         is_only_process = not self._coordinator.shared_state.numbers[OTHER_PROCESS_JOINED]
         saw_commit = self._external_commits.detection_count > 1  # the first check always counts
         collect = self._external_commits.collect_effects_operation(
@@ -221,8 +223,8 @@ class ProcessWatcher:
             self._schedule.on_outbox_commit_found()
 
     def _end_leases_of_dead_processes(self, deadline: float) -> None:
-        # Without the watcher thread, read each process's registration file (its "slot file"),
-        # instead of trusting the list in shared memory.
+        # Each process registers in a file of its own (its "slot file") and in shared memory. If the
+        # watcher thread is not running, read the files instead of trusting the shared memory.
         dead_ids = self._coordinator.find_dead_lease_holders(read_slot_files=self._thread is None)
         for holder_id in dead_ids:
             self.end_leases_of(holder_id, deadline)

@@ -58,8 +58,8 @@ def list_deliveries(
     """
     queue = yield from require_backing_queue(topic, subscription)
     states = ("dead_lettered",) if dead else (*WAITING_STATES, "locked")
-    # Search the parts of the indexes that hold messages in these states. `find_seqs` takes an
-    # argument for each part, and "" means that the part needs none.
+    # Search the index ranges that hold messages in these states. `sources` maps the name of each
+    # range to an extra SQL parameter. These ranges need none, which "" stands for.
     sources = dict.fromkeys(state_ranges.index_ranges(states), "")
     # Ask for one more than `limit`, to learn whether another page follows.
     seqs = yield from find_seqs(queue, sources, before - 1, limit + 1, newest_first=True)

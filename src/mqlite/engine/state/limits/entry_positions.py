@@ -1,9 +1,10 @@
 """Decides a job's position in its queue, once its concurrency or rate limit lets it run.
 
-Such a job has waited outside the order of the queue, and now *enters* it. If it kept its original
-position, one limit's backlog would delay all later jobs. If it went to the end, it would wait for
-the whole queue. So it enters near the front, behind two jobs that have no limit. If `U` is a job
-without a limit and `E` is the entering job, the queue `U U U U` becomes `U U E U U`.
+While a job waits for its limit, receivers cannot get it. When the limit lets it run, it *enters*
+the queue. If it kept its original position, one limit's backlog would delay all later jobs. If it
+went to the end, it would wait for the whole queue. So it enters near the front, behind two jobs
+that have no limit. If `U` is such an unlimited job and `E` is the entering job, the queue `U U U U`
+becomes `U U E U U`.
 
 A position is a time, in the column `sort_at`. Receivers get messages of equal priority in order of
 `sort_at`, and then of their sequence numbers (`seq`). The generator here yields SQL for the
@@ -46,6 +47,7 @@ excludes messages that have no position, and are ordered only by `seq`.
 MOVE_AHEAD: Final = Sql.write(
     "UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE seq IN (SELECT value FROM json_each(?))"
 )
+"""Moves the given messages one millisecond toward the front of their queue."""
 
 QueueIdAndPriority = tuple[int, int]
 SortAtBySeq = dict[int, int]
@@ -75,10 +77,11 @@ def choose_entry_positions(
             _, overtaken_sort_at, _ = front[entry_index]
             entry_sort_at = min(overtaken_sort_at, now)
             # Jobs that were enqueued together have the same `sort_at`. Suppose that all the
-            # unlimited jobs have 100. The entering job gets 100 too, and would come first because
-            # its `seq` is lower. So the jobs that must stay ahead of it move to 99.
-            any_job_gets_entry_sort_at = min(sort_at_by_seq.values()) <= entry_sort_at
-            if any_job_gets_entry_sort_at:
+            # unlimited jobs have 100. An entering job that had 100 or less now gets 100 too. `seq`
+            # breaks the tie, so an older entering job would come before all of them. To prevent
+            # that, the jobs that must stay ahead move to 99.
+            tie_is_possible = min(sort_at_by_seq.values()) <= entry_sort_at
+            if tie_is_possible:
                 seqs_to_move_ahead += [
                     seq for seq, sort_at, _ in front[:entry_index] if sort_at == entry_sort_at
                 ]

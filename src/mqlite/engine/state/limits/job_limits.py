@@ -6,7 +6,8 @@ has 5 *slots*, and each attempt of such a job needs one. A slot that is not free
 
 - In use: `seq` is the job's sequence number, and `free_at` is NULL.
 - Vacated: the attempt has ended, and `seq` is NULL. The slot expires, and so becomes free, at
-  `free_at`. For a rate limit, that is one period (`per_ms`; here a minute) later.
+  `free_at`. That is at once for "5 at a time", and a minute later for "5 per minute". The column
+  `per_ms` has this delay, the limit's *period*.
 - On hold: both columns are set. The job was canceled while running, and keeps the slot until its
   worker has stopped it.
 
@@ -41,8 +42,9 @@ VACATE_SLOTS: Final = Sql.write("""
 """)
 """Vacates the slots of jobs. Parameters: the current time and the sequence numbers.
 
-The period is counted from the end of the attempt, and not from when the job got its slot. Otherwise
-jobs would keep getting slots while no worker was running, and would later all start at once.
+The period is counted from the end of the attempt. If it were counted from when the job got its
+slot, slots would also expire while no worker was running. More and more jobs would get a slot, and
+they would later all start at once.
 
 If the attempt never started, the slot expires immediately. The statement detects this case by the
 message's delivery count, which then still equals the count that the slot recorded in `attempts`.
@@ -73,7 +75,7 @@ SELECT_ANY_LIMITED: Final = Sql.no_lock("""
     SELECT j.job_id FROM mqlite_jobs AS j CROSS JOIN mqlite_messages AS m ON m.seq = j.seq
      WHERE j.queue_name = ? AND m.queue_id = ? AND j.limit_key <> '' LIMIT 1
 """)
-"""Selects one job of a queue that has a limit, if there is any."""
+"""Selects the id of any one job in the queue that has a limit key."""
 
 
 def vacate_slots(limit_key_by_seq: Mapping[int, str]) -> OperationSteps[None]:
@@ -131,8 +133,9 @@ def free_slots(max_slots: int = CHUNK_ROWS) -> OperationSteps[int]:
 
 
 def check_no_limited_jobs(queue: Queue) -> OperationSteps[None]:
-    """Raises InvalidArgument if a strict FIFO queue has a limited job. That job could occupy the
-    slot that a job ahead of it waits for, which would be a deadlock."""
+    """Raises InvalidArgument if the queue has a job with a limit. Call this for a strict FIFO
+    queue. There, such a job could occupy the slot that a job ahead of it waits for, which would be
+    a deadlock."""
     if rows := (yield Statement(SELECT_ANY_LIMITED, (queue.name, queue.id))):
         [(job_id,)] = rows
         raise InvalidArgument(

@@ -62,11 +62,12 @@ def _lock_key(kind: LockKind, key_expression: str) -> str:
     """Returns statements that lock a FIFO group or a deduplication key of the queue. They take the
     same locks as a send from Python in an application's transaction."""
     key = f"target.id || E'\\n' || {key_expression}"
-    # The locking statements take an array of keys for each of three types of lock: advisory locks
-    # that exclude mqlite 0.2 (legacy), exclusive advisory locks (engine), and rows of
-    # `mqlite_locks`. See `key_locks.KeyLocks`.
+    # The locking statements take an array of keys for each of three types of lock:
+    # - A legacy lock keeps out processes that still run mqlite 0.2.
+    # - An engine lock can also block unrelated keys, so only mqlite's short transactions take one.
+    # - A row lock, on a row of `mqlite_locks`, blocks only this key.
     legacy_lock_keys = f"ARRAY[{key}]"
-    engine_lock_keys = "ARRAY[]::text[]"  # an application's transaction must not hold these
+    engine_lock_keys = "ARRAY[]::text[]"  # none, because this is the application's transaction
     row_lock_keys = f"ARRAY['{key_locks.row_lock_key(kind, '')}' || {key}]"
     key_arrays = (legacy_lock_keys, engine_lock_keys, row_lock_keys)
     lock_rows = _inline_parameters(Sql.no_lock(key_locks.LOCK_ROWS), *key_arrays).strip()
@@ -195,8 +196,8 @@ _RETURN_IF_DUPLICATE: Final = f"""
 # group ''. Sets `first` to 0 if the group has earlier messages, which block the new one.
 #
 # Those messages might finish before this transaction commits, and then nothing would unblock the
-# new one. So the function records a follow-up: a request, due at once (time 0), that maintenance
-# check the group again after the commit.
+# new one. So the function stores a follow-up: a row that asks mqlite's background maintenance to
+# check the group again after the commit. The follow-up's due time is 0, which means at once.
 _JOIN_FIFO_GROUP: Final = f"""
     place := CASE target.ordering_mode WHEN 'strict_fifo' THEN '' ELSE nullif(group_id, '') END;
     IF place IS NOT NULL THEN

@@ -52,7 +52,8 @@ _GIL_CONTENDED_CHECKPOINT_BYTES: Final = 4 * CHECKPOINT_BYTES
 """Replaces `CHECKPOINT_BYTES` in a process whose threads compete for the GIL, because its
 checkpoints block other processes for long."""
 _FORCE_RESET_BYTES: Final = 6 * CHECKPOINT_BYTES
-"""From this WAL size on, `checkpoint_beside_other_writers` may take the write lock after all."""
+"""If the WAL is still this large after a checkpoint without the write lock, a second checkpoint may
+take the lock, so that the WAL can be reset."""
 _PRECOPY_BYTES: Final = 8 * CHECKPOINT_BYTES
 """From this size on, most of the WAL is copied before SQLite's write lock is taken. Otherwise an
 application's write could time out behind the checkpoint."""
@@ -62,12 +63,13 @@ _FIRST_RETRY_DELAY_S: Final = _MAX_RETRY_DELAY_S / 32
 """The delay after an incomplete checkpoint starts short, because the usual obstacle is a brief read
 in another process. It doubles with each further failure."""
 _IN_PROGRESS_MS: Final = 250
-"""An unfinished checkpoint keeps other processes from starting an urgent one for this long."""
+"""While a checkpoint runs, no process starts an urgent one, but only for this long."""
 READER_WAIT_S: Final = 0.05
 """How long a checkpoint waits for each `Reader` of this process to finish its current read. All
 writers are blocked meanwhile. Without this wait, back-to-back reads would prevent every reset."""
 _NOT_RUN: Final = -1
-"""SQLite's count of frames if a checkpoint could not run, because another one is running."""
+"""The number of frames that SQLite reports if a checkpoint could not run, because another one is
+running."""
 
 
 class Checkpointer:
@@ -206,6 +208,7 @@ class Checkpointer:
             )
             self._last_attempt_at = monotonic()
             self._last_was_complete = False
+            # Check the space again, because releasing the reserve may have made enough room.
             if growth_bytes <= self._reserve.growable_bytes:
                 self._last_was_complete = (
                     self._copy_with_write_lock(wait_s)
@@ -219,8 +222,8 @@ class Checkpointer:
 
     def _copy_with_write_lock(self, wait_s: float) -> bool:
         """Returns whether the whole WAL was copied."""
-        # Check the files first. A WAL that another program has overwritten must not be copied, and
-        # an overwritten database can be detected only before a checkpoint changes it.
+        # First check whether another program has overwritten the files. An overwritten WAL must
+        # not be copied. An overwritten database can be detected only before a checkpoint.
         self._file_monitor.inspect_files()
         try:
             if wal_has_reached(self.wal_path, _PRECOPY_BYTES):
@@ -231,7 +234,8 @@ class Checkpointer:
             run_checkpoint = partial(
                 self._checkpoint_connection.execute, "PRAGMA wal_checkpoint(PASSIVE)"
             )
-            # Wrap the call, so that it first waits for each of our readers to finish its read.
+            # An open read would limit the checkpoint. So wrap the call once for each reader of this
+            # process; each wrapper first waits for that reader to finish its current read.
             for reader in self.readers:
                 run_checkpoint = partial(reader.call_between_reads, run_checkpoint, READER_WAIT_S)
             was_busy, total_frames, copied_frames = run_checkpoint().fetchone()
@@ -241,8 +245,10 @@ class Checkpointer:
             raise_if_database_failure(error)
             raise
         finally:
-            self._committer.release_write_lock()  # first, because it cannot be interrupted
-            self._committer.rollback()  # does the remaining cleanup
+            # Both calls roll back. The first cannot be interrupted, so it is sure to release the
+            # lock. The second also does the committer's remaining cleanup.
+            self._committer.release_write_lock()
+            self._committer.rollback()
         self._file_monitor.inspect_files()
         if was_busy or copied_frames != total_frames:
             return False

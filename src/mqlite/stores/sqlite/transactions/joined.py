@@ -2,7 +2,8 @@
 
 We say that mqlite joins that transaction. This takes none of the store's locks, and waits for none
 of its threads. An operation's effects, such as wake-ups for receivers, are stored as a row in the
-same transaction. After the commit, a process that has opened the database publishes them.
+same transaction. After the commit, a process that has opened the database reads that row and
+*publishes* the effects, which means that it carries them out.
 """
 
 from __future__ import annotations
@@ -78,7 +79,8 @@ class SqliteJoinedTransaction:
         try:
             with get_connection_state(self._connection).lock:
                 if not self._connection.in_transaction:
-                    # Unread rows would keep an old snapshot, from which we could not write.
+                    # An application's cursor with unread rows keeps an old snapshot open, and
+                    # SQLite refuses to write from such a snapshot.
                     buffer_open_reads(self._connection)
                 # The application may have changed how text is decoded, but mqlite needs `str`.
                 result = with_text_factory(self._connection, str, lambda: self._run(operation))

@@ -67,7 +67,8 @@ class LockWait:
             return False
         if self._waiting_since_ms and self._waiting_since_ms <= numbers[WAITING_SINCE]:
             return False  # this process has waited at least as long
-        if 0 < request_expires_at - _epoch_ms() <= _PRIORITY_DURATION_MS + _SLOW_PAUSE_MS:
+        remaining_ms = request_expires_at - _epoch_ms()
+        if 0 < remaining_ms <= _PRIORITY_DURATION_MS + _SLOW_PAUSE_MS:
             return True
         # The request has expired, or ends too far in the future because the clock was set back.
         numbers[WRITER_PRIORITY_UNTIL] = 0

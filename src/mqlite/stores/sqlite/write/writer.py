@@ -37,7 +37,12 @@ from mqlite.stores.tickets import AsyncTicket, ResultSink, SyncTicket, Ticket, d
 T = TypeVar("T")
 
 _NON_BLOCKING: Final = (False,)
-"""The arguments for `map(lock.acquire, ...)`."""
+"""Used in `(acquired,) = map(lock.acquire, _NON_BLOCKING)`, which is an interrupt-safe way to call
+`lock.acquire(False)`.
+
+Python runs signal handlers after a direct call, so KeyboardInterrupt could arrive between taking
+the lock and entering the `try` that releases it. Python runs none after this unpacking.
+"""
 _PAUSE_BETWEEN_GROUPS_S: Final = 0.001
 """Lets other processes take SQLite's write lock between two group commits."""
 _POLL_PAUSES_S: Final = (0.0001, 0.0003, 0.001, 0.003, 0.006)
@@ -107,18 +112,19 @@ class Writer:
         """Runs and commits the operation, and returns its result or raises its error. If the caller
         stops waiting, a committed result is passed to `on_abandoned`."""
         if not (self._backlog.waiting or self._next_in_line_lock.locked()):
-            # The fast path: no other caller is waiting, so try the mutex without blocking. Python
-            # runs signal handlers after a direct `acquire(False)`, but not after this unpacking, so
-            # no exception can come between taking the mutex and entering the `try`.
+            # The fast path: no other caller is waiting, so try the mutex without blocking. The
+            # unpacking keeps signal handlers from running before the `try`.
             (acquired,) = map(self.mutex.acquire, _NON_BLOCKING)
             if acquired:
                 try:
                     return self._committer.run_in_own_transaction(operation, deadline)
                 finally:
                     try:
-                        self._committer.release_write_lock()  # in case a transaction is open
+                        self._committer.release_write_lock()  # rolls back an open transaction
                     finally:
                         self.mutex.release()
+        # The connection is in demand. Either wait for the mutex here, or let the writer thread run
+        # the operation.
         if self.bypasses_writer_thread:
             lock_handle = self.new_lock_handle()
             try:
@@ -151,7 +157,7 @@ class Writer:
         if not self._can_run_nonblocking(operation):
             raise WouldWait
         began = monotonic()
-        # As in `run`, the unpacking keeps signal handlers from running before the `try`.
+        # The unpacking keeps signal handlers from running before the `try`.
         (acquired,) = map(self.mutex.acquire, _NON_BLOCKING)
         if not acquired:
             raise WouldWait
@@ -191,8 +197,8 @@ class Writer:
         return ExclusiveConnection(self, self._committer, self.mutex, deadline)
 
     def new_lock_handle(self) -> TransactionLockHandle:
-        """Returns a handle that records whether its owner holds the mutex, which it does not yet.
-        Releasing the handle also rolls back an open transaction."""
+        """Returns a handle with which the caller can acquire and release the mutex, and which
+        records whether it is held. Releasing the handle also rolls back an open transaction."""
         return TransactionLockHandle(self.mutex, self._committer.release_write_lock)
 
     def acquire_lock(self, lock_handle: LockHandle, deadline: float) -> None:
@@ -238,9 +244,9 @@ class Writer:
         self._backlog.close()
         deadline = monotonic() + timeout
         if self._thread is None:
-            # A closed backlog still accepts the tickets of `run_without_waiting`, until
-            # `wait_for_tickets` finds it empty. No writer thread exists to make that call, so make
-            # it here. It returns at once.
+            # A closed backlog still accepts the tickets of `run_without_waiting`. It refuses them
+            # only after `wait_for_tickets` has found it empty. Normally the writer thread makes
+            # that call. There is no such thread, so make the call here; it returns at once.
             self._backlog.wait_for_tickets()
         if self._thread is not None:  # not `else`, because the thread may have started meanwhile
             self._thread.join(timeout)
