@@ -290,6 +290,19 @@ def test_a_big_operation_runs_alone(any_store: SqliteStore) -> None:
     asyncio.run(scenario())
 
 
+def test_every_write_that_is_first_tried_without_the_lock_can_be_rolled_back(
+    any_store: SqliteStore,
+) -> None:
+    def steps() -> OperationSteps[None]:
+        yield Statement(INSERT_PAYLOAD, (b"half done",))
+        raise NotFound("after the write")
+
+    for _ in range(3):
+        with pytest.raises(NotFound):
+            any_store.run(Operation("fails", steps, try_without_write_lock=True))
+    assert any_store.run(bodies()) == []
+
+
 def test_a_posted_operation_runs_without_a_waiting_caller(any_store: SqliteStore) -> None:
     any_store.submit_cleanup(put(b"left behind"))
     eventually(lambda: any_store.run(bodies()) == [b"left behind"])

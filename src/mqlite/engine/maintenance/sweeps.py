@@ -86,14 +86,6 @@ def build_passes(
     )
 
 
-def reclaim_leases(holder: str = "") -> TransactionPlan[None]:
-    """Ends the leases of a process that has died. `holder` identifies that process in its lease
-    tokens, or is empty for all processes."""
-    return _run_until_done(
-        lambda limit: lease_expiry.recover(holder, limit), lease_expiry.CHUNK_ROWS
-    )
-
-
 def _run_follow_ups_and_free_slots() -> TransactionPlan[None]:
     """Runs follow-ups: work that transactions left for after their commit. Then frees expired
     slots, the places that jobs occupy under concurrency and rate limits."""

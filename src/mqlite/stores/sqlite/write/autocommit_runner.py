@@ -63,14 +63,14 @@ class AutocommitRunner(SqliteRunner):
         self.is_outside_transaction = True
         self.is_send = False
         """Whether the current operation is a send. The `Committer` sets it before each run."""
-        # Refuse all other writes. While this hook is set, the base class calls `_announce_write`
-        # before each of them.
+        # Refuse all other writes. While this hook is set, the base class calls
+        # `_call_before_write_once` before each of them.
         self.before_write = _raise_needs_lock
         self._handlers[InsertSingleMessage] = self._insert_single_message
         self._sqlite_name_cache = name_cache
         self._has_trigger = False
 
-    def _announce_write(self) -> NoReturn:
+    def _call_before_write_once(self) -> NoReturn:
         """Refuses the write. The base class would clear `before_write`, but here it must stay set
         for later operations."""
         raise NeedsWriteLock
