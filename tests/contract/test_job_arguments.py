@@ -71,6 +71,12 @@ def test_a_call_reads_a_bounded_amount_of_arguments(mq: MQ, monkeypatch) -> None
     assert [each.id for page in pages for each in page.jobs] == [each.id for each in jobs[::-1]]
 
 
+def test_a_search_finds_escaped_control_characters_and_backslashes(mq: MQ) -> None:
+    for text in ('é "x"\x1b', "é\\u0041", "a\x7fb"):
+        job = mq.enqueue("q", json.dumps(text))
+        assert [each.id for each in mq.find_jobs(arguments=text).jobs] == [job.id]
+
+
 def test_a_search_ignores_the_case_of_escaped_letters(mq: MQ) -> None:
     ids = [mq.enqueue("q", json.dumps(text)).id for text in ('CAFÉ "ölÜ" 🙂', 'café "ÖLü" 🙂')]
     for text in ("café", "CAFÉ", '"ölü" 🙂'):

@@ -188,7 +188,7 @@ CASES: dict[str, tuple[Prepare, Act]] = {
     ),
     "claim after expiry": (ten_expired, lambda _: receive.claim("q", 10)),
     "receive deferred": (ten_deferred, lambda seqs: deferred_receives.receive_deferred("q", seqs)),
-    "give back": (ten_held, lambda held: undo_claims.give_back(1, held)),
+    "give back": (ten_held, lambda held: undo_claims.undo_leasing(1, held)),
     "complete and promote": (one_held, lambda held: settle.complete("q", *held)),
     "complete and keep": (one_held_and_kept, lambda held: settle.complete("kept", *held)),
     "abandon": (one_held, lambda held: settle.abandon("q", *held)),
@@ -226,11 +226,11 @@ CASES: dict[str, tuple[Prepare, Act]] = {
     "sweep nothing: expiry": (nothing, lambda _: ttl_expiry.expire()),
     "sweep dedup": (records_of_five, lambda _: janitor.forget_duplicates()),
     "sweep attempts": (records_of_five, lambda _: janitor.forget_attempts()),
-    "sweep receipts": (records_of_five, lambda _: janitor.forget_receipts_of(0, 5)),
+    "sweep receipts": (records_of_five, lambda _: janitor.delete_receipts_chunk(0, 5)),
     "sweep finished": (nothing, lambda _: finished.forget()),
     "sweep schedules": (nothing, lambda _: runs.next_due()),
-    "sweep runs": (nothing, lambda _: run_history.complete_after(0, 0)),
-    "sweep old runs": (nothing, lambda _: run_history.forget(3_600_000)),
+    "sweep runs": (nothing, lambda _: run_history.complete_finished_runs(0, 0)),
+    "sweep old runs": (nothing, lambda _: run_history.delete_old_runs(3_600_000)),
     "sweep a deleted queue": (one_deleted_queue, lambda _: janitor.clear_deleted_queue()),
     "retention by count": (
         queue_of_dead,
@@ -244,15 +244,17 @@ CASES: dict[str, tuple[Prepare, Act]] = {
         five_dead,
         lambda first: deadletters.redrive_chunk("q", "strict", ALL, first - 1, 5),
     ),
-    "begin a redrive": (five_dead, lambda _: deadletters.survey("q", "", 0)),
+    "begin a redrive": (five_dead, lambda _: deadletters.determine_scope("q", "", 0)),
     "purge": (five_dead, lambda first: deadletters.purge_chunk("q", ALL, first - 1, 5)),
     "peek at dead letters": (
         five_dead,
-        lambda first: browse.look("q", PeekCriteria(states=["dead_lettered"]), first, 5),
+        lambda first: browse.read_candidates("q", PeekCriteria(states=["dead_lettered"]), first, 5),
     ),
     "peek at what was sent last": (
         ten,
-        lambda seqs: browse.look("q", PeekCriteria(states=["active"], newest_first=True), 0, 10),
+        lambda seqs: browse.read_candidates(
+            "q", PeekCriteria(states=["active"], newest_first=True), 0, 10
+        ),
     ),
 }
 

@@ -136,7 +136,7 @@ CASES: dict[str, tuple[Callable[[Database], Operation[Any]], int]] = {
     "complete": (completing(), 2),
     "complete heads": (completing(grouped=True), 6),
     "complete what is kept apart": (completing(size=1000), 7),
-    "give back": (lambda database: undo_claims.give_back(1, held(database)), 1),
+    "give back": (lambda database: undo_claims.undo_leasing(1, held(database)), 1),
     "renew": (lambda database: renew.renew_batch("q", held(database)), 1),
     "sweep leases": (expiring, 4),
     "redrive groups": (redriving, 5),

@@ -145,7 +145,7 @@ class Observer:
         history_start = now - MAX_SAMPLES * SAMPLE_INTERVAL_MS
         try:
             return self._store.run(
-                traffic.since(self._throughput.traffic_position, history_start, now)
+                traffic.read_traffic_since(self._throughput.traffic_position, history_start, now)
             )
         except _CALLER_ERRORS:
             raise

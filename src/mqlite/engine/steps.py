@@ -297,16 +297,21 @@ def operation(
     not_idempotent: bool = False,
     is_quick: bool = False,
     try_without_write_lock: bool = False,
+    logged_as: str = "",
 ) -> Callable[[Callable[P, OperationSteps[T]]], Callable[P, Operation[T]]]:
     """Decorates a generator function, so that calling it returns an `Operation` for a store to
-    run."""
+    run.
+
+    Logs and diagnostics show the function's name if the operation fails. If you rename the
+    function, pass its old name as `logged_as`, so that this output stays the same.
+    """
 
     def decorate(function: Callable[P, OperationSteps[T]]) -> Callable[P, Operation[T]]:
         @wraps(function)
         def build_operation(*args: P.args, **kwargs: P.kwargs) -> Operation[T]:
             create_steps = partial(function, *args, **kwargs)
             return Operation(
-                function.__name__,
+                logged_as or function.__name__,
                 create_steps,
                 is_settlement=is_settlement,
                 read_only=read_only,

@@ -137,7 +137,7 @@ def test_a_message_that_changes_its_state_is_listed_once(mq: mqlite.Embedded, li
     """The message becomes active after each step of the listing in turn."""
     mq.send("q", "x", delay="1h")
     if listing == "peek":
-        operation: Operation[Any] = browse.look("q", browse.PeekCriteria(), 0, 10)
+        operation: Operation[Any] = browse.read_candidates("q", browse.PeekCriteria(), 0, 10)
     else:
         operation = delivery_listing.list_deliveries("t", "q", dead=False, before=100, limit=10)
 

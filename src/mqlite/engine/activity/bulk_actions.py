@@ -247,7 +247,7 @@ def _apply_to_page_of_messages(
             if restore:
                 # The dependents of a job that has just failed might not be canceled yet. Finish
                 # that pending work first, so that the retry finds them and can restore them.
-                yield job_retry.settle_follow_ups()
+                yield job_retry.run_pending_follow_ups()
             change = partial(
                 _apply_to_messages, action, queue_id, states, restore_dependents=restore
             )

@@ -9,7 +9,7 @@ The counts cost no extra write, because they come from rows that exist anyway:
   completed, and so deleted, before it could be counted.
 - The attempts of tasks come from the totals that workers report in their heartbeats.
 
-The caller calls `since` periodically, and each call counts what is new since the previous one. Only
+The caller calls `read_traffic_since` periodically, and each call counts what is new since the previous one. Only
 the newest rows are read, so the counts are lower bounds.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
@@ -145,8 +145,8 @@ class Traffic(NamedTuple):
     """Pass this to the next read."""
 
 
-@operation(read_only=True)
-def since(
+@operation(read_only=True, logged_as="since")
+def read_traffic_since(
     previous: TrafficPosition | None, first_read_from: int, now: int
 ) -> OperationSteps[Traffic]:
     """Reads the traffic since the `previous` read. Without one, it goes back to the time

@@ -65,12 +65,11 @@ def load_arguments(jobs: Sequence[Job]) -> OperationSteps[None]:
 
 def arguments_contain(job: Job, text: str) -> bool:
     """Whether the job's arguments contain the text, plain or JSON-escaped, ignoring case."""
-    arguments = job.arguments
+    versions = [job.arguments.casefold()]
     if not text.isascii():
-        # A letter has different escapes in upper and lower case, so decode them before comparing.
-        arguments = _UNICODE_ESCAPES.sub(_decode_escapes, arguments)
-    arguments = arguments.casefold()
-    return any(form in arguments for form in _spellings(text))
+        # A letter has different escapes in upper and lower case, so also search with them decoded.
+        versions.append(_UNICODE_ESCAPES.sub(_decode_escapes, job.arguments).casefold())
+    return any(spelling in version for version in versions for spelling in _spellings(text))
 
 
 _UNICODE_ESCAPES: Final = re.compile(r"(?:\\u[0-9a-fA-F]{4})+")
@@ -82,7 +81,6 @@ def _decode_escapes(match: re.Match[str]) -> str:
 
 @lru_cache(maxsize=8)
 def _spellings(text: str) -> set[str]:
-    """Returns the search text in case-folded form, both as it is and with its quotes, backslashes
-    and control characters escaped as in JSON."""
-    json_escaped = json.dumps(text, ensure_ascii=False)[1:-1]  # without the enclosing quotes
-    return {text.casefold(), json_escaped.casefold()}
+    """Returns the search text in case-folded form: as it is, and as JSON encoders write it."""
+    quoted = [json.dumps(text, ensure_ascii=True), json.dumps(text, ensure_ascii=False)]
+    return {text.casefold(), *(each[1:-1].casefold() for each in quoted)}

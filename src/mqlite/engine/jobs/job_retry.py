@@ -42,13 +42,13 @@ def retry_job(job_id: str) -> TransactionPlan[Job]:
     redriven. Raises InvalidArgument for any other job, and NotFound.
     """
     check_name(job_id, "id")
-    yield settle_follow_ups()
+    yield run_pending_follow_ups()
     job: Job = yield _retry_job(job_id)
     return job
 
 
-@operation(try_without_write_lock=True)
-def settle_follow_ups() -> OperationSteps[None]:
+@operation(try_without_write_lock=True, logged_as="settle_follow_ups")
+def run_pending_follow_ups() -> OperationSteps[None]:
     """Runs the *follow-ups*: work that earlier transactions left for after their commit. If another
     process is running them, waits for that process.
 

@@ -118,13 +118,13 @@ def delete_expired_receipts(*, full_scan: bool = False) -> TransactionPlan[None]
     """
     after_seq = 0
     while after_seq is not None:
-        after_seq, deleted_count = yield forget_receipts_of(after_seq)
+        after_seq, deleted_count = yield delete_receipts_chunk(after_seq)
         if not deleted_count and not full_scan:
             return
 
 
-@operation()
-def forget_receipts_of(
+@operation(logged_as="forget_receipts_of")
+def delete_receipts_chunk(
     after_seq: int, limit: int = CHUNK_ROWS
 ) -> OperationSteps[tuple[int | None, int]]:
     """Deletes the expired receipts of the chunk that follows `after_seq`. Returns the chunk's last
@@ -229,17 +229,17 @@ def delete_orphans() -> TransactionPlan[None]:
     delete the expired ones that the usual, partial scan has missed."""
     for table in _IS_ORPHAN_SQL_BY_TABLE:
         after_id = 0
-        while after_id := (yield drop_orphans_of(table, after_id)):
+        while after_id := (yield delete_orphans_chunk(table, after_id)):
             pass
     # A canceled step of a workflow keeps a copy of its message, from which a retry can restore it.
     # Delete the copies whose jobs no longer exist.
-    while (yield canceled_dependents.drop_orphaned_steps()):
+    while (yield canceled_dependents.delete_orphaned_messages()):
         pass
     yield from delete_expired_receipts(full_scan=True)
 
 
-@operation()
-def drop_orphans_of(table: str, after_id: int, limit: int = CHUNK_ROWS) -> OperationSteps[int]:
+@operation(logged_as="drop_orphans_of")
+def delete_orphans_chunk(table: str, after_id: int, limit: int = CHUNK_ROWS) -> OperationSteps[int]:
     """Deletes the orphans in the chunk of a table that follows `after_id`. Returns the chunk's last
     id, or 0 if no rows follow."""
     [(last_id,)] = yield Statement(SELECT_LAST_ID_IN_CHUNK[table], (after_id, limit))

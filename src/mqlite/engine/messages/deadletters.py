@@ -1,6 +1,6 @@
 """Redrives or purges a queue's dead letters: the messages that it has given up delivering.
 
-A redrive makes them active again, and a purge deletes them. Both first call `survey`, which decides
+A redrive makes them active again, and a purge deletes them. Both first call `determine_scope`, which decides
 which dead letters to handle. Messages that are sent after that are left alone.
 
 Each transaction handles one small chunk, so that other writers never wait long and the work can be
@@ -124,7 +124,7 @@ def redrive(
     """
     _check_not_negative(max=limit, older_than_ms=older_than_ms, rate_per_sec=rate_per_sec)
     target = "" if target == queue_name else target
-    scope: DeadLetterScope = yield survey(queue_name, target, older_than_ms, chosen_seqs)
+    scope: DeadLetterScope = yield determine_scope(queue_name, target, older_than_ms, chosen_seqs)
     make_chunk = partial(redrive_chunk, queue_name, target, scope)
     return (yield from _run_chunks(make_chunk, scope, limit, rate_per_sec))
 
@@ -139,7 +139,7 @@ def purge(
     """Deletes dead letters, oldest first. A `limit` of 0 means unlimited. Raises InvalidArgument,
     NotFound."""
     _check_not_negative(max=limit, older_than_ms=older_than_ms)
-    scope: DeadLetterScope = yield survey(
+    scope: DeadLetterScope = yield determine_scope(
         queue_name, target="", older_than_ms=older_than_ms, chosen_seqs=chosen_seqs
     )
     make_chunk = partial(purge_chunk, queue_name, scope)
@@ -153,8 +153,8 @@ def _check_not_negative(**request_fields: int) -> None:
             raise InvalidArgument(f"{name} must not be negative, got {value}")
 
 
-@operation()
-def survey(
+@operation(logged_as="survey")
+def determine_scope(
     queue_name: str, target: str, older_than_ms: int, chosen_seqs: Iterable[int] | None = None
 ) -> OperationSteps[DeadLetterScope]:
     """Checks that the queues exist, and determines which dead letters the request applies to."""
@@ -292,7 +292,7 @@ def preview(
     """Returns how many dead letters a redrive or purge would affect. For a redrive, it also lists
     the dependent jobs that would stay canceled. Raises InvalidArgument, NotFound."""
     _check_not_negative(max=limit, older_than_ms=older_than_ms)
-    scope: DeadLetterScope = yield survey(queue_name, target, older_than_ms, chosen_seqs)
+    scope: DeadLetterScope = yield determine_scope(queue_name, target, older_than_ms, chosen_seqs)
     count_in_scope: int = yield count(queue_name, scope)
     affected_count = min(count_in_scope, limit) if limit else count_in_scope
     still_canceled: list[str] = []

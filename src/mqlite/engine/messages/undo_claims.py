@@ -3,8 +3,8 @@
 A *claim* is the transaction that takes messages for a receiver. If the messages never reach the
 receiver, one of three operations undoes the claim:
 
-- `give_back` releases the leases of a normal receive.
-- `put_back` inserts the messages of a receive-and-delete again.
+- `undo_leasing` releases the leases of a normal receive.
+- `undo_deletion` inserts the messages of a receive-and-delete again.
 - `undo_attempt` does either, for a receive to which the client gave an *attempt id*.
 
 If a client retries with the same attempt id, the engine *replays* the first batch: it returns the
@@ -57,14 +57,14 @@ def make_undo_operation(claimed: ClaimedMessages) -> Operation[int] | None:
         return undo_attempt(claimed.queue_id, claimed.attempt_id, claimed.batch_id)
     if claimed.deleted_messages:
         undo_id = lease_tokens.new_lease_token("")  # serves only as a random id
-        restore = put_back(claimed.queue_id, claimed.deleted_messages, undo_id)
+        restore = undo_deletion(claimed.queue_id, claimed.deleted_messages, undo_id)
         restore.estimated_bytes = sum(map(size_of, claimed))
         return restore
-    return give_back(claimed.queue_id, claimed.leases(), deferred=claimed.were_deferred)
+    return undo_leasing(claimed.queue_id, claimed.leases(), deferred=claimed.were_deferred)
 
 
-@operation(is_settlement=True)
-def give_back(
+@operation(is_settlement=True, logged_as="give_back")
+def undo_leasing(
     queue_id: int, leases: Sequence[Lease], *, deferred: bool = False
 ) -> OperationSteps[int]:
     """Undoes a claim that leased its messages, and returns how many leases it released. With
@@ -78,8 +78,8 @@ def give_back(
     )
 
 
-@operation(is_settlement=True)
-def put_back(
+@operation(is_settlement=True, logged_as="put_back")
+def undo_deletion(
     queue_id: int, messages: Sequence[DeletedMessage], undo_id: str
 ) -> OperationSteps[int]:
     """Undoes a claim that deleted its messages, and returns how many it inserted again.

@@ -169,14 +169,14 @@ def clean_up_history(retention_ms: int) -> TransactionPlan[None]:
     more than `retention_ms` ago. Each operation that this yields is a separate transaction."""
     cursor: tuple[int, int] | None = (0, 0)
     while cursor is not None:
-        cursor = yield complete_after(*cursor)
+        cursor = yield complete_finished_runs(*cursor)
     # Delete old runs in batches, until a batch is not full.
-    while (yield forget(retention_ms)) >= RUNS_PER_TRANSACTION:
+    while (yield delete_old_runs(retention_ms)) >= RUNS_PER_TRANSACTION:
         pass
 
 
-@operation()
-def complete_after(
+@operation(logged_as="complete_after")
+def complete_finished_runs(
     schedule_id: int, scheduled_for: int, limit: int = RUNS_PER_TRANSACTION
 ) -> OperationSteps[tuple[int, int] | None]:
     """Checks the next `limit` running runs after the cursor (`schedule_id`, `scheduled_for`), and
@@ -190,8 +190,8 @@ def complete_after(
     return last_schedule_id, last_scheduled_for
 
 
-@operation()
-def forget(retention_ms: int, limit: int = RUNS_PER_TRANSACTION) -> OperationSteps[int]:
+@operation(logged_as="forget")
+def delete_old_runs(retention_ms: int, limit: int = RUNS_PER_TRANSACTION) -> OperationSteps[int]:
     """Deletes up to `limit` runs that finished more than `retention_ms` ago, and returns how
     many."""
     now: int = yield GET_TIME

@@ -112,12 +112,14 @@ def run_due_schedules() -> TransactionPlan[None]:
         schedule, scheduled_for = due_run
         try:
             routes = yield from _evaluate_topic_filters(schedule)
-            run_operation = _with_message_size(run(schedule.id, scheduled_for, routes), schedule)
+            run_operation = _with_message_size(
+                start_regular_run(schedule.id, scheduled_for, routes), schedule
+            )
             # An application's open transaction might hold a lock that this run needs. The run must
             # then give up quickly, so that it does not hold up the other schedules.
             yield msgspec.structs.replace(run_operation, fail_fast_if_locked=True)
         except _PERMANENT_ERRORS as error:
-            yield fail(schedule.id, scheduled_for, str(error))
+            yield record_failed_run(schedule.id, scheduled_for, str(error))
         except Unavailable as error:
             if error.reason != "open_transaction":
                 raise
@@ -156,15 +158,15 @@ def _evaluate_topic_filters(schedule: Schedule) -> TransactionPlan[Routes | None
     target: Queue | Topic | None = yield catalog.look_up(schedule.queue)
     if not isinstance(target, Topic) or not target.has_filters:
         return None
-    now: int = yield present()
+    now: int = yield read_current_time()
     routes: Routes = yield BlockingCall(
         partial(compute_routes, target, [schedule.message], now, [now])
     )
     return routes
 
 
-@operation(read_only=True)
-def present() -> OperationSteps[int]:
+@operation(read_only=True, logged_as="present")
+def read_current_time() -> OperationSteps[int]:
     """Returns the store's current time. A `TransactionPlan` needs this, because only operations can
     yield `GET_TIME`."""
     now: int = yield GET_TIME
@@ -209,8 +211,10 @@ def _require_schedule_by_row_id(row_id: int) -> OperationSteps[Schedule]:
     return (yield from schedules.require_schedule(ref))
 
 
-@operation()
-def run(schedule_id: str, scheduled_for: int, routes: Routes | None = None) -> OperationSteps[None]:
+@operation(logged_as="run")
+def start_regular_run(
+    schedule_id: str, scheduled_for: int, routes: Routes | None = None
+) -> OperationSteps[None]:
     """Starts a regular run that is due or queued. If it is later than the schedule's misfire policy
     allows, it is recorded as skipped. Raises the errors of a send."""
     schedule = yield from _find_schedule_if_still_due(schedule_id, scheduled_for)
@@ -238,8 +242,8 @@ def run(schedule_id: str, scheduled_for: int, routes: Routes | None = None) -> O
         )
 
 
-@operation()
-def fail(schedule_id: str, scheduled_for: int, error: str) -> OperationSteps[None]:
+@operation(logged_as="fail")
+def record_failed_run(schedule_id: str, scheduled_for: int, error: str) -> OperationSteps[None]:
     """Records that a regular run failed, and advances the schedule past it."""
     schedule = yield from _find_schedule_if_still_due(schedule_id, scheduled_for)
     if schedule is None:
@@ -379,12 +383,12 @@ def _record_and_send(
 def maintain_runs(retention_ms: int) -> TransactionPlan[None]:
     """The periodic maintenance of schedules: corrects their next run times if the clock was set
     back, and deletes old runs. `retention_ms` is how long finished runs are kept."""
-    yield come_back()
+    yield reschedule_if_clock_went_back()
     yield from run_history.clean_up_history(retention_ms)
 
 
-@operation()
-def come_back() -> OperationSteps[None]:
+@operation(logged_as="come_back")
+def reschedule_if_clock_went_back() -> OperationSteps[None]:
     """Recomputes the schedules' next run times if the clock was set back by more than a minute.
 
     Those times were computed before the clock changed, so they may now be too far ahead. If a

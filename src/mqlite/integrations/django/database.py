@@ -259,7 +259,7 @@ def _read_job(job_id: str) -> OperationSteps[StoredJob]:
     if job.state in ("completed", "canceled"):
         return StoredJob(job, message=None, attempts=attempts)
     any_message = browse.PeekCriteria()
-    peek = browse.look(job.queue, any_message, from_seq=job.seq_number, limit=1)
+    peek = browse.read_candidates(job.queue, any_message, from_seq=job.seq_number, limit=1)
     messages = yield from peek.create_steps()
     # If the job's message is gone, the peek may return a later one.
     if messages and messages[0].job_id == job_id:

@@ -1,14 +1,14 @@
 """Peeks at a queue's messages: reads them without leasing or changing them.
 
-The entry point is `peek`. It calls `look`, which reads messages in one transaction.
+The entry point is `peek`. It calls `read_candidates`, which reads messages in one transaction.
 
-- A plain peek returns a page of the messages in the requested states. It needs one `look`.
-- A *search* has further conditions. It reads a chunk of messages with `look`, keeps those that
+- A plain peek returns a page of the messages in the requested states. It needs one `read_candidates`.
+- A *search* has further conditions. It reads a chunk of messages with `read_candidates`, keeps those that
   match, and repeats this until the page is full. The filtering is slow, so it happens between the
   transactions.
 
 Both functions are generators that yield their work for a store to run; see `engine/steps.py`.
-`look` yields SQL statements. `peek` yields whole transactions, and a `BlockingCall` for filtering.
+`read_candidates` yields SQL statements. `peek` yields whole transactions, and a `BlockingCall` for filtering.
 """
 
 from __future__ import annotations
@@ -174,7 +174,7 @@ def peek(
     Raises NotFound, InvalidArgument for an invalid expression, and any error from `reserve_memory`.
     """
     if not criteria.is_search:
-        unfiltered: PeekedMessages = yield look(
+        unfiltered: PeekedMessages = yield read_candidates(
             queue_name, criteria, from_seq, limit, reserve_memory=reserve_memory
         )
         return unfiltered
@@ -182,7 +182,7 @@ def peek(
     page = PeekedMessages(next_from_seq=from_seq)
     chunk_size = limit
     while True:
-        chunk: PeekedMessages = yield look(
+        chunk: PeekedMessages = yield read_candidates(
             queue_name, criteria, page.next_from_seq, chunk_size, max_bytes=_MAX_CHUNK_BYTES
         )
         page_must_end = yield BlockingCall(
@@ -239,8 +239,8 @@ def _add_matches_to_page(
     return False
 
 
-@operation(read_only=True)
-def look(
+@operation(read_only=True, logged_as="look")
+def read_candidates(
     queue_name: str,
     criteria: PeekCriteria,
     from_seq: int,

@@ -139,8 +139,8 @@ def find_jobs_needed_for_retry(job_ids: Collection[str]) -> OperationSteps[set[s
     return {job_id for job_id, workflow in candidates if workflow in retryable_workflows}
 
 
-@operation()
-def drop_orphaned_steps() -> OperationSteps[int]:
+@operation(logged_as="drop_orphaned_steps")
+def delete_orphaned_messages() -> OperationSteps[int]:
     """Deletes a chunk of kept messages whose jobs no longer exist, and returns how many. Version
     0.2, which may share the database, deletes jobs without deleting their kept messages."""
     rows = yield Statement(SELECT_ORPHANS, (_MAX_ORPHANS_PER_TRANSACTION,))
