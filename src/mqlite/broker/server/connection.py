@@ -12,8 +12,9 @@ A request takes one of three routes:
 3. A request that repeats the header of a recent fast-path request is not even parsed. It is
    recognized by its bytes, and takes the fast path directly.
 
-A *cycle* is uvicorn's object for one request and its response. As in HTTP, the header is everything
-before a request's body, and the trailer is the fields that may follow a chunked body.
+A request is *pipelined* if the client sends it before the previous response has arrived. A *cycle*
+is uvicorn's object for one request and its response. The *header* is everything before a request's
+body, and the *trailer* is the fields that may follow a chunked body.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ _MAX_HEADER_LINES: Final = 5000
 _MAX_PIPELINED: Final = 8  # Parsing pauses while this many pipelined requests wait.
 # The parser cannot be paused during a call, so it gets the data in chunks of this size.
 _PARSE_CHUNK_BYTES: Final = 16 * 1024
-# A worker makes a few kinds of request, such as receive and send. This allows one header for each.
+# How many headers a connection remembers for route 3. A client typically repeats only a few kinds
+# of request, such as receive and send, and each kind has its own header.
 _MAX_CACHED_HEADERS: Final = 4
 # uvicorn pauses reading once it has buffered more of a request body than this, until the ASGI
 # `receive` function is called. So only bodies up to this size can bypass `receive`.
@@ -91,8 +93,8 @@ class HttpConnection(LimitedConnection):
         """The body of the fast-path request that is being read, as far as it has arrived."""
         self.cached_headers: deque[FastPathHeader] = deque(maxlen=_MAX_CACHED_HEADERS)
         """The headers of recent fast-path requests, newest first."""
-        # With a limit of 0, writing stays paused until the operating system has accepted the whole
-        # response.
+        # With a limit of 0, asyncio calls `resume_writing` only when its buffer is empty. That call
+        # thus shows that the operating system has accepted the whole response.
         transport.set_write_buffer_limits(0)
         self.deadline = self.loop.time() + self.timeouts.header
         client_socket = transport.get_extra_info("socket")
@@ -208,7 +210,8 @@ class HttpConnection(LimitedConnection):
             self.fast_path_header = FastPathHeader.for_request(self.config.broker, scope)
         if self.fast_path_header is None:
             self._create_normal_cycle()
-        # Trailers go into a new list, so that they cannot add credentials to the request.
+        # uvicorn appends a trailer's fields to `self.headers`, a list that the request's scope
+        # shares. Start a new list, so that a trailer cannot add credentials to the request.
         self.headers = []
 
     def _create_normal_cycle(self) -> None:

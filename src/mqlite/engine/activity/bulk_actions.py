@@ -1,17 +1,21 @@
 """Retries, cancels or deletes the jobs and messages that match a filter, one page at a time.
 
+An unfinished job has a message, which delivers it to a worker. A failed job may still have its
+message, as a dead letter. An action reaches such jobs through their messages.
+
 Each call of `apply_to_next_page` handles one page and returns a cursor for the next. The cursor
 goes through these stages:
 
-1. The finished jobs, with one stage for each state. Only a delete uses these stages.
+1. The finished jobs, with one stage for each state. Only the action "delete" uses these stages.
 2. The messages, with one stage for each queue. They are visited in order of `seq`, their sequence
-   number, which keeps FIFO groups in order.
+   number, so that messages of the same FIFO group stay in order.
 
-The search uses the same code as `peek` and `find_jobs`, so an action applies to exactly what those
-two list.
+Users can list messages with `peek`, and jobs with `find_jobs`. This module searches with the same
+code, so that a filter means the same in a listing and in an action.
 
 When a job fails, the jobs that were to run after it (its *dependents*) are canceled. A retry of the
-failed job either restores them, or reports that they stay canceled.
+failed job can *restore* the dependents, which undoes their cancellation. Otherwise the retry
+reports that they stay canceled.
 
 An `OperationSteps` generator yields SQL to the store, which runs it and sends back the rows. A
 `TransactionPlan` yields whole operations, each of which is one transaction; see `engine/steps.py`.
@@ -87,7 +91,8 @@ SELECT_IN_WORKFLOW: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_jobs WHERE seq IN (SELECT value FROM json_each(?))
        AND workflow + 0 = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)
 """)
-"""Selects those of the given jobs that are linked by dependencies to the job with the given id."""
+"""Narrows a list of sequence numbers to one *workflow*, a set of jobs that are linked by
+dependencies. The second parameter is the id of any job in that workflow."""
 SELECT_FAILED_JOBS: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_jobs WHERE seq IN (SELECT value FROM json_each(?)) AND phase || '' = 'failed'
 """)
@@ -183,8 +188,9 @@ def _delete_page_of_jobs(
         _delete_jobs_without_message,
         job_id_by_seq=job_id_by_seq,
         dry_run=dry_run,
-        # A later retry of a failed job may restore canceled jobs, or need the results of completed
-        # jobs. Keep such jobs, unless the user has asked to delete canceled jobs.
+        # A later retry of a failed job may need other finished jobs: it restores canceled jobs, and
+        # reads the results of completed jobs. So keep the jobs that a retry would need. But if the
+        # filter selects canceled jobs, the user has chosen to give up restoring them.
         keep_if_needed_for_retry="canceled" not in selection.finished_job_states(),
     )
     deleted_counts = yield from _run_in_chunks(delete, [*job_id_by_seq])
@@ -202,8 +208,8 @@ def _delete_jobs_without_message(
     dry_run: bool,
     keep_if_needed_for_retry: bool,
 ) -> OperationSteps[int]:
-    """Returns how many jobs it deleted. A job that still has a dead-lettered message is deleted
-    later, together with that message."""
+    """Deletes the given jobs that have no message, and returns how many. A job that still has a
+    dead letter is deleted in a later stage, together with that message."""
     rows = yield Statement(SELECT_EXISTING_MESSAGES, (json.dumps(seqs),))
     seqs_with_message = {seq for (seq,) in rows}
     job_ids = [job_id_by_seq[seq] for seq in seqs if seq not in seqs_with_message]
@@ -219,14 +225,15 @@ def _delete_jobs_without_message(
 def _apply_to_page_of_messages(
     action: str, selection: BulkFilter, cursor: BulkCursor, dry_run: bool
 ) -> TransactionPlan[BulkProgress]:
-    """Handles one page of a queue's messages. If that reaches the end of the queue without a match,
+    """Handles one page of a queue's messages. If the page is the queue's last and has no match,
     the same call goes on to the next queue."""
     queues: list[tuple[int, str]] = yield _queues_from(cursor.queue_id, selection.queue)
     states = selection.message_states_among(_MESSAGE_STATES_BY_ACTION[action])
     tally = _ProgressTally()
     if not states:
         return tally.to_progress(next_cursor=None)
-    # The filtering in `_matching_seqs` needs details that `peek` adds only `with_diagnostics`.
+    # `with_diagnostics` makes `peek` report each message's latest failure, and why the message is
+    # not being delivered. `_matching_seqs` filters by those details.
     criteria = replace(selection.peek_filter, states=states, with_diagnostics=True)
     for queues_visited, (queue_id, queue_name) in enumerate(queues):
         has_done_enough = tally.changed > 0 or tally.examined >= PAGE_SIZE
@@ -245,8 +252,9 @@ def _apply_to_page_of_messages(
                 tally.restore_outcomes.append((yield _preview_dependents(seqs, restore)))
         elif seqs:
             if restore:
-                # The dependents of a job that has just failed might not be canceled yet. Finish
-                # that pending work first, so that the retry finds them and can restore them.
+                # Canceling the dependents of a failed job is sometimes left to background work (a
+                # follow-up). Run that work now, so that the retry finds the dependents canceled
+                # and can restore them.
                 yield job_retry.run_pending_follow_ups()
             change = partial(
                 _apply_to_messages, action, queue_id, states, restore_dependents=restore
@@ -262,8 +270,8 @@ def _apply_to_page_of_messages(
 
 @operation(read_only=True)
 def _queues_from(first_id: int, only_name: str) -> OperationSteps[list[tuple[int, str]]]:
-    """Returns the ids and names of the next queues, in order of id. It returns one more than a call
-    visits, to show where the next call begins."""
+    """Returns the ids and names of the next queues, in order of id. The list has one more queue
+    than a call of `apply_to_next_page` may visit. The following call begins at that extra queue."""
     if only_name:
         queue = yield from require_queue(only_name)
         return [(queue.id, only_name)] if queue.id >= first_id else []
@@ -363,8 +371,9 @@ def _cancel_or_delete(
     """Cancels the unfinished messages, and purges the dead letters. With `delete`, it then deletes
     their jobs too."""
     if unfinished:
-        # A queue may retain a copy of each canceled message. When deleting, make that copy only for
-        # a message that has an idempotency key.
+        # A queue may be configured to keep a copy of each canceled message. A delete should leave
+        # no copy. The exception is a message with an idempotency key: its copy is needed to
+        # recognize a repeated send of the same message.
         yield from removal.finish_messages(
             queue, unfinished, "canceled", _CANCEL_REASON, retain_only_with_idempotency_key=delete
         )

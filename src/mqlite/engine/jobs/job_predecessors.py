@@ -62,8 +62,8 @@ def lock_stored_predecessors(
     new_jobs: Sequence[OutJob],
 ) -> OperationSteps[dict[str, WorkflowPosition]]:
     """Locks the predecessors that are already in the database, and returns their positions by job
-    id. A predecessor can instead be an earlier job of this batch, which is skipped here. Raises
-    NotFound if it is neither."""
+    id. Predecessors that come earlier in `new_jobs` are skipped, because they are not stored yet.
+    Raises NotFound if any other predecessor does not exist."""
     earlier_ids_in_batch: set[str] = set()
     predecessor_ids: dict[str, None] = {}  # an ordered set
     for job in new_jobs:
@@ -71,8 +71,9 @@ def lock_stored_predecessors(
         earlier_ids_in_batch.add(job.id)
     if not predecessor_ids:
         return {}
-    # Setting `followed` locks the predecessors, and a locked job cannot end. An application's own
-    # PostgreSQL transaction may stay open for long, so there the flag is set after the commit.
+    # Setting `followed` locks a predecessor, which then cannot end until this transaction does. If
+    # the application enqueues inside its own PostgreSQL transaction, that could take a long time.
+    # In that case, only protect the predecessors from deletion, and set the flag after the commit.
     in_app_transaction = yield IN_APP_TRANSACTION
     sql = PROTECT_PREDECESSORS if in_app_transaction else MARK_FOLLOWED
     rows = yield Statement(sql, (json.dumps([*predecessor_ids]),))
@@ -89,8 +90,11 @@ def place_in_workflows(
     seqs: Sequence[int],
     stored_predecessors: Mapping[str, WorkflowPosition],
 ) -> OperationSteps[dict[str, WorkflowPosition]]:
-    """Merges the workflows that the new jobs connect, and returns the positions of the new jobs and
-    their predecessors by job id. `seqs` has the new jobs' sequence numbers."""
+    """Returns the positions of the new jobs and their predecessors, by job id.
+
+    A new job joins the workflow of its predecessors. If they belong to different workflows, those
+    workflows are merged into one. `seqs` has the new jobs' sequence numbers.
+    """
     if not any(job.after for job in new_jobs):
         return {
             job.id: WorkflowPosition("open", workflow=seq, depth=0)
@@ -124,9 +128,10 @@ def _store_merge(
 ) -> OperationSteps[None]:
     """Writes the new workflow number to the stored jobs of the merged workflows.
 
-    That needs a lock on each of those jobs. An application's transaction must not take such locks,
-    and any other transaction may find a job already locked. In both cases, this records a follow-up
-    instead: a request to run `workflows.link_to_predecessors` after the commit.
+    The write needs a lock on each of those jobs. It is postponed if another transaction holds such
+    a lock, or if this is the application's own transaction, which might hold the locks too long.
+    A *follow-up* is then recorded: a row that asks background maintenance to merge the workflows
+    after the commit.
     """
     in_app_transaction = yield IN_APP_TRANSACTION
     if not in_app_transaction:

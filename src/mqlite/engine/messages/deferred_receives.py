@@ -1,7 +1,8 @@
 """Leases deferred messages by sequence number.
 
-A receiver defers a message to set it aside. An ordinary claim then skips the message, so a receiver
-must request it by its number.
+A receiver defers a message to set it aside. An ordinary receive then skips the message, so a
+receiver must request it by its sequence number, `seq`. The receiver then gets a lease: the sole
+right to handle the message until a deadline.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -41,8 +42,9 @@ SELECT_DEFERRED: Final = Sql.for_update(f"""
 """)
 """Locks the rows of deferred messages, and selects their sizes.
 
-The engine itself also defers messages: those of jobs that are blocked or wait for a limit. The
-phase of such a job is not 'open', so the last condition leaves its message out.
+mqlite also uses the state 'deferred' for the message of a job that must not run yet, for example
+because it waits for another job. A receiver must not get such a message. The last condition
+therefore requires that the message has no job, or that its job is free to run ('open').
 """
 
 
@@ -57,8 +59,11 @@ def receive_deferred(
     """Leases deferred messages in the given order, and skips numbers that are not deferred messages
     of this queue. The batch ends at 32 MiB, and is then marked `truncated`.
 
-    `remote` means that the receiver is an HTTP client, so its leases outlive this process. Raises
-    NotFound, InvalidArgument for more than 10,000 numbers, and any error from `reserve_memory`.
+    `reserve_memory` is called with the size of the batch before the messages are read. `remote`
+    means that the receiver is an HTTP client, so its leases outlive this process.
+
+    Raises NotFound, InvalidArgument for more than 10,000 numbers, and any error from
+    `reserve_memory`.
     """
     if len(seqs) > MAX_DEFERRED_BATCH:
         raise InvalidArgument(
@@ -90,9 +95,10 @@ def _lease_by_seq(
     claimed: ClaimedMessages, seqs: Sequence[int], deadline: int, remote: bool
 ) -> OperationSteps[None]:
     """Leases these messages until `deadline`, and adds them to `claimed` in the given order."""
-    # The token identifies this process, so that its leases can be reclaimed when it ends.
+    # Each lease has a token. For a local receiver, the token includes a mark that identifies this
+    # process, so that the messages can be returned to the queue if the process ends.
     process_mark = None if remote else (yield GET_PROCESS_MARK)
-    # The statement completes each message's token with a suffix from its sequence number.
+    # The tokens share a prefix. The SQL appends a suffix made from each message's sequence number.
     token_prefix = lease_tokens.new_lease_token(process_mark)[:-TOKEN_SUFFIX_CHARS]
     rows = yield Statement(LEASE_BY_SEQ, (deadline, token_prefix, json.dumps(seqs)))
     by_seq = {message.seq_number: message for message in map(columns.message_from_row, rows)}

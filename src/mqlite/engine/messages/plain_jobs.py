@@ -1,8 +1,10 @@
 """A fast path that completes plain jobs, with a single statement on PostgreSQL.
 
-A job is *plain* if completing it affects only its own row and its message; `_IS_PLAIN_JOB` and
-`_IS_PLAIN_MESSAGE` are the exact conditions. `settle_batch.py` tries this path first, and completes
-all other jobs by its general path.
+Each job has a row in `mqlite_jobs`, and a message that delivers the job to a worker. The two share
+a sequence number, `seq`. The worker holds a lease on the message, and proves it with a lock token.
+
+A job is *plain* if completing it affects only those two rows. `settle_batch.py` tries this module
+first, and completes all other jobs by a slower, general path.
 
 Completing a plain job takes three writes:
 
@@ -10,8 +12,9 @@ Completing a plain job takes three writes:
 2. Delete its message.
 3. Store a *receipt*, a record by which a retry of the same request is recognized.
 
-On PostgreSQL, the statement `COMPLETE` does all three. On other databases it does only the first,
-and the generator `complete` yields further statements for the store (the database backend) to run.
+On PostgreSQL, the statement `COMPLETE` does all three writes. On other databases it does only the
+first, and the function `complete` adds statements for the other two. That function is a generator:
+it yields each statement to the store (the database backend), which runs it.
 """
 
 from __future__ import annotations
@@ -38,23 +41,25 @@ from mqlite.types.messages import Lease
 
 # The SQL below forms one statement, `COMPLETE`. Its parameters are:
 #
-#   ?1  a JSON object with an entry for each lease: {seq: [lock token, result, attempt summary]}
+#   ?1  a JSON object with an entry for each lease: {seq: [lock token, result, attempt summary]}.
+#       The attempt summary says which worker ran the job, and for how long.
 #   ?2  the queue id
 #   ?3  the current time
-#   ?4  1 if the jobs that ask for it may keep their arguments, or -1 if disk space is too low
+#   ?4  normally 1. A completed job keeps its arguments only if its column `keep_arguments` equals
+#       this value. When disk space is low, the value is -1, so that no job keeps its arguments.
 #
 # No-ops such as `+ 0` and `|| ''` keep the planner from choosing a worse index.
 
 _IS_PLAIN_JOB: Final = """
     forget_at + 0 = 0 AND limit_key || '' = '' AND followed + awaited + parked_in = 0
 """
-"""The SQL condition that a job is unfinished and plain. Each column is 0 or empty if:
+"""The SQL condition that a job is unfinished and plain. It requires these columns to be 0 or empty:
 
-- `forget_at`: the job has not ended.
-- `limit_key`: the job has no concurrency or rate limit.
-- `followed`: no other job is to run after it.
-- `awaited`: no parent job waits for it.
-- `parked_in`: it has never been suspended to wait for something.
+- `forget_at`, which is set when the job ends.
+- `limit_key`, which is set if the job has a concurrency or rate limit.
+- `followed`, which is set if another job must run after this job.
+- `awaited`, which is set if a parent job waits for this job.
+- `parked_in`, which is set if the job has ever paused to wait for something.
 """
 _IS_PLAIN_MESSAGE: Final = f"""
     m.queue_id = ?2 AND m.state || '' = 'locked' AND {lease_is_live_sql("?3", "m.")}
@@ -94,8 +99,8 @@ _PG_SET_COMPLETED: Final = _set_completed_sql(
 # PostgreSQL selects the jobs with three nested queries, each of which narrows the one before:
 #
 # 1. Find the plain jobs among the leases in `?1`.
-# 2. Lock their messages, if the lock token matches and the message is plain. The queue must still
-#    exist, and must not retain completed messages.
+# 2. Lock their messages, if the lock token matches and `_IS_PLAIN_MESSAGE` holds. The queue must
+#    still exist, and must not be configured to keep copies of completed messages.
 # 3. Lock the jobs, and check again that they are plain.
 #
 # Rows that another transaction has locked are skipped, which leaves their jobs to the general path.
@@ -141,8 +146,8 @@ COMPLETE: Final = Sql.write(
 """Completes the plain jobs among the given leases, and returns their sequence numbers and ids.
 
 In the PostgreSQL version, `ended` marks the jobs as completed, `gone` deletes their messages, and
-`noted` stores the receipts. The `digest` identifies the request, and has the same value as
-`receipts.digest`.
+`noted` stores the receipts. A receipt's `digest` identifies the request. The SQL must compute the
+same value as the Python function `receipts.digest`.
 """
 
 _TOKEN_INDEX: Final = 0
@@ -158,8 +163,8 @@ def complete(
 ) -> OperationSteps[list[Lease]]:
     """Completes the plain jobs whose result is absent or short, and returns their leases.
 
-    `results` has the jobs' return values, and `reports` has the workers' reports on their attempts,
-    by sequence number.
+    `results` has the jobs' return values. `reports` has, by sequence number, the workers' reports
+    from which the attempt summaries are made.
     """
     entries = {}
     for seq, token in leases:
@@ -170,9 +175,10 @@ def complete(
             entries[seq] = (token, result.decode() or None, attempt_summary)
     if not entries:
         return []
-    keep_arguments_match = yield from job_ending.keep_arguments_match_value(len(entries))
-    statement = Statement(COMPLETE, (json.dumps(entries), queue.id, now, keep_arguments_match))
+    keep_arguments_flag = yield from job_ending.keep_arguments_match_value(len(entries))
+    statement = Statement(COMPLETE, (json.dumps(entries), queue.id, now, keep_arguments_flag))
     also_deletes_messages = yield SUPPORTS_COMBINED_WRITES  # true on PostgreSQL
+    # `FinalStatement` tells the store that no more SQL follows, so it can commit immediately.
     rows = yield (FinalStatement(statement) if also_deletes_messages else statement)
     completed = [(seq, entries[seq][_TOKEN_INDEX]) for seq, _ in rows]
     if completed and not also_deletes_messages:

@@ -1,12 +1,15 @@
 """Settles one leased message: completes, abandons, releases, rejects or defers it.
 
-The receiver names the message by its sequence number, `seq`, and proves its lease with the lock
-token. The lease must be *live* (still valid). The lease of a plain receive is live until just
-before its deadline. A worker's lease, which is renewed automatically, stays live even after the
-deadline, until maintenance takes the message back.
+A receiver gets a *lease* on each message: the sole right to handle it until a deadline. To settle
+the message, the receiver passes its sequence number, `seq`, and proves the lease with a lock token.
 
-Each settlement also writes a *receipt*, which holds a digest of the request. If the same request is
-sent again, the lease is gone, but the receipt is found and the request succeeds again.
+The lease must still be valid, or *live*. An ordinary lease stops being live at its deadline. A
+worker's lease is different, because the worker renews it automatically and may merely be late. That
+lease stays live after the deadline, until background maintenance takes the message back.
+
+Each settlement also writes a *receipt*, which holds a digest of the request. A client that missed
+the response may send the same request again. The lease is gone by then, but the receipt proves that
+the first request succeeded, so the second succeeds too.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -124,7 +127,7 @@ def abandon(
     queue's delivery limit, it dead-letters the message instead.
 
     A positive `delay_ms` delays the next delivery; the message keeps its place in its FIFO group.
-    With `snooze`, the delivery neither counts as a failure nor enters the history.
+    With `snooze`, the receiver only wants the message later, so no failure is counted or recorded.
 
     Returns whether this call dead-lettered the message. A repeated request always returns False.
     Raises LockLost.

@@ -1,15 +1,21 @@
 """Tracks the messages that a dispatcher holds, and chooses the queue to receive from next.
 
 The dispatcher receives messages and passes them to handlers, which may run in several processes.
-This module keeps it from receiving more than those handlers can cope with. It tracks each received
-message, as a `Claim`, until the handler's outcome is stored; the message is then *settled*. A
-`Batch` holds the claims for one handler call.
+This module keeps the dispatcher from receiving more than those handlers can cope with. It tracks
+each received message as a `Claim`, until the handler's outcome is stored. The message is then
+*settled*. A `Batch` holds the claims for one handler call.
+
+Some handlers take a list of messages. If too few have arrived, the batch is *partial*: it waits a
+limited time for more messages before its handler starts.
 
 Each process has a *lane* (`QueueLane`) for each queue, and its lanes form a `LaneGroup`. A lane has
 a limited number of *slots*, each of which holds one batch. For example, a lane with 4 handlers
 normally has 4 slots. If 3 are in use, the dispatcher may receive one more batch for that lane. If
 the handlers are quick, the lane gets extra slots, so that it can *prefetch*: receive messages
 before a handler is free. The module `slots` computes these numbers.
+
+To avoid many small requests, a lane receives again only when the number of its slots in use has
+fallen to its `refill_threshold`.
 """
 
 from __future__ import annotations
@@ -40,8 +46,7 @@ class SlotReservation(NamedTuple):
 
     lane: QueueLane
     slots: int
-    """0 if the request only adds messages to a batch that is not full yet, and already has a
-    slot."""
+    """0 if the request only adds messages to a partial batch, which already has a slot."""
     idle_handlers: int
     """How many of the slots have a handler that could start immediately."""
 
@@ -81,7 +86,7 @@ class InFlight:
         self._ready_queues = dict.fromkeys(self.lanes)
         """The queues that might have messages."""
         self._lanes_with_partial_batch: dict[QueueLane, None] = {}
-        """A partial batch is not full yet, and waits for more messages before it starts."""
+        """The lanes that have a partial batch."""
         self._unsettled: dict[Claim, None] = {}
         """The claims whose handlers have ended, but which are not settled yet."""
 
@@ -130,8 +135,8 @@ class InFlight:
             max_slots = 1 if lane.settings.batch else MAX_RECEIVE_BATCH
             slots = min(count_reservable_slots(lane, capacity, idle_handlers), max_slots)
             if slots:
-                # Remove the queue now and not after the request. Otherwise the removal could undo
-                # a call of `mark_queues_ready` that was made during the request.
+                # Clear the queue's ready mark before the request is sent. If a new message arrives
+                # during the request, `mark_queues_ready` sets the mark again, and it must stay set.
                 del self._ready_queues[lane.queue]
                 group.last_chosen_rank = lane.rank
                 self._add_slots_in_use(lane, slots)
@@ -157,10 +162,10 @@ class InFlight:
         """Assigns the reserved slots to the received batches, and frees the slots left over.
 
         A queue delivers a message only a limited number of times, and then makes it a dead letter.
-        So a message on its last delivery could become a dead letter without being handled: while it
-        waits, the handler of a newer message might crash the process. `protect_last_delivery`
-        prevents that. The lane then receives nothing more until the waiting message's handler has
-        started.
+        Suppose that a message on its last delivery waits for a handler, and the handler of a newer
+        message crashes the process. The waiting message would become a dead letter without having
+        been handled. `protect_last_delivery` prevents this: the lane receives nothing more until
+        the waiting message's handler has started.
         """
         lane, reserved_slots, idle_handlers = reservation
         with self._lock:
@@ -176,15 +181,18 @@ class InFlight:
                 claim.message.delivery_count for batch in batches for claim in batch.claims
             ]
             lane.last_response_had_redelivery = max(delivery_counts, default=0) > 1
-            # Any redelivery might be the last one. A first delivery is the last if the queue allows
-            # only one. Such a queue returns one message per request, so a lone batch counts too.
+            # The queue's delivery limit is not known here, so assume a last delivery in two cases:
+            # - A message was redelivered.
+            # - Exactly one batch arrived. The queue might have a limit of one delivery, because
+            #   such a queue returns only one message per request.
             may_have_last_delivery = lane.last_response_had_redelivery or len(batches) == 1
             if protect_last_delivery and may_have_last_delivery:
                 lane.batch_blocking_receive = batches[-1]  # batches start in order
             else:
                 lane.batch_blocking_receive = None
             if not self.strict_order:
-                # Move the lane back in the order. A higher weight moves it less.
+                # Give the other queues a turn. A queue with a higher weight gets its next turn
+                # sooner, because its rank grows more slowly.
                 lane.rank += len(batches) / lane.settings.weight
             if self.stopped:
                 self._on_change_while_stopped()
@@ -214,7 +222,7 @@ class InFlight:
         return batches
 
     def add_to_partial_batch(self, batch: Batch, claims: Sequence[Claim]) -> bool:
-        """Adds claims to a partial batch. Returns False if the batch was released meanwhile."""
+        """Adds claims to a partial batch. Returns False if the batch has already ended."""
         with self._lock:
             if batch not in batch.lane.group.batches:
                 return False
@@ -262,7 +270,8 @@ class InFlight:
 
                 # The more batches have ended recently, the more the lane prefetches.
                 if batch.began_at is None:
-                    # Released without starting: the handlers have slowed down, so stop prefetching.
+                    # The batch went back to the queue before a handler was free for it. So the
+                    # handlers have slowed down, and the lane must stop prefetching.
                     lane.recent_end_times.clear()
                 else:
                     lane.recent_end_times.append(now)
@@ -316,8 +325,8 @@ class InFlight:
             return not (self._unsettled or any(group.slots_in_use for group in self.groups))
 
     def _notify_change(self) -> None:
-        """Wakes the shutdown if it has begun, or else the dispatcher if a queue might have
-        messages."""
+        """Wakes the code that waits for a change. After `stop`, that is the shutdown. Before
+        `stop`, it is the dispatcher, which is woken only if a queue might have messages."""
         if self.stopped:
             self._on_change_while_stopped()
         elif self._ready_queues:

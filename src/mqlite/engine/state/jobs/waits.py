@@ -1,15 +1,19 @@
-"""Finds the paused jobs that can resume, and the child jobs of canceled jobs.
+"""Finds the paused jobs that can resume, and the child jobs to cancel with a canceled parent.
 
 A running job can *park* (pause) to wait for one of three things: a time, a signal from the
 application, or the end of the child jobs that it has enqueued. Three tables record that:
 
-- `mqlite_checkpoints` has a row for the wait. It also holds the job's signals and saved progress.
-- `mqlite_jobs` has the id of that row, in the job's column `parked_in`.
-- `mqlite_dependencies` links the waiting parent (`job_id`) to each child (`after_id`). A negative
-  `place` tells these links from other dependencies; see `first_child_place`.
+- `mqlite_checkpoints` has a row for the wait. The table also has a row for each signal sent to the
+  job, and for each piece of progress that the job has saved. Each such row is a *checkpoint*.
+- `mqlite_jobs` has the id of the wait's row, in the job's column `parked_in`.
+- `mqlite_dependencies` links the waiting parent (`job_id`) to each child (`after_id`). The column
+  `place` numbers the links. It is negative for children, and not for other kinds of dependency.
 
-The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
-sequence number of its message.
+Each job has a message, which delivers it to a worker. The two share a sequence number, `seq`. If a
+transaction cannot lock that message, it records a *follow-up*: a row that asks background
+maintenance to check the job again after the commit.
+
+The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -31,7 +35,7 @@ _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 _ID_IN_LIST: Final = "job_id IN (SELECT value FROM json_each(?))"
 
 _FIRST_CHILD_PLACE: Final = f"c.id * -{MAX_JOBS_PER_ENQUEUE}"
-"""The function `first_child_place` as SQL, for the wait `c`."""
+"""SQL for the `place` of the first child of the wait `c`; see the function `first_child_place`."""
 _CHILDREN_OF_WAIT: Final = f"""
     mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
     WHERE d.job_id = c.job_id
@@ -55,8 +59,8 @@ WAIT_IS_OVER_SQL: Final = f"""CASE c.kind
 HAS_CHECKPOINTS_SQL: Final = """(
     SELECT c.id FROM mqlite_checkpoints AS c
      WHERE c.job_id = mqlite_messages.job_id AND c.kind <> 'signal' LIMIT 1) IS NOT NULL"""
-"""SQL for whether a message's job has stored a checkpoint. If so, the job has started, even if its
-delivery count is 0. Signals do not count, because they come from outside the job."""
+"""The SQL condition that a message's job has stored a checkpoint, which proves that the job has
+started. Signals do not count, because they come from outside the job."""
 
 SELECT_UNFINISHED: Final = Sql.no_lock(
     f"SELECT seq, job_id FROM mqlite_jobs WHERE {_ID_IN_LIST} AND forget_at + 0 = 0"
@@ -73,9 +77,12 @@ SELECT_WITH_ENDED_WAIT: Final = Sql.no_lock(f"""
 """)
 """Selects each given job that is parked in a wait that is over.
 
-A job that is parked without a deadline has the phase "blocked". With a deadline, its message is
-scheduled for that time. If the message is scheduled for another time, the job has left the wait and
-is backing off before a retry.
+`parked_in` stays set after a job has resumed, so the query also checks that the job is still
+parked. One of these must be true:
+
+- The job has the phase "blocked". It is parked without a deadline.
+- The job's message is scheduled for the wait's deadline, `due_at`. A message that is scheduled for
+  another time belongs to a job that has resumed, failed, and now waits for a retry.
 """
 DEFER_RESUMED_MESSAGES: Final = Sql.write(
     f"UPDATE mqlite_messages SET state = 'deferred', visible_at = ?, sort_at = 0 WHERE {_SEQ_IN_LIST}"
@@ -86,7 +93,8 @@ numbers."""
 CLEAR_TTL: Final = Sql.write(f"""
     UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE {_SEQ_IN_LIST} AND {HAS_CHECKPOINTS_SQL}
 """)
-"""Clears the time to live of jobs that have stored a checkpoint. Such a job no longer expires."""
+"""Clears the time to live of jobs that have stored a checkpoint, so that they do not expire when
+their work is partly done."""
 SELECT_PARENTS: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_dependencies
      WHERE after_id IN (SELECT value FROM json_each(?)) AND place + 0 < 0
@@ -94,7 +102,8 @@ SELECT_PARENTS: Final = Sql.no_lock("""
 _OTHER_UNFINISHED_PARENT: Final = """(
         SELECT o.seq FROM mqlite_dependencies AS e CROSS JOIN mqlite_jobs AS o ON o.job_id = e.job_id
          WHERE e.after_id = a.job_id AND e.place + 0 < 0 AND o.forget_at + 0 = 0 LIMIT 1)"""
-"""SQL for any unfinished parent of the job `a`, or NULL."""
+"""SQL that selects an unfinished parent of the job `a`, or NULL if there is none. The next query
+uses it to find out whether a child of a canceled job has a second parent that still needs it."""
 SELECT_CHILDREN_OF_CANCELED: Final = Sql.no_lock(f"""
     SELECT a.seq, p.job_id FROM mqlite_jobs AS p
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = p.job_id
@@ -104,8 +113,8 @@ SELECT_CHILDREN_OF_CANCELED: Final = Sql.no_lock(f"""
 """)
 """Selects the unfinished children `a` of the canceled parents `p`.
 
-A child may be shared: if a job with its unique key already existed, the parent waits for that job.
-Others may still need such a child, so two kinds are left out:
+When a parent enqueues a child whose unique key belongs to an existing job, that existing job
+becomes the child. So a child may be needed elsewhere, and the query leaves out:
 
 - a child that the application enqueued itself (its `parent_id` is empty);
 - a child that has another unfinished parent.
@@ -136,8 +145,7 @@ def select_parent_ids(child_ids: Collection[str]) -> OperationSteps[set[str]]:
 
 
 def prepare_to_resume(job_ids: Collection[str]) -> OperationSteps[list[int]]:
-    """Finds those of the jobs that are parked in a wait that is over, and returns their sequence
-    numbers.
+    """Returns the sequence numbers of the given jobs that are parked in a wait that is over.
 
     Their messages are left locked, and hidden from receivers in the state "deferred". The caller,
     `job_phases.resume_parked_jobs`, then makes them available.
@@ -145,21 +153,20 @@ def prepare_to_resume(job_ids: Collection[str]) -> OperationSteps[list[int]]:
     if not job_ids:
         return []
     if (yield IN_APP_TRANSACTION):
-        # The application's transaction can stay open for long, and so must not lock the messages.
-        # Record a follow-up instead: a row that has maintenance call this function again after the
-        # commit.
+        # This is the application's own transaction. It can stay open for a long time, and so must
+        # not lock the messages. Leave the work to a follow-up.
         yield from follow_ups.record(follow_ups.CHECK_WAITS, job_ids)
         return []
     job_id_by_seq = dict((yield Statement(SELECT_UNFINISHED, (json.dumps([*job_ids]),))))
-    # Parking also locks the message before it checks the wait. So if parking and resuming race, one
-    # always sees the other's change.
+    # Lock the messages before checking the waits. A job that is parking does the same. So if a wait
+    # ends just as its job parks, the transaction that gets the lock second sees both changes.
     messages = yield from _lock_messages_or_retry_later(job_id_by_seq)
     if not messages:
         return []
     if seqs_with_ttl := [message.ref.seq for message in messages if message.expires_at]:
-        # A job must not expire once it has a checkpoint. Saving a checkpoint normally clears the
-        # time to live. In an application's transaction it records a follow-up instead, which ends
-        # up here.
+        # Saving a checkpoint normally clears the job's time to live. But a checkpoint that is saved
+        # in the application's transaction records a follow-up instead. Maintenance runs that
+        # follow-up by calling this function, so the time to live is cleared here.
         yield ExecuteMany(CLEAR_TTL, [(json.dumps(seqs_with_ttl),)])
     locked_seqs = [message.ref.seq for message in messages]
     rows = yield Statement(SELECT_WITH_ENDED_WAIT, (json.dumps(locked_seqs),))
@@ -185,8 +192,8 @@ def lock_children_of_canceled(
 
 
 def delete_orphaned_checkpoints(job_ids: Collection[str]) -> OperationSteps[None]:
-    """Deletes the checkpoints of these ids if no such job exists. A transaction may commit a signal
-    after its job was deleted, and a new job with that id must not receive it."""
+    """Deletes the checkpoints of each given id for which no job exists. A transaction may commit a
+    signal after the job was deleted. A new job with the same id must not receive that signal."""
     if job_ids:
         yield ExecuteMany(DELETE_ORPHANED_CHECKPOINTS, [(json.dumps([*job_ids]),)])
 

@@ -4,13 +4,17 @@ Once all of the WAL's *frames* (changed pages) are copied, the next writer *rese
 writes from its beginning again. Another connection's open read can prevent both the copying and the
 reset.
 
-SQLite has a bug that can corrupt the database if the WAL is reset while a checkpoint is copying. So
-each checkpoint here runs on a connection of its own, while the store's writer connection prevents a
-reset in one of two ways:
+SQLite has a bug that can corrupt the database if the WAL is reset while a checkpoint is copying.
+So a checkpoint here uses two connections. The *checkpoint connection* copies the frames. Meanwhile
+the *writer connection*, which this process otherwise uses for its writes, prevents a reset in one
+of two ways:
 
 - Normally it holds SQLite's write lock, so that all writers wait.
-- In a checkpoint *without the write lock*, it only keeps a read open. Others can then keep writing,
-  so the checkpoint may never catch up with them.
+- In a checkpoint *without the write lock*, it only keeps a read open. Other connections can then
+  keep writing, so the checkpoint may never catch up with them.
+
+A checkpoint is *complete* if it has copied the whole WAL. A checkpoint is *urgent* if the WAL is so
+large that it must be copied even though the database is busy.
 """
 
 from __future__ import annotations
@@ -46,11 +50,11 @@ from mqlite.stores.sqlite.write.gil_contention import is_gil_contended
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 
 CHECKPOINT_BYTES: Final = 5 * 1024 * 1024
-"""The WAL size at which a checkpoint runs even under load. It is small because all writers wait
-during a checkpoint."""
+"""The WAL size at which a checkpoint becomes urgent. The size is small to keep checkpoints short,
+because all writers wait during a checkpoint."""
 _GIL_CONTENDED_CHECKPOINT_BYTES: Final = 4 * CHECKPOINT_BYTES
-"""Replaces `CHECKPOINT_BYTES` in a process whose threads compete for the GIL, because its
-checkpoints block other processes for long."""
+"""Replaces `CHECKPOINT_BYTES` in a process whose threads compete for the GIL. Such a process is
+slow to release the write lock, so it should checkpoint less often."""
 _FORCE_RESET_BYTES: Final = 6 * CHECKPOINT_BYTES
 """If the WAL is still this large after a checkpoint without the write lock, a second checkpoint may
 take the lock, so that the WAL can be reset."""
@@ -63,7 +67,8 @@ _FIRST_RETRY_DELAY_S: Final = _MAX_RETRY_DELAY_S / 32
 """The delay after an incomplete checkpoint starts short, because the usual obstacle is a brief read
 in another process. It doubles with each further failure."""
 _IN_PROGRESS_MS: Final = 250
-"""While a checkpoint runs, no process starts an urgent one, but only for this long."""
+"""Once a process has started a checkpoint, no process considers a second checkpoint urgent until
+the first has ended or this time has passed."""
 READER_WAIT_S: Final = 0.05
 """How long a checkpoint waits for each `Reader` of this process to finish its current read. All
 writers are blocked meanwhile. Without this wait, back-to-back reads would prevent every reset."""
@@ -73,7 +78,7 @@ running."""
 
 
 class Checkpointer:
-    """Runs checkpoints for one database file, and tells when one is urgent."""
+    """Runs checkpoints for one database file, and decides when a checkpoint is urgent."""
 
     def __init__(
         self,
@@ -99,7 +104,8 @@ class Checkpointer:
         checkpoint can borrow it."""
         self._shared_state = shared_state
         self._hold_writer_connection = hold_writer_connection
-        """Takes a deadline, and keeps this process's other threads off the writer connection."""
+        """Returns a context manager that gives this thread sole use of the writer connection. The
+        argument is the deadline for getting the connection."""
         self.readers: Sequence[Reader] = ()
 
         self._last_was_complete = True
@@ -107,9 +113,10 @@ class Checkpointer:
         self._last_attempt_at = float("-inf")
         self._retry_delay_s = _MAX_RETRY_DELAY_S
         self._copied_frames = 0
-        """How far the checkpoints without the write lock have got in the WAL."""
+        """How many frames of the WAL were copied, as of the last checkpoint without the write lock
+        that made progress."""
         self._made_progress = True
-        """Whether the last of those checkpoints copied any new frames."""
+        """Whether the last checkpoint without the write lock copied any new frames."""
 
     def wal_bytes(self) -> int:
         """Returns the size of the WAL's file."""
@@ -144,7 +151,7 @@ class Checkpointer:
         return True
 
     def is_backing_off(self) -> bool:
-        """Whether a checkpoint was incomplete so recently that a retry would only delay writers."""
+        """Whether the last checkpoint was incomplete, and it is too early to try again."""
         if self._last_was_complete:
             return False
         return monotonic() - self._last_attempt_at < self._retry_delay_s
@@ -177,8 +184,9 @@ class Checkpointer:
     def checkpoint_beside_other_writers(self, *, may_block_them: bool) -> None:
         """Checkpoints without the write lock, so that other connections can keep writing.
 
-        If frames were copied but the WAL is still very large, those writers append too fast for the
-        WAL to be reset. With `may_block_them`, a second checkpoint then takes the lock.
+        If the other connections write quickly, the checkpoint never catches up, and the WAL keeps
+        growing. With `may_block_them`, a very large WAL therefore gets a second checkpoint, which
+        takes the write lock.
         """
         self.checkpoint(take_write_lock=False)
         if (
@@ -222,8 +230,9 @@ class Checkpointer:
 
     def _copy_with_write_lock(self, wait_s: float) -> bool:
         """Returns whether the whole WAL was copied."""
-        # First check whether another program has overwritten the files. An overwritten WAL must
-        # not be copied. An overwritten database can be detected only before a checkpoint.
+        # Check whether another program has overwritten the WAL or the database file. Do so before
+        # copying: the checkpoint would copy a damaged WAL into the database, and its own writes
+        # would hide the signs that the database file was overwritten.
         self._file_monitor.inspect_files()
         try:
             if wal_has_reached(self.wal_path, _PRECOPY_BYTES):
@@ -234,8 +243,8 @@ class Checkpointer:
             run_checkpoint = partial(
                 self._checkpoint_connection.execute, "PRAGMA wal_checkpoint(PASSIVE)"
             )
-            # An open read would limit the checkpoint. So wrap the call once for each reader of this
-            # process; each wrapper first waits for that reader to finish its current read.
+            # An open read can keep frames from being copied. So wrap the call once for each reader
+            # of this process. Each wrapper first waits for its reader to finish the current read.
             for reader in self.readers:
                 run_checkpoint = partial(reader.call_between_reads, run_checkpoint, READER_WAIT_S)
             was_busy, total_frames, copied_frames = run_checkpoint().fetchone()
@@ -245,8 +254,8 @@ class Checkpointer:
             raise_if_database_failure(error)
             raise
         finally:
-            # Both calls roll back. The first cannot be interrupted, so it is sure to release the
-            # lock. The second also does the committer's remaining cleanup.
+            # Both calls roll back. The first is a single C call, so even a KeyboardInterrupt cannot
+            # keep it from releasing the lock. The second also resets the committer's own state.
             self._committer.release_write_lock()
             self._committer.rollback()
         self._file_monitor.inspect_files()

@@ -1,8 +1,9 @@
 """Keeps workers' leases on messages from expiring while the workers cannot renew them.
 
 A worker cannot renew a lease while a long transaction holds the database's write lock, or while the
-machine sleeps. Expiry is then postponed until a certain time, the *end* of the postponement. That
-time is in shared memory, so that all processes honor it. Times are epoch milliseconds.
+machine sleeps. The expiry of workers' leases is then postponed, to leave time for renewing them.
+The time at which the postponement *ends* is kept in shared memory, so that all processes honor it.
+Times are epoch milliseconds.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from mqlite.stores.sqlite.processes.shared_memory import (
 )
 
 _MAX_POSTPONEMENT_MS: Final = 10_000
-"""An end at least this far in the future is ignored: it means that the clock was set back."""
+"""No postponement lasts this long. If one seems to, the clock was set back, so it is ignored."""
 _POSTPONEMENT_AFTER_SLEEP_MS: Final = 8_000
 """The time that workers get to renew their leases after the machine has slept."""
 _CLOCK_TOLERANCE_MS: Final = 1_000
-"""If the clock offset shrinks by more than this, the wall clock was set back."""
+"""The wall clock counts as set back if it loses more than this against the monotonic clock."""
 
 
 class ExpiryPostponement:
