@@ -1,12 +1,24 @@
-"""Restricts writes to the data that mqlite's Celery integration stores.
+"""Stops clients that only submit Celery tasks from forging results or controlling workers.
 
-Workers have the permission `manage`, and may write all of it. A producer, which submits tasks, has
-the permission `send`. It may store groups, routes and the sizes of chords, delete results and
-groups, and revoke tasks. It may not store a task's result. `listen` allows no such writes.
+Celery keeps four kinds of data in mqlite's key-value store:
 
-The data is in mqlite's key-value store, and in the queues for workers' remote-control commands. A
-"key" here is a key of that store, not an access key. Celery's data is recognized by its key or
-queue name alone, so that it is protected even before it exists.
+- The *result* of each task.
+- *Groups*: lists of tasks that were submitted together.
+- The state of *chords*. A chord is a group with a callback; its size is its number of tasks.
+- *Routing data*: the table that maps messages to queues, and a marker for each temporary queue that
+  is still in use.
+
+Celery also sends remote-control commands, such as "revoke" (cancel a task), to workers' queues.
+
+What a client may write depends on its permission:
+
+- A worker has `manage`, and may write everything.
+- A *producer*, which submits tasks, has `send`. It may store groups, routing data and chord sizes.
+  It may also delete results and groups, and revoke tasks. It may not store a result.
+- A client with only `listen` may write none of this.
+
+In this file, "key" always means a key of the key-value store. The checks recognize Celery's data by
+the key or the queue name, so they apply even before the data exists.
 """
 
 from __future__ import annotations
@@ -41,8 +53,6 @@ from mqlite.wire.celery import (
 )
 
 _DataKind = Literal["result", "group", "chord", "routing"]
-"""What a key holds: a task's result, a group of tasks, the state of a chord (a group with a
-callback), or routing data."""
 
 _AT_START_OR_AFTER_PREFIX: Final = r"(?<![^:_.-])"
 """Matches at the start of a key, or after one of the characters `:_.-`. Celery's setting
@@ -53,8 +63,8 @@ _KEY_PATTERNS: Final[dict[_DataKind, re.Pattern[str]]] = {
     "chord": re.compile(_AT_START_OR_AFTER_PREFIX + "chord-unlock-"),
 }
 _DIGEST_KEY: Final = re.compile(HASHED_RESULT_KEY_PREFIX + "[0-9a-f]{64}")
-"""Matches a hashed key. The integration replaces a long or unprintable key with its digest, from
-which the kind of data cannot be told."""
+"""Matches a hashed key. mqlite's Celery integration replaces a long or unprintable key with its
+hash, which does not reveal the kind of data."""
 _ROUTING_DATA_KEY: Final = re.compile(f"{ROUTES_KEY}|{QUEUE_IN_USE_KEY_PREFIX}[0-9a-f]{{32}}")
 """Matches the key of the routing table, and the keys of the expiring markers that show that a
 temporary queue is still in use."""
@@ -97,8 +107,8 @@ def check_write_permission(request: Request[Any], permissions: GrantedPermission
 def _possible_kinds(key: str) -> set[_DataKind]:
     """Returns the kinds of Celery data that a key may hold; the set is empty for a user's own key.
 
-    There are several kinds if the key is a digest, or if it contains more than one of Celery's
-    prefixes.
+    A key can be ambiguous. A hashed key may hold a result, a group or a chord. A key that matches
+    several of `_KEY_PATTERNS` may hold any of the matching kinds.
     """
     if _ROUTING_DATA_KEY.fullmatch(key):
         return {"routing"}
@@ -150,7 +160,8 @@ def _reserved_key_error(key: str, permission: str) -> PermissionDenied:
 
 def _require_revoke_command(queue: str, message: OutMessage) -> None:
     """Raises PermissionDenied unless a message to a worker's command queue is a revocation."""
-    # A worker that accepts pickle runs any sender's code, so there is nothing left to protect.
+    # Allow every pickled message. A worker that refuses pickle will not run the command. A worker
+    # that accepts pickle already lets any sender run arbitrary code.
     if message.content_type == "application/x-python-serialize":
         return
     with suppress(KeyError, *DECODING_ERRORS):
@@ -166,8 +177,11 @@ def _require_revoke_command(queue: str, message: OutMessage) -> None:
 
 
 def is_producer_write_to_shared_key(request: SetValue, permissions: GrantedPermissions) -> bool:
-    """Whether a producer is writing to a key that workers may write too. Such a write must go
-    through `set_for_producer`, because its permission depends on the value that is stored now."""
+    """Whether a client without `manage` is writing routing data, or writing to an ambiguous key.
+
+    Such a write could overwrite a worker's data. It must go through `set_for_producer`, which
+    checks the stored value first.
+    """
     if "manage" in permissions:
         return False
     kinds = _possible_kinds(request.key)
@@ -175,9 +189,10 @@ def is_producer_write_to_shared_key(request: SetValue, permissions: GrantedPermi
 
 
 async def set_for_producer(core: OpenDatabase, request: SetValue) -> int:
-    """Writes a value for which `is_producer_write_to_shared_key` is true, and returns its version.
+    """Stores a producer's value under a key that workers also write. Returns the new version.
 
-    Raises PermissionDenied if that would undo a worker's write, and the errors of `set_value`.
+    Raises PermissionDenied if the write would undo a worker's write. Also raises the errors of
+    `set_value`.
     """
     key = request.key
     while True:

@@ -1,8 +1,11 @@
-"""Long polls that lease no messages, such as a wait for a job's result or for a stored value.
+"""Waits for a change in the database, such as the end of a job or a new value under a key.
 
-`watch` runs a query, and sleeps until a commit may have changed the result. It then queries again,
-until the result is the awaited one or the time is up. Commits wake waiters through channels: each
-channel is an integer that stands for one queue, or for one event such as the end of a given job.
+Such a request is a *long poll*: it returns once the change has happened or the time is up. `watch`
+runs a query, sleeps until a commit may have changed the query's result, and then queries again.
+
+So that a commit wakes only the polls that it concerns, each poll registers a *waiter* for some
+*channels*. A channel is an integer that stands for one queue, or for one event such as the end of a
+given job.
 """
 
 from __future__ import annotations
@@ -29,8 +32,8 @@ from mqlite.stores.waiters import TaskWaiter, ThreadWaiter
 from mqlite.types.limits import MAX_WAIT_MS
 
 _NO_QUEUE: Final = 0
-"""An id that no queue has. The waiters here use it as their `queue_id`, because they receive from
-no queue."""
+"""An id that no queue has. A waiter needs the id of the queue that it receives messages from, but
+the waiters in this file receive no messages."""
 
 
 class _Condition:
@@ -54,10 +57,10 @@ class _Condition:
 
 
 class _QueueCondition(_Condition):
-    """Waits for news about some queues: a message is ready to be received, or a queue is missing.
+    """Waits until one of several queues has a message ready, or turns out not to exist.
 
-    Each queue's channel is its id. The request has only the names, so the channels are unknown
-    until the query has run once.
+    A queue's channel is the queue's id. The request has only the queues' names, so the channels are
+    unknown until the query has run once.
     """
 
     def __init__(self, request: WaitForMessages) -> None:
@@ -66,16 +69,17 @@ class _QueueCondition(_Condition):
         self._request = request
 
     def _update_channels_and_check(self, states: list[readiness.QueueState]) -> bool:
-        """Returns whether a message is ready, or a queue is missing, that is new to the client.
+        """Returns whether `states` shows a ready message or a missing queue that the client does
+        not know about yet.
 
-        The request repeats the client's previous response. `known` has a marker for the next
-        message of each queue that had one, and `missing` has the queues that did not exist.
+        The request says what the client knows from its previous response. `request.known` names the
+        next message of each queue, and `request.missing` lists the queues that did not exist.
         """
         # An empty list would mean "not known yet", so use a dummy channel if no queue exists.
         self.channels = [state.id for state in states] or [_NO_QUEUE]
         current = self.to_response(states)
-        # A new message can wake this poll without changing which message is next in its queue. So
-        # after a wait, report any ready message, even one that the client knows.
+        # Suppose the client knows that message A is next, and message B then arrives behind A. The
+        # client must be notified, although A is still next. So after a wait, ignore `known`.
         known_next_messages = {} if self.has_waited else self._request.known
         has_new_message = any(
             known_next_messages.get(queue) != next_message
@@ -96,7 +100,7 @@ class _QueueCondition(_Condition):
 def _condition_of(request: WatchRequest[Any]) -> _Condition:
     if isinstance(request, GetJob):
         return _Condition(
-            # The query is not part of another operation, so the store may save a round trip.
+            # `is_outermost` says that this query runs on its own, which can save a round trip.
             query=job_tracking.get_job(request.id, is_outermost=True),
             wake_on=[job_ending.job_ended_signal(request.id)],
             check_result=lambda job: job.finished,
@@ -105,7 +109,7 @@ def _condition_of(request: WatchRequest[Any]) -> _Condition:
         return _Condition(
             query=stored_values.get_values(request.keys, request.known),
             wake_on=[stored_values.change_signal_for_keys(request.keys)],
-            check_result=bool,  # The result is empty while the client knows the current values.
+            check_result=bool,  # The query returns only the values that have changed.
         )
     if isinstance(request, WaitForMessages):
         return _QueueCondition(request)
@@ -147,7 +151,7 @@ def watch(store: Store, request: WatchRequest[Any], long_polls: LongPollStopper)
             wait_until = _end_of_next_wait(store, deadline, long_polls)
             if wait_until is None:
                 break
-            if waiter.watched_channels:  # it was registered for its channels before the query
+            if waiter.watched_channels:  # The waiter was already registered during the query.
                 waiter.wait(wait_until)
                 condition.has_waited = True
             else:

@@ -1,9 +1,10 @@
 """The objects in which a receiver tracks its work in progress.
 
-A receiver's *dispatcher* leases messages from the database, and has an `Executor` run the
-application's handlers for them. The dispatcher then *settles* each message: it sends the handler's
-outcome, such as complete or abandon, to the database. If the handlers run in child processes, the
-dispatcher runs in their parent, the *supervisor*.
+A receiver runs the application's handlers for the messages of some queues. Its *dispatcher* leases
+the messages from the database, and passes them to an `Executor`, which calls the handlers. The
+dispatcher then *settles* each message: it sends the handler's outcome, such as complete or abandon,
+to the database. If the handlers run in child processes, the dispatcher runs in their parent, the
+*supervisor*.
 
 From the smallest object to the largest:
 
@@ -164,8 +165,9 @@ class Claim:
     def wants_renewal(self) -> bool:
         """Whether the lease should still be renewed.
 
-        That includes a canceled job that is still running. The database refuses to renew its lease,
-        but the renewal request keeps the job counting toward its concurrency limit.
+        This is also true for a job that was canceled but is still running. The database refuses to
+        renew such a lease. But each request shows the database that the job still runs, so the job
+        keeps counting toward its concurrency limit.
         """
         if self.canceled:
             return True
@@ -427,9 +429,9 @@ class QueueLane:
         self.batch_blocking_receive: Batch | None = None
         """A batch that must start before the lane receives again.
 
-        The batch has a message that may be on its last allowed delivery. If a newer message started
-        first and crashed the process, that delivery would be used up. The waiting message would
-        then be dead-lettered without having run.
+        A message may be delivered only a limited number of times, and this batch has a message that
+        may be on its last delivery. If a newer message started first and crashed the process, the
+        waiting message would be dead-lettered without having run.
         """
 
 

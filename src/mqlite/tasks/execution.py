@@ -4,11 +4,14 @@ The handler calls the function, and applies the task's retry rules. It tells the
 with the job by returning or raising an outcome: `Abandon` retries the job, and `Reject` fails it
 for good.
 
-A task can also wait, as in a sleep, without occupying a worker. This is called *parking*:
+A task can pause, for example to sleep for a day, without occupying a worker. This is called
+*parking*:
 
-1. The wait saves a `ParkOutcome` in the task's context, and raises `Parked` to leave the function.
-2. The handler catches `Parked`, and returns the saved outcome.
-3. When the wait is over, the job runs again.
+1. The task calls a waiting function, such as a sleep. That function saves a `ParkOutcome` in the
+   task's context, and raises `Parked` to leave the task's function.
+2. The handler catches `Parked`, and returns the saved outcome to the worker.
+3. When the wait is over, the task's function runs again from its start. The database has a record
+   of how the wait ended, so this time the waiting function does not pause.
 """
 
 from __future__ import annotations
@@ -62,13 +65,13 @@ def build_task_route(
         with task_scope(message) as context:
             try:
                 result = call_task(message)
-                if isinstance(result, CoroutineType):  # as from a lambda around an async function
+                if isinstance(result, CoroutineType):  # e.g. a lambda called an async function
                     result = asyncio.run(result)
             except BaseException as error:
                 if not _is_parking(context, error):
-                    # The database has a record of how each of the job's waits ended, say in a
-                    # timeout. Later runs read that record instead of waiting again, so they would
-                    # fail with the same error. Mark the record, so that a manual retry replaces it.
+                    # The error may come from a stored record, such as "this wait timed out". Every
+                    # later run would read that record and fail again. So mark the record as the
+                    # cause, which allows a manual retry of the job to replace the record.
                     context._mark_records_that_caused(error)
                     _raise_translated_error_if_any(error, context, retry_policy)
                     raise
@@ -83,7 +86,7 @@ def build_task_route(
         with task_scope(message) as context:
             try:
                 result = call_task(message)
-                if isawaitable(result):  # a caching decorator, for example, can return a value
+                if isawaitable(result):  # a caching decorator may return a plain value instead
                     result = await result
             except BaseException as error:
                 if not _is_parking(context, error):
@@ -123,8 +126,8 @@ def _apply_retry_policy(result: Any, message: BaseMessage, retry_policy: RetryPo
 def _raise_translated_error_if_any(
     error: BaseException, context: TaskContext, retry_policy: RetryPolicy
 ) -> None:
-    """Translates three kinds of exception for the worker, and raises the translation. Returns for
-    any other exception, which the caller then re-raises unchanged."""
+    """Raises a replacement for `error` if the worker should see a different exception. Otherwise
+    returns, and the caller re-raises `error`."""
     if isinstance(error, Abandon):
         # The task asked for a retry, so apply its attempt limit and backoff.
         assert context.message is not None
@@ -134,6 +137,7 @@ def _raise_translated_error_if_any(
         raise rejection from error
     if isinstance(error, BaseExceptionGroup):
         parked, real_errors = error.split(Parked)
-        # Remove `Parked` from the group. It is not an `Exception`, so it would end the worker.
+        # Concurrent parts of an async task can park and fail at the same time. Raise only the
+        # failures, because `Parked` is not an `Exception` and would end the worker.
         if parked and real_errors:
             raise real_errors

@@ -1,12 +1,18 @@
-"""Lists the steps that a job has saved, and the child jobs that it has waited for.
+"""Lists a job's recorded progress and its child jobs, one page at a time.
 
-A job's *step* is any of its rows in `mqlite_checkpoints`: a saved result or value, a signal, or a
-wait. A job can wait for a time, for a signal, or for child jobs; the last kind is a *gather*.
-Values can be large, so each listing first reads only ids and sizes, and then loads the rows that
-fit on a page.
+A job records its progress in the table `mqlite_checkpoints`, so that it can continue after a pause
+or a retry. Each row there is called a *step*, and is one of:
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. The `OperationSteps` of that module are unrelated to a job's steps.
+- A result or value that the job has saved.
+- A signal that was sent to the job.
+- A *wait*: the job pauses until a given time, until a signal arrives, or until its child jobs have
+  ended. A wait for child jobs is called a *gather*.
+
+Stored values can be large. So each listing first reads only ids and sizes, and then loads the rows
+that fit on a page.
+
+The generators here yield SQL to the store, which runs it and sends back the rows. Their return
+type, `OperationSteps`, has nothing to do with a job's steps.
 """
 
 from __future__ import annotations
@@ -40,18 +46,18 @@ SELECT_WAIT_AND_ANY_CHECKPOINT: Final = Sql.no_lock("""
            (SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = j.job_id LIMIT 1)
       FROM mqlite_jobs AS j WHERE job_id = ?
 """)
-"""Selects two ids for a job:
+"""Selects two step ids for a job:
 
-- The wait that the job last paused in (`parked_in`). It is 0 for a finished job, which is one with
-  a nonzero `forget_at`.
-- Any one of the job's steps, or NULL if it has none.
+- The id of the job's most recent wait (`parked_in`), or 0 if the job has finished. Only unfinished
+  jobs have `forget_at = 0`.
+- The id of an arbitrary step. This only shows whether the job has steps: it is NULL if not.
 """
 _SELECT_SIZES_TEMPLATE: Final = """
     SELECT id, coalesce(length(value), 0) FROM mqlite_checkpoints
      WHERE job_id = ? {} AND id + 0 > ? ORDER BY id + 0 LIMIT ?
 """
-"""Selects the ids and value sizes of a job's steps. The `+ 0` keeps the planner from choosing a
-worse index."""
+"""Selects the ids and value sizes of a job's steps. The `+ 0` stops the query planner from using
+the index on `id`, which covers the steps of all jobs."""
 SELECT_SIZES: Final = Sql.no_lock(_SELECT_SIZES_TEMPLATE.format(""))
 SELECT_NAMED_SIZES: Final = Sql.no_lock(_SELECT_SIZES_TEMPLATE.format("AND name = ?"))
 SELECT_STEPS: Final = Sql.no_lock(f"""
@@ -71,9 +77,12 @@ SELECT_CHILD_SIZES: Final = Sql.no_lock("""
       FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE d.job_id = ? AND d.place >= ? AND d.place < ? ORDER BY d.place LIMIT ?
 """)
-"""Selects the sequence number, result size and `place` of a gather's children. A row of
-`mqlite_dependencies` links the parent to each child, and a gather numbers its children with
-consecutive `place` values."""
+"""Selects the sequence number, result size and `place` of each child of a gather.
+
+Each child has a row in `mqlite_dependencies`, where `job_id` is the parent and `after_id` is the
+child. `place` numbers the children consecutively. Each gather has its own range of these numbers,
+so a range selects the children of one gather.
+"""
 SELECT_CHILDREN: Final = Sql.no_lock(f"""
     SELECT j.seq, j.result, {job_tracking.JOB_COLUMNS} FROM {job_tracking.JOBS_WITH_MESSAGES}
      WHERE j.seq IN (SELECT value FROM json_each(?))
@@ -118,7 +127,8 @@ def list_steps(job_id: str, name: str, after_id: int, limit: int) -> OperationSt
 def _step_from_row(row: Row, last_wait_id: int, now: int) -> JobStep:
     """Builds a `JobStep` from a row of `SELECT_STEPS`."""
     id_, kind, name, state, saved_at, due_at, child_count, fatal, value = row
-    # A wait's stored state remains "waiting" after its time has come or the job has moved on.
+    # The stored state "waiting" can be out of date: a sleep may have reached its end time, or the
+    # job may have finished or begun another wait.
     if state == "waiting" and kind == "sleep" and due_at <= now:
         state = "completed"
     elif state == "waiting" and id_ != last_wait_id:

@@ -4,9 +4,12 @@ Taking messages is called a *claim*. A claim either leases them, which gives the
 'locked', or deletes them. A message is *ready* if it is active, has not expired, and does not wait
 behind another message of its FIFO group.
 
-A message with `standby = 1` belongs to a job that shares a concurrency or rate limit with jobs in
-other queues. This SQL cannot decide whether such a job may run. So if a claim would include such a
-message, it takes no messages at all, and leaves the decision to the engine's Python code.
+Jobs in different queues can share a concurrency or rate limit, and then compete for the right to
+run. The messages of competing jobs have the flag `standby = 1`. Python code, not this SQL, decides
+which of those jobs runs. So if a claim would include a flagged message, the claim takes nothing.
+
+A claim takes messages in *claim order*: highest priority first, then by `sort_at` (a time that sets
+the message's position in the queue), and then by `seq` (the sequence number).
 
 The file defines fragments for SQLite, then fragments for PostgreSQL, and then the statements.
 """
@@ -37,13 +40,15 @@ _SORT_AT_INDEX: Final = columns.MESSAGE_COLUMN_COUNT
 VISIBLE_AT_INDEX: Final = columns.MESSAGE_COLUMN_COUNT + 1
 MORE_READY_INDEX: Final = -1
 """The last column of `LEASE_ONE`, `LEASE_BATCH` and `DELETE_BATCH`, which says whether more
-messages are ready. On SQLite the rows of one claim can disagree; see `_MORE_READY`. More messages
-are ready only if all rows say so."""
+messages are ready. On SQLite, the column can be wrongly true in some rows (see `_MORE_READY`), so
+more messages are ready only if the column is true in every row."""
 
 TOKEN_SUFFIX_CHARS: Final = 8
-"""The length of a lock token's suffix. The tokens of a batch share a random prefix, and each ends
-with the last hex digits of its message's sequence number. So only a client that has one token of a
-batch can guess the others."""
+"""The length of a lock token's suffix.
+
+A lock token proves that a client holds a message's lease. Each token in a batch consists of the
+batch's random prefix, followed by the last 8 hex digits of the message's sequence number.
+"""
 
 
 def sort_in_claim_order(rows: list[Row]) -> None:
@@ -105,11 +110,12 @@ _SIZE_THAT_ENDS_BATCH_AT_GROUP: Final = f"""
              ORDER BY next.seq LIMIT 1) IS NOT NULL
          THEN {2**40} ELSE {MESSAGE_SIZE_SQL} END
 """
-"""A message's size, for `DELETE_BATCH`. If another message follows it in its FIFO group (the column
-`line`), the size is replaced by a huge number, which ends the batch after this message.
+"""A message's size, for `DELETE_BATCH`. The column `line` is the message's FIFO group.
 
-The batch must end there, because deleting the message makes the group's next message ready. That
-one might come before the remaining candidates in claim order.
+Suppose the claim order is A1, A2, B1, where A1 and A2 are in one FIFO group. Only A1 and B1 are
+ready, but a batch of A1 and B1 would skip A2, which becomes ready once A1 is deleted. So the batch
+must end after A1. To end the batch there, this expression gives a huge size to any message that has
+a successor in its group.
 """
 
 # Fragments for PostgreSQL. There, a batch claim locks its candidates in a table named `next`, and
@@ -123,8 +129,9 @@ _PG_READY_IN_ORDER: Final = """
          WHERE s.queue_id = $3 AND t.paused = 1)
     ORDER BY priority DESC, sort_at, seq
 """
-"""Like `_READY_IN_ORDER`, with the queue id in `$3` and the current time in `$4`. It also checks
-for a pause, because the settings that the claiming process has cached may be out of date."""
+"""Like `_READY_IN_ORDER`, with the queue id in `$3` and the current time in `$4`. It also finds
+nothing if the queue or its topic is paused. Another process may have just paused the queue, so the
+settings that this process has cached are not enough."""
 _PG_READY_IN_ORDER_FOR_DELETE: Final = _PG_READY_IN_ORDER.replace("$3", "$1").replace("$4", "$2")
 """The same, renumbered for `DELETE_BATCH`, which has no parameters for a deadline and a token."""
 
@@ -140,8 +147,8 @@ bytes. It is empty if any candidate has `standby = 1`. Its only column, `place`,
 number."""
 
 _PG_IN_FIT_TABLE: Final = "seq = ANY (ARRAY(SELECT place FROM fit))"
-"""Whether a message is in `fit`. A join might scan all messages, because the planner cannot know
-how few rows `fit` has. So this uses an array."""
+"""Whether a message is in `fit`. This uses an array instead of a join. The query planner cannot
+know how few rows `fit` has, so for a join it might scan all messages."""
 
 _PG_MORE_READY: Final = """
     (SELECT count(*) FROM (

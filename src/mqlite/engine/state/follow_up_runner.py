@@ -1,9 +1,10 @@
 """Runs *follow-ups*: work that a transaction recorded to be done after its commit.
 
-A transaction records a follow-up when it must not lock, or wait for, the rows that the work needs.
-An example is "make the first message of this FIFO group available to receivers". Each follow-up has
-a `kind`, which `follow_ups.py` lists and explains. Its `name` is that of the FIFO group, the
-concurrency or rate limit, or the job that it concerns.
+Sometimes a transaction cannot do a piece of work, because it must not lock the rows that the work
+needs. The transaction then stores a follow-up, as a row with two main fields:
+
+- `kind` says what to do, such as "make the first message of a FIFO group available to receivers".
+- `name` says which FIFO group, job, or concurrency or rate limit to do it for.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
@@ -38,11 +39,11 @@ LOCK_AND_DELETE: Final = Sql.with_advisory_lock(
 )
 """Deletes follow-ups by id, and returns them. Parameters: JSON lists of their ids and lock names.
 
-On PostgreSQL, the store first takes an advisory lock on each name. The statement therefore waits
-for any other transaction that is running the same follow-ups, and the caller then sees the results
-of that transaction.
+On PostgreSQL, the store first takes an advisory lock on each lock name. If another transaction is
+running the same follow-ups, this statement therefore waits until that transaction has ended.
 
-The `length(...)` condition is always true. It exists only so that the names can be a parameter.
+The store reads the lock names from the second parameter, so the SQL has to use that parameter
+somewhere. That is the only purpose of the `length(...)` condition, which is always true.
 """
 
 
@@ -57,7 +58,7 @@ class _PendingFollowUp(NamedTuple):
 
     @property
     def lock_name(self) -> str:
-        """The name under which other transactions lock the same FIFO group or limit."""
+        """The name of the advisory lock for this follow-up's FIFO group, job or limit."""
         return f"{self.queue_id}\n{self.name}" if self.queue_id else self.name
 
 
@@ -68,9 +69,9 @@ def run_due(
     """Runs up to `limit` due follow-ups, and returns how many. It also tells the store when the
     next one is due.
 
-    Normally only one process at a time runs follow-ups, and this returns 0 if another is doing so.
-    With `wait_for_lock`, it skips that check. If the other process is running the same follow-ups,
-    `LOCK_AND_DELETE` then waits for it.
+    Another process may be running follow-ups at the same time. By default, this function then
+    returns 0 and tries again later. A caller that needs the work done before it continues passes
+    `wait_for_lock`. This function then waits for the follow-ups that the other process is running.
     """
     now: int = yield GET_TIME
     rows = yield Statement(SELECT_EARLIEST, (limit,))
@@ -101,8 +102,9 @@ def _run_follow_ups(rows: Sequence[Row]) -> OperationSteps[None]:
 
     yield from superseded.cancel_after_enqueue(names_by_kind[follow_ups.CANCEL_IF_SUPERSEDED])
 
-    # Link new jobs to the jobs that they run after. Then unblock or cancel the jobs that run after
-    # others. Both calls can cancel jobs, whose messages must then be deleted here.
+    # If job B must run after job A, then A is a *predecessor* of B, and B is a *dependent* of A.
+    # First link new jobs to their predecessors. Then unblock or cancel the dependents of jobs that
+    # have ended. Both calls return the messages of the jobs that they canceled, for deletion here.
     new_job_ids = names_by_kind[follow_ups.LINK_TO_PREDECESSORS]
     canceled = yield from workflows.link_to_predecessors(new_job_ids)
     yield from removal.delete_canceled_job_messages(canceled)
@@ -120,11 +122,14 @@ def _run_follow_ups(rows: Sequence[Row]) -> OperationSteps[None]:
 
 
 def _check_waits(job_ids: set[str]) -> OperationSteps[None]:
-    """Handles changes to jobs that pause ("park") to wait for a signal or for child jobs.
+    """Runs the follow-ups for jobs that pause ("park") to wait for a signal or for child jobs.
 
-    It cancels the children of canceled jobs, resumes the jobs and parents whose wait is over, and
-    deletes saved progress that belongs to no job any more. A follow-up does not say what has
-    happened to its job, so each call below picks out the jobs to which it applies.
+    A follow-up does not say what has happened to its job. So each step below gets all the ids, and
+    skips the jobs that it does not concern:
+
+    1. If a job was canceled, cancel its children.
+    2. If a job or its parent has nothing left to wait for, resume the waiting job.
+    3. If a job was deleted, delete its saved progress and signals.
     """
     canceled = yield from job_propagation.cancel_children(job_ids)
     yield from removal.delete_canceled_job_messages(canceled)

@@ -66,8 +66,8 @@ def retry_or_dead_letter(
     - `delay_ms`: the delay before the retry. If None, the queue's retry policy decides.
     - `immediate_visible_at`: the new `visible_at` of a message that is retried without delay. None
       keeps the old value.
-    - `snooze`: the handler only postpones the message, so no failure is counted. If the queue
-      limits deliveries instead of failures, the last delivery still ends in a dead letter.
+    - `snooze`: the handler only postpones the message, so no failure is counted. A queue that
+      limits deliveries, not failures, still dead-letters the message after its last delivery.
     - `error` and `report` are recorded in the failure history.
     """
     added_failures = 0 if snooze else 1
@@ -115,8 +115,8 @@ def retry_or_dead_letter(
         yield from job_phases.reset_for_retry(is_due_now_by_job_seq, error)
         # A job gets no further attempt if a later job with its debounce key has replaced it.
         yield from superseded.cancel_if_superseded([*is_due_now_by_job_seq])
-    # Dead-lettering a message unblocks the next one in its FIFO group. That may be one of the
-    # requeued messages, so they must be active again by now.
+    # Dead-letter only after requeuing. Dead-lettering a message unblocks the next message of its
+    # FIFO group. If that next message has failed too, it must already be back in the queue.
     if to_dead_letter:
         yield from removal.dead_letter(
             queue.id,
@@ -149,8 +149,9 @@ def _retry_delay_ms(config: QueueConfig, jitter_seed: str, failure_count: int) -
     """Returns the delay after this many failures, counted from 1, or 0 if the queue has no retry
     policy.
 
-    The delay grows exponentially up to a cap. Its jitter depends only on `jitter_seed` and the
-    failure count, as in BlockQueue, the queue server whose API mqlite also offers.
+    The delay grows exponentially up to a cap. The jitter is not random: it is computed from a hash
+    of `jitter_seed` and the failure count. This matches BlockQueue, a queue server that mqlite is
+    compatible with.
     """
     if not config.retry_initial_delay_ms:
         return 0

@@ -1,8 +1,9 @@
 """Lets Celery use mqlite as if it were an AMQP broker.
 
 Celery reaches its broker through the library kombu, which calls AMQP methods on a *channel*. The
-channel here declares queues and bindings, and publishes messages. It leaves consuming and
-acknowledging to `ChannelConsumers`.
+channel here declares queues and publishes messages. It also declares *bindings*: rules that route
+messages from an *exchange* (a named destination) to a queue. It leaves consuming and acknowledging
+to `ChannelConsumers`.
 
 Besides tasks, Celery sends events, replies and remote-control commands such as `revoke`.
 """
@@ -57,15 +58,16 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
 
     def __init__(self, transport: ChannelOwner) -> None:
         self.connection: ChannelOwner | None = transport
-        """The attribute that kombu reads. It is None once the channel is closed, whereas
-        `_transport` stays set."""
+        """kombu expects the transport under this name. `close` sets it to None, so this class uses
+        `_transport`, which stays set."""
         self.channel_id = next(_channel_ids)
         self.consumers = ChannelConsumers(self, transport)
         self._transport = transport
         self._declared_in_transaction = False
         """Whether a queue was declared in the application's transaction since the last publish."""
         self._creator_pid = os.getpid()
-        """A forked child must not release the messages or delete the queues of this process."""
+        """Detects a forked child, which must not release its parent's messages or delete its
+        parent's queues."""
 
     @property
     def _admin(self) -> QueueAdmin:
@@ -111,9 +113,9 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             return queue_declare_ok_t(queue, message_count=ready_count, consumer_count=0)
         name_in_database = queue
         if auto_delete and queue.endswith(".pidbox"):
-            # Remote-control commands arrive on ".pidbox" queues. Give each process its own, so that
-            # workers with the same node name all get every command, and none gets commands from
-            # before its start.
+            # Remote-control commands arrive on ".pidbox" queues. Give each process its own queue.
+            # Then two workers with the same name both get every command, and a restarted worker
+            # does not get old commands.
             name_in_database = f"{queue}.{self._transport.database.random_process_tag}"
             exclusive = True
         declaration = QueueDeclaration.from_amqp_arguments(
@@ -137,9 +139,11 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         return queue_declare_ok_t(queue, message_count=ready_count, consumer_count=0)
 
     def _start_expiry(self, declaration: QueueDeclaration) -> None:
-        """Makes a temporary queue expire unless it is used, by writing its first *heartbeat*: a
-        record with an expiry time. The queue is deleted at that time, unless a consumer keeps
-        refreshing the heartbeat."""
+        """Arranges for a temporary queue to be deleted if no consumer uses it.
+
+        This writes the queue's first *heartbeat*: a record with an expiry time. A consumer keeps
+        refreshing the heartbeat, and the queue is deleted once the heartbeat expires.
+        """
         # If our access token only allows sending, the queue's consumer writes the heartbeat.
         with suppress(PermissionDenied):
             self._admin.heartbeats.write(declaration)
@@ -317,8 +321,9 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             if multiple
             else [delivery_tag]
         )
-        # Normally a background thread writes the acknowledgment to the database. In a worker
-        # without an event loop, the next task might keep that thread from running, so write it now.
+        # Normally a background thread writes the acknowledgment to the database. But a worker
+        # without an event loop might start a task that keeps the background thread from running.
+        # Such a worker writes the acknowledgment immediately.
         self.consumers.settle("complete", tags, synchronously=not self._transport.has_event_loop)
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:

@@ -1,15 +1,16 @@
-"""Keeps the row of an unfinished job in step with the job's message, for example when the message
-becomes due or is retried.
+"""Updates an unfinished job when it becomes due, is retried, or stops waiting.
 
-A job consists of a message and a row of `mqlite_jobs`, which share a sequence number (`seq`). The
-`phase` of an unfinished job is one of:
+A job is stored in two rows with the same sequence number (`seq`): a message in `mqlite_messages`,
+which workers receive, and a row in `mqlite_jobs`. The second row has the job's `phase`, which says
+whether anything holds the job back:
 
-- "open": nothing holds the job back, so its message's state is also the job's state.
+- "open": nothing holds the job back. The job runs when a worker receives its message.
 - "blocked": the job cannot run until other jobs end, or until the application sends it a signal.
-- "limited": the job waits for a *slot*, which is a share of a concurrency or rate limit.
+- "limited": the job waits for a *slot*: permission to run under a concurrency or rate limit. A
+  concurrency limit of 2, for example, has two slots.
 
-The message of a blocked or limited job has the state "deferred", which hides it from workers. It
-becomes "active" when the job may run.
+The message of a blocked or limited job has the state "deferred", which hides it from workers. The
+message becomes "active" when the job may run.
 
 A transaction must lock a job's message before it changes the phase. The generators here yield SQL
 for the store to run; see `engine/steps.py`.
@@ -34,8 +35,7 @@ JOB_PHASE_SQL: Final = """(
 """SQL for the phase of a message's job, or NULL if the message has no unfinished job. Only
 unfinished jobs have `forget_at = 0`.
 
-A message can still exist after its job has ended, for example when a receive-and-delete is undone.
-It then counts as a plain message.
+A message that outlives its job therefore counts as a plain message.
 """
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 SET_PHASE_WHEN_DUE: Final = Sql.write(f"""
@@ -80,15 +80,17 @@ RESTART_AGE: Final = Sql.write(f"""
            expires_at = CASE WHEN ttl_ms > 0 THEN max(visible_at, ?) + ttl_ms ELSE 0 END
      WHERE {_SEQ_IN_LIST} RETURNING expires_at
 """)
-"""Treats the messages of unblocked jobs as if they were enqueued now. That restarts their age,
-their position in the queue (`sort_at`) and their time to live. Parameters: the current time (three
-times), and the sequence numbers."""
+"""Treats messages as if they were enqueued now, so that the time a job spent blocked does not
+count. This resets each message's age, position in the queue (`sort_at`) and time to live.
+Parameters: the current time (three times), and the sequence numbers."""
 
 
 def set_phases_of_due_jobs(seqs: Sequence[int]) -> OperationSteps[list[int]]:
-    """Sets the phases of jobs that have become due, and returns the sequence numbers of the "open"
-    ones. It defers the messages of the other jobs, and then gives any free slots to the "limited"
-    ones."""
+    """Decides whether each of these jobs, which have become due, is open, blocked or limited.
+
+    Hides the messages of the blocked and limited jobs, and then gives any free slots to the limited
+    jobs. Returns the sequence numbers of the open jobs.
+    """
     if not seqs:
         return []
     rows = yield Statement(SET_PHASE_WHEN_DUE, (json.dumps(seqs),))
@@ -112,8 +114,8 @@ def reset_for_retry(is_due_now_by_seq: Mapping[int, bool], error: str) -> Operat
 def reset_after_release(seqs: Sequence[int]) -> OperationSteps[None]:
     """Clears the progress of jobs that a worker has released (handed back to their queue).
 
-    These jobs still hold their slots, but count as not started again. A job that has not started
-    can lose its slot to another job, so the slots of their limits are assigned anew.
+    A released job keeps its slot for now. But the job is no longer running, so a waiting job of
+    higher priority may take that slot. This function therefore assigns the slots again.
     """
     rows = yield Statement(CLEAR_PROGRESS, (json.dumps(seqs),))
     yield from admission.assign_slots(limit_key for (limit_key,) in rows if limit_key)
@@ -136,20 +138,22 @@ def reopen_failed_jobs(queue: Queue, seq_by_job_id: Mapping[str, int]) -> Operat
     if queue.is_strict_fifo:
         yield from job_limits.check_no_limited_jobs(queue)
     yield from set_phases_of_due_jobs([*seq_by_job_id.values()])
-    # A failure handler is a job that runs only if a job before it fails. The handlers of the
-    # reopened jobs must wait for those jobs again.
+    # A failure handler is a job that runs only if one of its predecessors fails. A reopened job has
+    # no outcome yet, so its failure handlers must wait for it again.
     handlers = yield from job_dependents.lock_dependents(
         seq_by_job_id.keys(), job_dependents.FAILURE_HANDLERS
     )
-    # The amounts are negative, so this raises each handler's count of jobs to wait for.
+    # Add the reopened jobs to each handler's `waiting_for`, by subtracting a negative number.
     yield from job_dependents.subtract_from_waiting_for(
         {handler.ref.seq: -len(handler.predecessor_ids) for handler in handlers}
     )
 
 
 def resume_parked_jobs(job_ids: Collection[str]) -> OperationSteps[bool]:
-    """Resumes those of the given jobs whose wait is over. A job can park (pause) itself until a
-    signal arrives, or until all its child jobs have ended. Returns whether any job was resumed."""
+    """Resumes each of these jobs whose wait is over, and returns whether any job was resumed.
+
+    A *parked* job has paused itself until a signal arrives, or until all its child jobs have ended.
+    """
     seqs = yield from waits.prepare_to_resume(job_ids)
     if seqs:
         yield from make_unblocked_jobs_claimable(dict.fromkeys(seqs, "blocked"))
@@ -157,8 +161,8 @@ def resume_parked_jobs(job_ids: Collection[str]) -> OperationSteps[bool]:
 
 
 def make_unblocked_jobs_claimable(phase_by_seq: Mapping[int, str]) -> OperationSteps[None]:
-    """Lets jobs run that no longer wait for other jobs or for a signal. `phase_by_seq` has their
-    current phases.
+    """Unblocks jobs that no longer wait for other jobs or for a signal. `phase_by_seq` has each
+    job's current phase.
 
     The age of every job's message starts again from now. A "blocked" job is already due, so its
     message becomes active, unless the job needs a slot first. A job in any other phase is scheduled

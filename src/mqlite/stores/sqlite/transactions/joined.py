@@ -1,9 +1,12 @@
 """Runs mqlite's operations inside a transaction on the application's own connection.
 
-We say that mqlite joins that transaction. This takes none of the store's locks, and waits for none
-of its threads. An operation's effects, such as wake-ups for receivers, are stored as a row in the
-same transaction. After the commit, a process that has opened the database reads that row and
-*publishes* the effects, which means that it carries them out.
+We say that mqlite *joins* that transaction. The operations run directly on the application's
+connection, without mqlite's own locks and threads.
+
+An operation can have *effects*, such as waking receivers, which must wait for the commit. But the
+application commits, not mqlite. So the effects are stored as a row in the same transaction. After
+the commit, any process that has opened the database with mqlite can read that row and carry them
+out.
 """
 
 from __future__ import annotations
@@ -57,8 +60,9 @@ _BUSY_RETRY_DELAY_S: Final = 0.002
 class SqliteJoinedTransaction:
     """Runs each operation in a savepoint, so that its failure undoes nothing else.
 
-    If the connection has no transaction yet and does not autocommit, a write begins one, which the
-    application must end. If threads share the connection, their operations run one at a time.
+    If no transaction is open, a write begins one, which the application must commit or roll back.
+    On a connection in autocommit mode, such a write raises instead. If threads share the
+    connection, their operations run one at a time.
     """
 
     def __init__(
@@ -131,9 +135,10 @@ class SqliteJoinedTransaction:
             pending_effects = runner.take_effects()
             if pending_effects:
                 text = effects.encode(pending_effects)
-                # On some SQLite versions, it is unsafe for this connection to run its own
-                # checkpoints. The process that publishes the effects therefore warns, unless this
-                # prefix says that the connection leaves checkpoints to mqlite.
+                # A checkpoint copies the write-ahead log into the database file. Some SQLite
+                # versions have a bug that makes checkpoints by the application unsafe, so the
+                # process that reads this row logs a warning. The prefix suppresses the warning: it
+                # says that this connection leaves checkpoints to mqlite.
                 if wal_limit.delegates_checkpoints_to_mqlite(self._connection):
                     text = DELEGATES_CHECKPOINTS_PREFIX + text
                 cursor.execute(INSERT_EFFECTS, (text,))
@@ -189,8 +194,9 @@ def _retry_while_busy(cursor: sqlite3.Cursor, attempt: Callable[[], T]) -> T:
     sqlite3.Error.
 
     SQLite itself does not wait for the lock when a transaction that has read wants to write.
-    Waiting can still succeed, because the lock's holder might end without writing. If it does
-    write, the next attempt fails with SQLITE_BUSY_SNAPSHOT, which is not retried.
+    Waiting is still worthwhile, because the other connection might release the lock without
+    writing. If the other connection does write, the next attempt fails with SQLITE_BUSY_SNAPSHOT,
+    which is not retried.
     """
     started = monotonic()
     while True:
@@ -244,7 +250,9 @@ def check_schema_and_record_path(app_connection: CallerConnection) -> None:
     and sets `app_connection.database_path`. Raises Unavailable, DatabaseLocked, SchemaMismatch."""
     path = app_connection.database_path = main_database_path(app_connection.connection)
     try:
-        path.stat()  # `exists` would swallow a signal handler's TimeoutError, which is an OSError.
+        # Avoid `path.exists()`, which can hide other OSErrors, such as a TimeoutError that a signal
+        # handler raises.
+        path.stat()
     except (FileNotFoundError, NotADirectoryError):
         raise Unavailable(
             f"{path} was deleted or moved while the connection was open", reason="database_gone"

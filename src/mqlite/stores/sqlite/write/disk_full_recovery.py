@@ -1,9 +1,11 @@
 """Decides what the writer does when the disk is full: which space to free, and whether to retry.
 
-There are two sources of space. The write-ahead log (WAL) can be reused or truncated once a
-checkpoint has copied its commits to the database file. The disk reserve is a file that only
-occupies space, so that mqlite can release that space when the disk fills up. Sends never get the
-reserve. It is kept for other operations, so that consumers can still drain the queues.
+There are two ways to get space:
+
+- SQLite appends commits to its write-ahead log (WAL). A *checkpoint* copies them to the database
+  file, after which the WAL can be reused or truncated.
+- The *reserve* is a file whose only purpose is to occupy space, which mqlite releases when the disk
+  is full. That space lets consumers drain the queues, so mqlite never releases it for a send.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ class DiskFullRecovery:
         self._wal = wal
 
     def checkpoint(self) -> None:
-        """Frees space only by a checkpoint, as for a send, so that the reserve stays in place."""
+        """Runs a checkpoint without releasing the reserve."""
         if self.reclaimer is not None:
             self.reclaimer.free_disk_space(for_send=True)
 
