@@ -1,10 +1,12 @@
 """The interface between the broker and the HTTP APIs that it serves.
 
-There are two APIs: mqlite's own (`rpc.py`), and `/v1` (`rest/`). Each provides routes, whose
-handlers get a `ServerCall` and return an `HttpResponse`.
+There are two APIs: mqlite's own (`rpc.py`), and a REST API under `/v1` (`rest/`). Each API provides
+routes. A route's handler gets a `ServerCall`, which represents one request, and returns an
+`HttpResponse`.
 
-The broker limits the number and the size of the requests and responses in progress. That limit is
-the *budget*. Each call records what it has taken from the budget, and returns it when it ends.
+To bound its memory use, the broker limits the number and the size of the requests and responses in
+progress. Those limits are the *budget*. Each `ServerCall` records how much of the budget it uses,
+and releases that amount when the request ends.
 """
 
 from __future__ import annotations
@@ -34,8 +36,8 @@ if TYPE_CHECKING:
 
 
 NO_CONTENT: Final = int(HTTPStatus.NO_CONTENT)
-"""A plain int, because every response is compared with it and an enum member is four times slower
-to look up."""
+"""This is a plain int for speed: the status of every response is compared with it, and an enum
+member is slower to look up."""
 DEFAULT_RETAIN_COMPLETED_MS: Final = 7 * 24 * 3600 * 1000  # One week.
 
 
@@ -58,12 +60,16 @@ class HttpRoute(msgspec.Struct, frozen=True):
 
 
 class FastPathRoute(HttpRoute, frozen=True, kw_only=True):
-    """A route that the built-in server can run with callbacks, without an asyncio task."""
+    """A route that also has a *fast path* in the broker's built-in HTTP server.
+
+    On the normal path, the server runs `handle` in an asyncio task. On the fast path, the server
+    saves the cost of that task: it calls `try_submit`, and later `to_response`.
+    """
 
     try_submit: Callable[[ServerCall, Any, ResultSink], bool]
     """Submits the decoded request to the database. The result later goes to the `ResultSink`, which
     resembles a future. Returns False, and submits nothing, if the request must take the normal
-    path: `handle` in an asyncio task."""
+    path."""
     to_response: Callable[[ServerCall, Any, Any], HttpResponse | None]
     """Builds the response from the call, the decoded request and the database's result. Returns
     None if the request must take the normal path after all."""
@@ -111,8 +117,8 @@ class ServerCall(msgspec.Struct):
     started_at_s: float
     """The `time.perf_counter()` at which handling began."""
     is_only_request: bool = False
-    """Whether no concurrent request is expected. It is then useless to wait for other writes that
-    could share this request's commit."""
+    """Whether no concurrent request is expected. Concurrent writes normally share one commit. If
+    this is true, the database does not wait for other writes before it commits."""
 
     # The result of authentication.
     authenticated_at_s: float | None = None
@@ -128,7 +134,8 @@ class ServerCall(msgspec.Struct):
     cached_reservation: ResponseReservation | None = None
     """The value of `reservation`, once it has been created."""
     undo_if_undelivered: Operation[int] | None = None
-    """The operation that releases the leased messages if the client does not get the response."""
+    """If the request has leased messages, this database operation makes them available again. It
+    runs only if the client does not get the response."""
 
     # What the request log and the metrics report.
     log_fields: LogFields = ()
@@ -137,12 +144,13 @@ class ServerCall(msgspec.Struct):
     error_code: str = ""
 
     retain_completed_ms: int = DEFAULT_RETAIN_COMPLETED_MS
-    """The broker's setting for how long subscribers created over `/v1` keep finished deliveries."""
+    """A setting of the broker: how long a subscription keeps its finished messages, if the
+    subscription is created through `/v1`."""
 
     @property
     def reservation(self) -> ResponseReservation:
         """The bytes that the response occupies in the budget. The reservation is created on first
-        use, because sends need none."""
+        use, because many requests, such as sends, do not need a reservation."""
         if self.cached_reservation is None:
             self.cached_reservation = ResponseReservation(self.budget)
         return self.cached_reservation
@@ -163,7 +171,8 @@ class ServerCall(msgspec.Struct):
             self.core.store.submit_cleanup(self.undo_if_undelivered)
         self.undo_if_undelivered = None
 
-    # The remaining members implement `CallContext`, through which `dispatch_async` uses the call.
+    # The remaining members implement the `CallContext` protocol. The code that runs a request on
+    # the database sees this object only through that protocol.
 
     @property
     def long_polls(self) -> LongPollStopper:
@@ -177,7 +186,8 @@ class ServerCall(msgspec.Struct):
 
     @property
     def is_remote(self) -> bool:
-        """The request came over the network, so its leases must outlive this process."""
+        """Always true, because the client is another process. The client's leases must therefore
+        stay valid even if the broker's process ends."""
         return True
 
     def record_claim(self, messages: claims.ClaimedMessages) -> None:

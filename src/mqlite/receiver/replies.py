@@ -1,6 +1,8 @@
 """Sends a handler's return value as a reply to the queue in the message's `reply_to`.
 
-One kind of sender is `mq.call`, which sends a message and waits for its reply.
+Any sender can ask for a reply by setting `reply_to`. The method `mq.call` does so: it sends a
+message, and waits for the reply on a temporary queue. Only `mq.call` gets an *error reply* if no
+normal reply can be sent, because it would otherwise keep waiting.
 """
 
 from __future__ import annotations
@@ -31,15 +33,17 @@ _MAX_ERROR_CHARS: Final = 500
 def build_reply(request: BaseMessage, outcome: Complete) -> OutMessage | None:
     """Builds the reply to the message `request` from the handler's return value.
 
-    A value of None is sent only to `mq.call`; for other senders, the handler may have replied
-    itself. If the value cannot be encoded as JSON, the error is logged and sent to `mq.call`, but
-    the message still completes.
+    Returns None if there is nothing to send. A return value of None is sent only to `mq.call`. For
+    any other sender, None may mean that the handler has already sent a reply itself.
+
+    If the value cannot be encoded as JSON, this function logs a warning and builds an error reply
+    instead. The request still counts as completed.
     """
     if outcome.answer is None and not request.reply_to.startswith(REPLY_QUEUE_PREFIX):
         return None
     try:
         return message(json=outcome.answer, correlation_id=request.correlation_id)
-    except Exception as error:  # encoding runs the value's own code
+    except Exception as error:  # encoding can call the value's methods, which may raise anything
         reason = escape_to_one_line(f"{type(error).__name__}: {error}")[:_MAX_ERROR_CHARS]
         log.warning("cannot reply to %r: %s", request.reply_to, reason)
         return build_error_reply(request, reason)
@@ -53,10 +57,12 @@ def build_error_reply(request: BaseMessage, reason: str) -> OutMessage | None:
 
 
 def send_replies(mq: BaseMQ, claims: Iterable[Claim]) -> None:
-    """Sends the replies to finished messages (`claims`), in one batch for each reply queue.
+    """Sends the replies for handled messages, in one batch for each reply queue. Each `Claim` holds
+    a handled message and its reply, if any.
 
-    Replies to a missing queue are dropped. If the queue refuses a reply, `mq.call` gets an error
-    reply instead. Raises Unavailable and OutcomeUnknown, so that settling the messages is retried.
+    If a reply queue does not exist, its replies are dropped. If a queue refuses a reply, `mq.call`
+    gets an error reply instead. Unavailable and OutcomeUnknown propagate, so that the caller can
+    try again later.
     """
     by_queue: dict[str, list[Claim]] = {}
     for claim in claims:

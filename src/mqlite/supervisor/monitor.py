@@ -1,15 +1,19 @@
 """Keeps one pool's child processes running: starts them, checks their health, and reaps them.
 
-A worker has one pool for each of its `--processes`. The pool normally runs all handlers in a single
-*main* child. It adds *isolated* children for jobs that might crash their process, one job in each.
-To replace a child, the monitor *retires* it: the child gets no new jobs, and exits after its
-current ones.
+A worker consists of a *supervisor* process, which receives jobs, and child processes, which run
+them. The children are grouped in *pools*; `--processes` sets the number of pools. A pool normally
+runs all jobs in a single *main* child. For a job that might crash its process, the pool adds an
+*isolated* child, which runs one job at a time. To replace a child, the monitor *retires* it: the
+child gets no new jobs, and exits after its current jobs.
 
-A child sends a `hello` message once it is ready; until then, `child.hello` is None. The pool then
-sends it jobs, which stay in `child.assignments` until the child has reported on them.
+The supervisor and a child exchange *frames* over a socket. The child sends a `Hello` frame once it
+is ready; until then, `child.hello` is None. The pool then sends the child *batches*. A batch is the
+input of one handler call, which is usually a single job. Each batch stays in `child.assignments`
+until the child has reported the result.
 
-Two threads of the supervisor call into this module. The dispatcher's loop thread reads the
-children's reports as they arrive, and the watchdog thread makes the periodic checks.
+The supervisor's *dispatcher* receives the jobs from the queues. Two of its threads call into this
+module. The *loop thread* reads the children's reports as they arrive. The *watchdog thread* checks
+the children periodically.
 """
 
 from __future__ import annotations
@@ -29,12 +33,12 @@ from mqlite.supervisor.start_backoff import ChildStartBackoff
 _BUSY_CHECK_INTERVAL_MS: Final = 25
 """The interval between checks while any work is pending, or a child cannot take work."""
 _RECENTLY_BUSY_CHECK_INTERVAL_MS: Final = 100
-"""The interval between checks shortly after a job has ended. If another job follows, a check is
-then due soon enough, and `send` need not wake the watchdog."""
+"""The interval between checks shortly after a job has ended. Another job often follows. Because
+the next check is already near, sending that job does not have to wake the watchdog thread."""
 _IDLE_CHECK_INTERVAL_MS: Final = 1000
 _REFUSED_LOGIN_RESTART_MS: Final = 3000
-"""While the database refuses the login, each main child is replaced this long after it became
-ready."""
+"""While the database refuses the supervisor's login, the main child is replaced after it has been
+ready for this long. A new child reads the credentials again, and they may have changed."""
 _MAX_ISOLATED_CHILDREN: Final = 4
 """The limit for one pool, not counting retired children."""
 _MAX_IDLE_ISOLATED_CHILDREN: Final = 2
@@ -64,8 +68,11 @@ class Monitor:
         """Whether the pool has shut down. All children are then retired, and none is started."""
         self._pool = pool
         self._log_relay = pool.shared.log_relay
-        """Passes the supervisor's log records to a child, which writes them."""
+        """Passes the supervisor's log records to a child, because only the children have the
+        application's logging setup. The relay *holds* each record until a child has written it."""
         self._selector = pool.shared.selector
+        """The loop thread waits on this selector for the children's sockets. `request_update`
+        tells the selector that the sockets to watch may have changed."""
         self._start_backoff = ChildStartBackoff(pool.shared.first_start_duration_ms)
         self._report_reader = ChildReportReader(pool, self, self._on_child_ready)
         self._health_checker = ChildHealthChecker(pool, self, options.max_memory_bytes)
@@ -92,8 +99,10 @@ class Monitor:
             self._check_timer.schedule_by(now + _BUSY_CHECK_INTERVAL_MS)
 
     def retire(self, child: ChildHandle, reason: str, *, keep_work: bool = False) -> None:
-        """Stops sending work to a child, so that it exits after its running jobs. Unless
-        `keep_work` is set, the jobs that it has not started go to another child."""
+        """Stops sending work to a child, so that the child exits after its running jobs.
+
+        The jobs that the child has not started are taken back, unless `keep_work` is set.
+        """
         newly_retired = child.retire()
         if newly_retired and not self._pool.dispatcher.stopping:
             log.info("replacing process %d: %s", child.process.pid, reason)
@@ -113,8 +122,8 @@ class Monitor:
 
     @property
     def is_waiting_for_exit(self) -> bool:
-        """Whether a child has yet to exit: any child once the pool has stopped, or a child with
-        work after `kill_busy_children`."""
+        """Whether a child that should exit is still there. Once the pool has stopped, every child
+        should exit. After `kill_busy_children`, every child that has work should exit."""
         return any(
             self.stopped or (self.killing_all and child.assignments) for child in self.children
         )
@@ -135,11 +144,11 @@ class Monitor:
             self._pool.dispatcher.set_paused(self._pool.lane_group, should_pause)
 
     def update_polling(self) -> None:
-        """Turns polling on while the main child has a backlog, and off otherwise.
+        """Chooses how the loop thread learns that a child has finished a job.
 
-        With polling, the loop thread looks for finished jobs in the memory that it shares with the
-        child. The jobs of a backlog end in quick succession, so that costs less than being woken
-        for each one.
+        Normally the child wakes the thread after each job. But if the main child has a backlog of
+        jobs, they end in quick succession, and so many wake-ups are costly. The thread then *polls*
+        instead: it repeatedly looks for results in the memory that it shares with the child.
         """
         polled_children = self._selector.polled_children
         for child in self.children:
@@ -153,7 +162,8 @@ class Monitor:
             else:
                 polled_children.discard(child)
             self._selector.set()  # wakes the loop thread, which does the polling
-            # A report being written to shared memory right now wakes no one, so check soon.
+            # A child that finishes a job during this switch may not wake the loop thread. An early
+            # check makes sure that the result is still read.
             self._check_timer.schedule_by(self._now() + _BUSY_CHECK_INTERVAL_MS)
 
     # The entry points of the two threads
@@ -180,7 +190,7 @@ class Monitor:
                 self._pool.dispatcher.abandon()
                 raise
             interval_ms = self._check_interval_ms(now)
-        # Align the time, so that the checks of all pools share one wake-up.
+        # Round up to a multiple of the interval, so that one wake-up serves all pools.
         return (now // interval_ms + 1) * interval_ms
 
     def _send_waiting_work(self) -> None:
@@ -198,18 +208,19 @@ class Monitor:
     def _check_all(self, now: int) -> None:
         for child in [*self.children]:
             exit_code = child.process.poll()
-            # Read here too, because the loop thread may be waiting for the database.
+            # The loop thread normally reads the reports, but it may be waiting for the database.
             self._report_reader.read(child)
             if exit_code is None:
                 self._health_checker.check(child, now)
             else:
                 self._reap(child, exit_code, now)
-        reap_orphans()
+        reap_orphans()  # processes that handlers started and left behind
         self._retire_main_child_if_login_refused(now)
         if self.main_child is not None and self.main_child.retired:
             self.main_child = None
         self.update_receive_pause()  # pause first, because starting a process takes a while
         self._update_unavailable_reason(now)
+        # A child normally decides whether a failed job is retried. Do not wait for that forever.
         self._pool.decide_overdue_failures(now)
         if not self.stopped and now >= self._start_backoff.next_start_at_ms:
             self._start_missing_children(now)
@@ -251,12 +262,12 @@ class Monitor:
     # Starting children
 
     def _start_missing_children(self, now: int) -> None:
-        """Starts a main child if there is none, and an isolated child if jobs wait for one."""
+        """Starts a main child if there is none, and an isolated child if jobs need isolation."""
         pool = self._pool
         isolated = [child for child in self.children if child.isolated and not child.retired]
         idle_isolated = [child for child in isolated if not child.assignments]
-        # A failed job is undecided until a child has applied the application's retry rules to it.
-        # That needs a main child even during a shutdown.
+        # Only a child can apply the application's retry rules to a failed job. So a main child is
+        # needed even during a shutdown, as long as a failed job waits for that decision.
         needs_main_child = pool.undecided_failures or not pool.dispatcher.stopping
         try:
             if self.main_child is None and needs_main_child:
@@ -300,12 +311,13 @@ class Monitor:
             self._pool.dispatcher.stop_with_error(ChildConfigurationChanged(difference))
 
     def _on_start_failure(self, failure: protocol.Failed, now: int) -> None:
-        """Delays the next start, and releases the messages that have no child to run them."""
+        """Delays the next start, and returns the jobs that no child can run to their queues."""
         backoff_ms = self._start_backoff.record_start_failure(
             failure.reason, now, database_unavailable=bool(failure.unavailable)
         )
         template = "a process failed to start; retrying in %g s: %s"
         log.error(template, backoff_ms / 1000, failure.reason)
+        # No child may be ready for a while, so let the relay print its held records itself soon.
         self._log_relay.shorten_hold(now)
         pool = self._pool
         stranded_batches = [*pool.waiting_for_isolation]
@@ -326,7 +338,8 @@ class Monitor:
         self._selector.request_update()
         child.process.close()
         self.children.remove(child)
-        # Log records that the child has not confirmed as written go to another child.
+        # The child can confirm no more log records. Count none of its unconfirmed records as
+        # written, so that the relay sends them all to another child.
         self._log_relay.record_acknowledgement(child, written_count=0)
         if child is self.main_child:
             self.main_child = None
@@ -352,8 +365,11 @@ class Monitor:
 
 
 def _has_backlog(child: ChildHandle) -> bool:
-    """Returns whether the child has jobs that wait for a running one to end. Only the job that was
-    sent last is examined: it has not started, and its queue's concurrency is exceeded."""
+    """Returns whether the child has more jobs than it may run concurrently.
+
+    To keep this cheap, it examines only the job that was sent last. There is a backlog if that job
+    has not started, and the child has more jobs than the concurrency of that job's queue.
+    """
     newest = next(reversed(child.assignments.values()), None)
     if newest is None or child.shared_slots.started_at(newest.slot_index):
         return False

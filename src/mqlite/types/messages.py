@@ -1,7 +1,11 @@
 """Messages, and the results of sending, receiving and settling them.
 
-A receiver holds a *lease* on each message that it receives: a lock that ends after some time. It
-*settles* the message by reporting an outcome, for example by completing or rejecting it.
+A receiver normally holds a *lease* on each message that it receives: a lock that ends after some
+time. The receiver *settles* the message by reporting an outcome, such as completed or rejected. A
+message that was rejected, or that has failed too often, is set aside as a *dead letter*.
+
+A message is either *sent* to one queue, or *published* to a topic. The topic copies the message to
+its subscriptions.
 """
 
 from __future__ import annotations
@@ -31,8 +35,8 @@ MESSAGE_STATES: Final[tuple[State, ...]] = (
 RECEIVE_MODES: Final[tuple[ReceiveMode, ...]] = ("peek_lock", "receive_and_delete")
 
 TRACE_PROPERTIES: Final = frozenset({"traceparent", "tracestate", "baggage", "sentry-trace"})
-"""Tracing properties. They differ between retries of a publish, so the check for duplicates ignores
-them."""
+"""The message properties that tracing libraries add. Their values can change when a publish is
+retried, so the check for duplicates ignores them."""
 
 
 Body = bytes | bytearray | memoryview | str
@@ -50,10 +54,11 @@ class Leased(Protocol):
 class OutMessage(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
     """A message to send.
 
-    `body` is opaque bytes, up to the queue's size limit (1 MiB by default). `message_id` is the
-    deduplication key if the queue has a dedup window. `group_id` is the ordering key. `priority` is
-    from -1000 to 1000, and higher priorities are delivered first. Each text field is at most 64
-    KiB, and the `properties` are at most 1 MiB of JSON.
+    `body` is any bytes, up to the queue's size limit (1 MiB by default). A queue with deduplication
+    recognizes a repeated message by its `message_id`. Messages with the same `group_id` are
+    delivered in order. `priority` is from -1000 to 1000, and higher priorities are delivered first.
+
+    Each text field is at most 64 KiB, and the `properties` are at most 1 MiB of JSON.
     """
 
     body: bytes = b""
@@ -75,8 +80,8 @@ get_text_fields: Final = attrgetter(*MESSAGE_TEXT_FIELDS)
 class Publication(OutMessage, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
     """A message to publish to a topic, which assigns its `message_id`.
 
-    Publishing again with the same `idempotency_key` is a duplicate. The message becomes visible
-    after `delay_ms`, or at `scheduled_at_ms`, which may be in the past.
+    A later message with the same `idempotency_key` counts as a duplicate of this message. Receivers
+    can get the message after `delay_ms`, or from `scheduled_at_ms` on, which may be in the past.
     """
 
     idempotency_key: str = ""
@@ -85,8 +90,12 @@ class Publication(OutMessage, kw_only=True, omit_defaults=True, forbid_unknown_f
 
 
 class Published(msgspec.Struct, frozen=True):
-    """The result of a publish. If `duplicate` is true, the fields describe the earlier message.
-    `duplicate` is None if the message is only buffered so far."""
+    """The result of a publish.
+
+    `duplicate` is true if an earlier message had the same idempotency key. The other fields then
+    describe that earlier message. `duplicate` is None if the answer is not known yet, because the
+    message is still waiting to be written (`wait=False`).
+    """
 
     message_id: str
     scheduled_at_ms: int
@@ -99,8 +108,9 @@ DeliveryState = State | Literal["completed", "canceled"]
 class DeliveryStatus(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
     """The status of a published message in one subscription.
 
-    `generation` distinguishes the subscription from earlier ones of the same name. `finished_at_ms`
-    is when the message was completed, canceled or dead-lettered; `reason` is why it was canceled.
+    A subscription can be deleted and created again under the same name; its `generation` then
+    differs. `finished_at_ms` is when the message was completed, canceled or dead-lettered. For a
+    canceled message, `reason` says why it was canceled.
     """
 
     subscription: str
@@ -117,8 +127,8 @@ class DeliveryStatus(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=Tr
 class MessageStatus(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
     """A published message and its deliveries, sorted by subscription.
 
-    `conflicts` counts later publishes that reused the `idempotency_key` with different content and
-    `wait=False`. Their messages were dropped.
+    `conflicts` counts the later messages that were dropped because they had the same
+    `idempotency_key` but different content. Only messages published with `wait=False` are counted.
     """
 
     message: OutMessage
@@ -145,18 +155,19 @@ class MessageFields(TypedDict, total=False):
 class SendFields(MessageFields, total=False):
     """The keyword arguments of `send`.
 
-    `json` replaces the body, and takes a pydantic model or anything that msgspec can encode. With
-    it, `content_type` defaults to application/json.
+    Pass `json` instead of a body to send a value as JSON. The value can be a pydantic model, or
+    anything that msgspec can encode. `content_type` then defaults to application/json.
     """
 
     json: Any
 
 
 class MessageData(msgspec.Struct, omit_defaults=True):
-    """A stored message, as receive and peek return it. The struct is also its JSON form.
+    """A stored message, as `receive` and `peek` return it. Its JSON form has the same fields.
 
-    `lease_ms` is the lease's remaining time when the response was built, so a client needs no
-    synchronized clock. `job_id` is empty unless the message was enqueued as a job.
+    `lease_ms` is how much of the lease remained when the response was built. Unlike
+    `locked_until_ms`, it is useful even if the clocks of the client and the broker differ.
+    `job_id` is empty unless the message was enqueued as a job.
     """
 
     seq_number: int = 0
@@ -197,8 +208,7 @@ class MessageData(msgspec.Struct, omit_defaults=True):
 
     @property
     def locked_until(self) -> datetime | None:
-        """When the lease ends on the broker's clock, capped at the year 9999; None without a
-        lease."""
+        """When the lease ends by the broker's clock, or None if there is no lease."""
         return from_epoch_ms(self.locked_until_ms) if self.locked_until_ms else None
 
     def __repr__(self) -> str:
@@ -211,9 +221,12 @@ class MessageData(msgspec.Struct, omit_defaults=True):
 
 
 class Hold(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Why a message is not being delivered now; `reason` is one of `HOLD_REASONS`. `until_ms` is
-    when a scheduled message is due or a lease expires. `seq_number` is the message that must be
-    delivered first."""
+    """Says what, if anything, keeps a message from being delivered now.
+
+    `reason` is one of `HOLD_REASONS`. For a scheduled message, `until_ms` is when it is due. For a
+    locked message, `until_ms` is when its lease ends. If another message must be delivered first,
+    `seq_number` identifies that message.
+    """
 
     reason: str
     until_ms: int = 0
@@ -235,17 +248,21 @@ HOLD_REASONS: Final = (
 )
 """The values of `Hold.reason`.
 
-`ready` means that the message can be received now. `behind` means that an earlier message of its
-group or `strict_fifo` queue comes first. `blocked` and `limited` are states of its job.
+- `ready`: the message can be received now.
+- `behind`: an earlier message of the same group or `strict_fifo` queue must be delivered first.
+- `blocked`: the message is a job that waits for other jobs or for a signal.
+- `limited`: the message is a job that waits because of a concurrency or rate limit.
 """
 
 
 class PeekedMessage(MessageData):
     """A message as `peek` returns it.
 
-    `last_error` is the first 1000 characters of the latest failure's error; the method `failures`
-    of `MQ` lists all failures. `body_size` is the full size of a truncated body. For a dead letter
-    or a retrying message, `failure_group` is the id of its `FailureGroup`.
+    `last_error` is the error text of the latest failure, cut to 1000 characters. If `peek` has
+    truncated the body, `body_size` is the body's full size.
+
+    Messages that failed in a similar way form a `FailureGroup`. `failure_group` is the id of that
+    group, if the message is a dead letter or is being retried.
     """
 
     hold: Hold | None = None
@@ -257,8 +274,11 @@ class PeekedMessage(MessageData):
 
 
 class PeekedMessages(list[PeekedMessage]):
-    """The result of `peek`. The next page starts at `next_from_seq`, which is 0 at the end.
-    `examined` is how many messages a search checked."""
+    """One page of messages from `peek`.
+
+    The next page starts at the sequence number `next_from_seq`, which is 0 after the last page. If
+    `peek` searched for matching messages, `examined` is how many messages it checked.
+    """
 
     def __init__(
         self, messages: Iterable[PeekedMessage] = (), next_from_seq: int = 0, examined: int = 0
@@ -269,9 +289,12 @@ class PeekedMessages(list[PeekedMessage]):
 
 
 class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A failed delivery. `failure_count` and `delivery_count` are the message's counts after this
-    failure. `error` is the receiver's error text, if any. Later failures have higher ids. Workers
-    also report the exception's type, location and traceback."""
+    """One failed delivery of a message. Later failures have higher ids.
+
+    `failure_count` and `delivery_count` are the message's counts after this failure. `error` is the
+    receiver's error text, if any. A worker also reports the exception's type, location and
+    traceback.
+    """
 
     id: int
     failure_count: int
@@ -288,25 +311,29 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Received(msgspec.Struct, frozen=True):
-    """The messages of one receive. For each message, `deadlines` has the time until which its lease
-    is certain to last, or 0 without a lease. The times are in seconds on the receiving `MQ`
-    object's clock."""
+    """The messages that one call to `receive` returned.
+
+    The lease on `messages[i]` lasts at least until `deadlines[i]`, which is 0 if there is no lease.
+    With the default clock, a deadline can be compared with `time.monotonic()`.
+    """
 
     messages: list[MessageData]
     deadlines: list[float]
 
 
 class SettleResult(msgspec.Struct, frozen=True):
-    """The result for one message of a batch settlement. `ok` is false if the lease was lost."""
+    """The result of settling one message of a batch. `ok` is false if the lease was lost."""
 
     seq_number: int
     ok: bool
 
 
 class RenewResult(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The result for one message of a renewal, with the committed deadline.
+    """The result of renewing the lease on one message. `ok` is false if the lease was lost.
 
-    `lease_deadline` is computed locally, as for a message, and is not sent over HTTP.
+    The renewed lease ends at `locked_until_ms` by the broker's clock, which is `lease_ms` after the
+    response was built. `lease_deadline` is the end of the lease in seconds on the caller's own
+    clock. The client computes that field itself; the broker does not send it.
     """
 
     seq_number: int
@@ -317,10 +344,12 @@ class RenewResult(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class MoveResult(msgspec.Struct, frozen=True):
-    """How many dead letters were redriven or purged; `complete` is false if the call stopped early.
+    """How many dead letters were redriven (returned to a queue) or purged (deleted).
 
-    When a job fails, the jobs that depend on it are canceled, and a redrive does not restore them.
-    `still_canceled` has the ids of up to 1,000 such jobs.
+    `complete` is false if the call stopped early.
+
+    When a job fails, the jobs that depend on it are canceled. Redriving the failed job does not
+    restore those jobs. `still_canceled` has the ids of up to 1,000 of them.
     """
 
     count: int

@@ -1,8 +1,9 @@
 """Describes an application's database or broker as plain data.
 
-The main process of `mqlite worker`, the supervisor, avoids importing the application. Its child
-processes do import it, and each reports a `StoreAddress`. From that address the supervisor opens
-its own handle (an `MQ`) on the same database or broker.
+The main process of `mqlite worker`, the *supervisor*, avoids importing the application. But the
+supervisor needs its own *handle* (an `MQ` object) on the application's database or broker. So each
+child process, which does import the application, describes the application's handle in a
+`StoreAddress`. The child sends that address to the supervisor, which opens a handle from it.
 """
 
 from __future__ import annotations
@@ -26,38 +27,42 @@ _DRIVER_VARIABLE_NAME: Final = re.compile(r"(MQLITE_|PG|SSL_|KRB5).*|\w+_PROXY",
 
 
 class StoreAddress(msgspec.Struct):
-    """How to open a database or broker. `field(name=...)` gives a field's serialized name."""
+    """Everything that another process needs to open the same database or broker."""
 
     location: str = ""
-    """The path or URL. It is empty if only the application itself can connect."""
+    """The path or URL. It is empty if the connection settings cannot be sent to another process."""
     token: str | None = None
     """The broker's token, or None if `location` is a database."""
     options: dict[str, Any] = {}
     """The keyword arguments for `mqlite.open` or `mqlite.connect`."""
     is_shareable: bool = msgspec.field(default=True, name="shared")
-    """False if no other process can use the database at all."""
+    """False if no other process can use the database, as with a database in memory."""
     identity: str = msgspec.field(default="", name="place")
-    """Shows whether two addresses refer to the same database or broker. It normally equals
-    `location`. On PostgreSQL it omits the credentials, because those can change while a handle is
-    open."""
+    """Two addresses refer to the same database or broker if their identities are equal.
+
+    The identity is normally the same as `location`. For PostgreSQL, it is the URL without the
+    credentials, so that a new password does not look like a different database.
+    """
     driver_variables: dict[bytes, bytes] = msgspec.field(default_factory=dict, name="variables")
-    """The environment variables that the reporting process connected with."""
+    """The child's environment variables that affect the connection, such as PGPASSWORD."""
     from_environment: bool = msgspec.field(default=False, name="ambient")
-    """True if the command line or the environment chose the location, not the application."""
+    """True if the location came from the command line or an environment variable, and False if the
+    application's code chose it."""
 
     @classmethod
     def from_handle(cls, mq: MQ | AsyncMQ, *, from_environment: bool) -> StoreAddress:
         """Returns the address of the database or broker that `mq` uses."""
-        client_config = getattr(mq, "_target", None)  # Only a broker's client has this.
-        database = getattr(mq, "opened", None)  # Only a handle on a database has this.
-        # `reopen_target` is the database's path or URL. An in-memory database has none.
+        # `mq` is either a broker's client or a handle on a database, so one of these two is None.
+        client_config = getattr(mq, "_target", None)
+        database = getattr(mq, "opened", None)
+        # `reopen_target` is the database's path or URL. It is None for a database in memory.
         if client_config is None and (database is None or database.reopen_target is None):
             return cls(is_shareable=False)
         client_or_database: Any = client_config or database
         options = {
             name: value for name, value in client_or_database.options.items() if value is not None
         }
-        # Other processes can use neither a custom clock nor a database opened with `share=False`.
+        # A custom clock exists only in this process, and `share=False` locks other processes out.
         if "clock" in options or options.get("share") is False:
             return cls(is_shareable=False)
         # An SSL context cannot be sent to another process, so the supervisor must import the
@@ -76,7 +81,7 @@ class StoreAddress(msgspec.Struct):
             location=location,
             token=token,
             options=options,
-            # The `str` of a database's location object omits the credentials.
+            # Converting `database.location` to a string gives the URL without the credentials.
             identity=str(client_or_database.location) if _can_change_credentials(mq) else location,
             driver_variables=_read_driver_variables(),
             from_environment=from_environment,
@@ -84,8 +89,8 @@ class StoreAddress(msgspec.Struct):
 
     @contextmanager
     def open_handle(self) -> Iterator[MQ]:
-        """Opens a handle for a `with` block, during which this process's environment has the
-        `driver_variables`."""
+        """Opens a handle on this address for the duration of a `with` block. During the block, the
+        `driver_variables` are set in this process's environment."""
         previous_variables = _read_driver_variables()
         _set_driver_variables(self.driver_variables)
         try:
@@ -93,7 +98,7 @@ class StoreAddress(msgspec.Struct):
                 with mqlite.connect(self.location, token=self.token, **self.options) as client:
                     yield client
             elif self.from_environment:
-                # `embedded_handle` takes the options from the environment too.
+                # Open the database as other commands do, with the options from the environment.
                 with embedded_handle(self.location) as mq:
                     yield mq
             else:
@@ -103,11 +108,13 @@ class StoreAddress(msgspec.Struct):
             _set_driver_variables(previous_variables)
 
     def try_adopt_credentials(self, mq: Any, reported_address: Any) -> bool:
-        """Updates the credentials of `mq`, a handle that was opened from this address.
+        """Gives the supervisor's handle the credentials that a newly started child has reported.
 
-        `reported_address` is the `StoreAddress` of a newer child process, as plain data. Returns
-        False, and changes nothing, if that child uses a different database or broker. A handle that
-        cannot change its credentials keeps them, and the result is still True.
+        `mq` is the handle that was opened from this address. `reported_address` is the new child's
+        `StoreAddress`, as plain data.
+
+        Returns whether the child uses the same database or broker as `mq`. The credentials are
+        updated only in that case, and only if `mq` can change them while it is open.
         """
         newer_address = msgspec.convert(reported_address, StoreAddress)
         if newer_address.identity != self.identity:
@@ -124,8 +131,8 @@ def _can_change_credentials(mq: Any) -> bool:
 
 
 def _read_driver_variables() -> dict[bytes, bytes]:
-    """Returns the environment variables that drivers read. They are bytes, because a value need not
-    be valid Unicode."""
+    """Returns the environment variables that drivers read. The names and values are returned as
+    bytes, because the environment can contain text that is not valid Unicode."""
     names = filter(_DRIVER_VARIABLE_NAME.fullmatch, [*os.environ])
     return {os.fsencode(name): os.fsencode(os.environ[name]) for name in names}
 

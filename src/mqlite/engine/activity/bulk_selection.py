@@ -4,8 +4,8 @@ A bulk action retries, cancels or deletes many jobs and messages, one page at a 
 `bulk_actions.py` runs it.
 
 A job is a message plus a row in the table of jobs. When the job finishes, its message may be
-deleted while that row stays. So an action searches in two places: the table of jobs for finished
-jobs, and the queues for everything else.
+deleted while that row stays. So an action searches in two places. It looks for finished jobs in
+the table of jobs, and for everything else in the queues.
 
 A filter accepts the state names of both jobs and messages. For example, a "running" job has a
 "locked" message.
@@ -30,8 +30,8 @@ _MESSAGE_STATES_BY_JOB_STATE: Final[dict[str, Sequence[str]]] = {
     "blocked": ("deferred",),  # The job waits for other jobs.
     "limited": ("deferred", "active"),  # The job waits for a concurrency or rate limit.
 }
-"""For a job state, the states that the job's message can be in. A state that is not listed, such as
-"scheduled", needs no translation."""
+"""Maps a job state to the states that the job's message can be in. A state that is not listed, such
+as "scheduled", has the same name for jobs and messages."""
 _FINISHED_JOB_STATES: Final = ("completed", "failed", "canceled")
 _FIRST_STAGE: Final = -len(_FINISHED_JOB_STATES)
 """The value of `BulkCursor.stage` at the start of an action."""
@@ -45,14 +45,14 @@ class BulkFilter(msgspec.Struct, frozen=True, kw_only=True):
     """Job states and message states, in any mix."""
     jobs_only: bool
     workflow_job_id: str
-    """Selects the jobs that are linked to this job by dependencies."""
+    """Selects the workflow of the job with this id: all jobs linked to it by dependencies."""
     peek_filter: PeekCriteria
     """Conditions on the message, such as its subject (a job's task name) and its error."""
     restore_dependents: bool = False
     """Whether retrying a failed job also restores the later jobs that its failure has canceled."""
 
     def message_states_among(self, allowed_states: Sequence[str]) -> list[str]:
-        """Returns those of the allowed message states that a selected message can be in."""
+        """Returns the message states to search: those in `allowed_states` that match `states`."""
         selected = {
             message_state
             for state in self.states
@@ -64,8 +64,8 @@ class BulkFilter(msgspec.Struct, frozen=True, kw_only=True):
         """Returns whether a message that the search has found is really selected.
 
         The search uses only `peek_filter` and message states, so it can find too much. For example,
-        a filter for "blocked" jobs searches the "deferred" messages. Those also include "limited"
-        jobs, and messages without a job.
+        a filter for "blocked" jobs searches all "deferred" messages. But a "deferred" message can
+        also belong to a "limited" job, or to no job at all.
         """
         if self.jobs_only and not message.job_id:
             return False
@@ -83,7 +83,8 @@ class BulkFilter(msgspec.Struct, frozen=True, kw_only=True):
         return True
 
     def finished_job_states(self) -> Sequence[str]:
-        """Returns the selected states in which a job has finished and may have no message left."""
+        """Returns the states to search for in the table of jobs. These are the selected states in
+        which a job has finished, and so may no longer have a message."""
         # The table of jobs can be searched only by task (subject) and error. Any other condition
         # is about the message, so a job without a message cannot match it.
         other_conditions = replace(self.peek_filter, subject="", error="")
@@ -94,19 +95,21 @@ class BulkFilter(msgspec.Struct, frozen=True, kw_only=True):
             return [
                 state for state in _FINISHED_JOB_STATES if state in job_states or not job_states
             ]
-        # Without `jobs_only`, a failed job is selected only through its dead-lettered message.
+        # Without `jobs_only`, "failed" is left out. The search of the queues finds a failed job
+        # instead, as long as the job still has its dead-lettered message.
         return [state for state in ("completed", "canceled") if state in job_states]
 
 
 class BulkCursor(NamedTuple):
-    """Says where a bulk action continues. Clients get it as text, and send it back.
+    """Says where the next page of a bulk action starts. The client gets the cursor as text with
+    each page, and sends it back to continue.
 
     An action goes through numbered stages, in ascending order:
 
-    - Stages -3, -2 and -1 visit the completed, failed and canceled jobs. These numbers are indexes
-      into `_FINISHED_JOB_STATES`, counted from its end.
-    - From 0 on, the number is a queue id. The stage visits the messages of the first queue that has
-      this id or a higher one.
+    - Stage -3 visits the completed jobs, -2 the failed jobs, and -1 the canceled jobs. These
+      numbers are negative indexes into `_FINISHED_JOB_STATES`.
+    - From 0 on, each stage visits the messages of one queue, and its number is that queue's id. If
+      no queue has that id, the action moves on to the queue with the next higher id.
     """
 
     highest_seq: int
@@ -137,7 +140,7 @@ class BulkCursor(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> BulkCursor:
-        """Reverses `str`. Raises InvalidArgument."""
+        """Parses the text that `str(cursor)` returns. Raises InvalidArgument."""
         try:
             highest_seq, stage, resume_seq = map(int, text.split(":"))
         except ValueError:

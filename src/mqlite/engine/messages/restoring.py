@@ -1,12 +1,17 @@
 """Makes a receive-and-delete reversible, in case its response never reaches the receiver.
 
-Such a receive deletes messages as it returns them. Each deleted row becomes a `DeletedMessage`,
+In receive-and-delete mode, a receive deletes the messages as it returns them. If the response were
+lost, the messages would be lost too. So the receive keeps each deleted row as a `DeletedMessage`,
 from which `restore` can insert the row again.
 
-A message's idempotency key must outlast the deletion, so that a repeated publish is still
-recognized. `retain_idempotency_keys` therefore records such messages in `mqlite_finished`.
+A published message can have an *idempotency key*, by which a repeated publish is recognized as a
+duplicate. That must still work after the message is deleted. `retain_idempotency_keys` therefore
+records such a message in `mqlite_finished`, the table of finished messages.
 
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+A message's *content* is its body and properties. The content is stored either in the message's own
+row, or in a separate *payload* row. An idempotency key is always stored in a payload row.
+
+The generators here yield SQL statements for the store to run, and events for it to announce.
 """
 
 from __future__ import annotations
@@ -30,8 +35,11 @@ from mqlite.types.messages import MessageData
 
 
 class DeletedMessage(msgspec.Struct, array_like=True):
-    """A removed message, with the internal columns that are needed to restore it. It is stored in
-    the records of receive attempts, so the order of its fields must not change."""
+    """A deleted message, with the internal columns that are needed to restore it.
+
+    The database stores this struct as an array, so that a retried receive can return the same
+    messages. The order of the fields must therefore not change.
+    """
 
     message: MessageData
     sort_at: int
@@ -40,8 +48,8 @@ class DeletedMessage(msgspec.Struct, array_like=True):
     ttl_ms: int
     expires_at: int
     terms: str = ""
-    """The message's publish options, as a JSON array whose first item is the idempotency key. Empty
-    if the message was published with neither a key nor a delivery time."""
+    """The options with which the message was published, as a JSON array. The array's first item is
+    the idempotency key. `terms` is empty unless the publisher gave a key or a delivery time."""
 
 
 _INTERNAL_COLUMNS: Final = ("sort_at", "visible_at", "ttl_ms", "expires_at")
@@ -66,7 +74,8 @@ INSERT_FINISHED: Final = Sql.write(f"""
 
 
 def deleted_message_from_row(row: Row) -> DeletedMessage:
-    """Decodes a row that begins with `DELETED_MESSAGE_COLUMNS`, and counts this delivery."""
+    """Decodes a row that begins with `DELETED_MESSAGE_COLUMNS`. The delivery count in the result
+    includes the receive that deleted the row."""
     message = columns.message_from_row(row)
     message.delivery_count += 1
     internal_columns_and_terms = row[columns.MESSAGE_COLUMN_COUNT : DELETED_MESSAGE_COLUMN_COUNT]
@@ -78,9 +87,9 @@ def retain_idempotency_keys(
 ) -> OperationSteps[None]:
     """Writes a record to `mqlite_finished` for each message that has an idempotency key.
 
-    The key itself is stored with the body, in a separate *payload* row. `refs` has the id of that
-    row for each message. A payload row is deleted once nothing refers to it, so call this before
-    unused payloads are deleted.
+    The key is in the message's payload row, which is deleted once nothing refers to it. The new
+    record refers to that row, and so keeps the key. Call this before unused payload rows are
+    deleted. `refs` has the id of each message's payload row.
     """
     rows = []
     for deleted, ref in zip(messages, refs, strict=True):
@@ -109,8 +118,11 @@ def retain_idempotency_keys(
 def restore(queue: Queue, messages: Sequence[DeletedMessage]) -> OperationSteps[int]:
     """Reinserts deleted messages as if they had not been delivered, and returns how many.
 
-    They keep their sequence numbers and sort positions. FIFO order is not guaranteed, because a
-    later message of the same group may have been delivered in the meantime.
+    Each message gets back its sequence number and its place in the queue.
+
+    The messages of a *FIFO group* are delivered one at a time, so receivers may take only the
+    group's first message, its *head*. Restoring can break the group's order, because a later
+    message may have been delivered in the meantime.
     """
     contents = yield from _restore_contents(messages)
     fifo_groups = [queue.fifo_group_of(deleted.message.group_id) for deleted in messages]
@@ -118,8 +130,8 @@ def restore(queue: Queue, messages: Sequence[DeletedMessage]) -> OperationSteps[
         (
             deleted.message.seq_number,
             queue.id,
-            fifo_group,  # the column `line`
-            fifo_group is None,  # the column `head`: whether a receiver may take it
+            fifo_group,  # the column `line`: the FIFO group, or None
+            fifo_group is None,  # the column `head`: whether a receiver may take the message
             deleted.message.delivery_count - 1,  # the undone delivery does not count
             deleted.message.failure_count,
             deleted.message.enqueued_at_ms,
@@ -142,15 +154,16 @@ def restore(queue: Queue, messages: Sequence[DeletedMessage]) -> OperationSteps[
         yield WorkDue(TTL_EXPIRY_DUE, min(expiry_times))
     if ungrouped_count := fifo_groups.count(None):
         yield MessagesReady(queue.id, ungrouped_count)
-    # Messages in FIFO groups were inserted with `head` unset. Set it on the first of each group.
+    # Messages in FIFO groups were inserted with `head` false. Now mark each group's real head.
     yield from fifo.correct_heads(queue.id, {group for group in fifo_groups if group is not None})
     return len(messages)
 
 
 def _restore_contents(messages: Sequence[DeletedMessage]) -> OperationSteps[list[ContentColumns]]:
-    """Stores the messages' bodies and properties again, and returns their content columns."""
-    # The messages without publish options (`terms`) are stored together. The loop stores the others
-    # one by one, and merges both kinds in the original order.
+    """Stores the messages' content again. For each message, returns the values for the columns
+    `payload_id`, `properties` and `body` of its row."""
+    # The messages without publish options (`terms`) can be stored in one batch. The loop below
+    # stores the other messages individually, and puts all results in the order of `messages`.
     stored = yield from content.store_contents(
         [deleted.message for deleted in messages if not deleted.terms]
     )

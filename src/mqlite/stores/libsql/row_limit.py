@@ -1,8 +1,11 @@
 """Keeps an operation within a libSQL server's size limits for responses and rows.
 
-An operation first runs without a row limit. If it exceeds a size limit, the store runs it again
-with a row limit, and halves that limit after each further failure. Queries then fetch their rows in
-pages, and a claim (a statement that takes ready messages for a receiver) takes fewer messages.
+A libSQL server refuses a statement if the response or a single row would be too large. So when an
+operation fails for that reason, the store runs the operation again with a *row limit*. The store
+halves the row limit after each further failure. The row limit affects two kinds of statement:
+
+- A query fetches its result in pages of that many rows.
+- A *claim*, which takes ready messages for a receiver, takes at most that many messages.
 """
 
 from __future__ import annotations
@@ -36,8 +39,8 @@ def can_be_paged(sql: Sql) -> bool:
 class RowLimiter:
     """Applies the row limit to one attempt of an operation, and chooses the limit for the next.
 
-    Each claim and query proposes a lower limit as it runs. If the attempt fails, the next one uses
-    the largest proposal.
+    Each claim and query proposes a row limit for the next attempt, usually half of what it may
+    return now. If this attempt fails, the next attempt uses the largest of those proposals.
     """
 
     def __init__(self, limit: int) -> None:
@@ -48,7 +51,8 @@ class RowLimiter:
         that runs the statements updates this.
 
         The operation saves a copy of all these messages in one row, so that a retried receive can
-        return them again. To keep that row small, `limit` applies to the total of all its claims.
+        return them again. To keep that row small, all claims of the operation together may take at
+        most `limit` messages.
         """
         self._has_attempted_claim = False
         self._next_limit = 0
@@ -73,8 +77,8 @@ class RowLimiter:
         """Returns the row limit for another attempt, or 0 if fewer rows cannot avoid the error."""
         if not is_response_or_row_too_large(error):
             return 0
-        # A lower limit cannot shrink a single row, except the row in which a claim saves its
-        # deleted messages.
+        # A lower row limit does not normally make a single row smaller. The exception is the row in
+        # which a receive-and-delete saves its messages, and only a claim leads to such a row.
         if is_row_too_large(error) and not self._has_attempted_claim:
             return 0
         return self._next_limit
@@ -84,7 +88,8 @@ class RowLimiter:
         so that the pages are consistent."""
         rows: list[Row] = []
         if query.sql == claim_sql.LEASE_BY_SEQ.text:
-            # This UPDATE cannot take an OFFSET, so split its list of sequence numbers instead.
+            # This statement is an UPDATE, which cannot take an OFFSET. It leases the messages in a
+            # list of sequence numbers, so split that list into pages instead.
             *lease_params, seqs_json = query.params
             seqs = msgspec.json.decode(seqs_json)
             for start in range(0, len(seqs), self.limit):

@@ -1,17 +1,21 @@
 """Decides which jobs may run under a concurrency or rate limit.
 
-Jobs with the same limit key share a number of *slots*, and a job needs one to run. With a
-concurrency limit of 2, for example, there are two slots. A due job without a slot waits, and
-workers cannot *claim* (receive) its message. Free slots go to the waiting jobs by priority and then
-by age. A job that gets one is a *holder*, and workers can now claim its message.
+A job with a limit names a *limit key*, such as a customer's id. Jobs with the same key share a
+number of *slots*, and a job needs a slot to run. A concurrency limit of 2, for example, means two
+slots. A due job without a slot *waits*: workers cannot *claim* (receive) its message. Free slots go
+to the waiting jobs by priority and then by age. A job that has a slot is a *holder*, and workers
+can claim it.
 
-Until a worker claims it, a holder is *unstarted* and can lose its slot in two ways:
+Until a worker claims it, a holder is *unstarted*. An unstarted holder can lose its slot to:
 
-- A job of higher priority needs the slot.
-- A job in another queue shares the key, and a worker claims from that queue first.
+- A waiting job of higher priority.
+- A *standby*, which is a job in another queue that workers may try to claim although it has no
+  slot. Without standbys, a slot could sit unused in a queue whose workers are all busy.
 
-The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
-sequence number of its message.
+A job is *skipped* if another transaction has locked its message, so that we cannot change the job
+now. Each key lists such jobs in `skipped_seqs`. A job's `seq` is its message's sequence number.
+
+The generators here yield SQL for the store to run, and get the resulting rows back.
 """
 
 from __future__ import annotations
@@ -36,20 +40,20 @@ def assign_slots(
 
     1. Free slots go to the waiting jobs.
     2. Unstarted holders lose their slots to waiting jobs of higher priority.
-    3. If an unstarted holder is in one queue, the first waiting job of each other queue can become
-       claimable too; see `_add_standbys`.
+    3. If a key has jobs in several queues, some of its waiting jobs become standbys.
 
-    A job that had to wait for its slot gets a new position in its queue; see `entry_positions`. The
-    jobs in `newly_due_seqs` have not waited, so they keep their positions.
+    A job that had to wait for its slot gets a new position in its queue, so that one key's backlog
+    does not delay all other jobs. `newly_due_seqs` are the jobs that have only just become due.
+    They have not waited, so they keep their positions.
 
-    `claiming_queue_id` is the queue that a worker is claiming from, or 0 outside a claim. A claim
-    omits step 2.
+    If this function is called during a worker's claim, `claiming_queue_id` is the queue that the
+    worker claims from, and step 2 is left out. Otherwise `claiming_queue_id` is 0.
     """
     if not (key_names := sorted({*limit_keys})):
         return
     if (yield IN_APP_TRANSACTION):
-        # The application's transaction can stay open for long, and so must not lock the keys.
-        # Leave the work until after the commit.
+        # We are inside a transaction of the application, which may stay open for a long time. Do
+        # not lock the keys for that long. Record a follow-up, which does the work after the commit.
         yield from follow_ups.record(follow_ups.ASSIGN_SLOTS, key_names)
         return
     keys = yield from slot_queries.lock_limit_keys(key_names)
@@ -59,7 +63,7 @@ def assign_slots(
             yield from _fill_free_slots(keys_with_freed_slots, newly_due_seqs)
     multi_queue_keys = [key for key in keys if key.next_waiting_job and key.spans_queues]
     yield from _add_standbys(multi_queue_keys, newly_due_seqs, claiming_queue_id)
-    # If a job was skipped, have maintenance call this function for its key again shortly.
+    # If a job was skipped, record a follow-up that calls this function again for its key shortly.
     yield from follow_ups.record_retry(
         follow_ups.ASSIGN_SLOTS, [key.name for key in keys if key.skipped_seqs]
     )
@@ -68,12 +72,11 @@ def assign_slots(
 def _fill_free_slots(
     keys: Sequence[LimitKeyState], newly_due_seqs: Collection[int]
 ) -> OperationSteps[None]:
-    """Gives out the free slots, and sets each key's `next_waiting_job` to the first job that got
-    none.
+    """Gives the free slots to the waiting jobs. Afterwards, each key's `next_waiting_job` is the
+    first job that is still waiting.
 
-    A job cannot get a slot now if another transaction has locked its message. `give_slots` then
-    adds the job to its key's `skipped_seqs`, and the next round of the loop offers the slot to a
-    later job.
+    If `give_slots` has to skip a job, that job's slot stays free. The next round of the loop then
+    offers the slot to a later job.
     """
     while True:
         # Read one job for each free slot, and one more to become `next_waiting_job`. The skipped
@@ -91,8 +94,9 @@ def _fill_free_slots(
         chosen: list[tuple[LimitKeyState, WaitingJob]] = []
         for key, rows in zip(rows_to_read, row_lists, strict=True):
             jobs = [job for job in starmap(WaitingJob, rows) if job.seq not in key.skipped_seqs]
-            # A full result means that more jobs might be waiting. The last job then gets no slot in
-            # this round, so that `next_waiting_job` stays set and the loop can continue with it.
+            # If the query returned as many rows as we asked for, more jobs may be waiting. Hold
+            # back the last job until the next round. That keeps `next_waiting_job` set; None would
+            # wrongly mean that no job is waiting.
             more_may_wait = len(rows) == rows_to_read[key]
             admitted = key.jobs_that_fit(jobs[:-1] if more_may_wait else jobs)
             chosen += [(key, job) for job in admitted]
@@ -141,8 +145,8 @@ def _add_standbys(
 
     Suppose that the only slot belongs to a job in queue A, whose worker is busy. The worker of
     queue B is idle, but B's jobs have no slot. So this function makes B's first waiting job a
-    *standby*: a job that is claimable without a slot. The `standby` flag on its message makes the
-    claim call `standbys.reassign_slots`, which decides who gets the slot.
+    standby, and sets the `standby` flag on its message. When a worker tries to claim a message with
+    that flag, `standbys.reassign_slots` runs first. It can move the slot from A's job to B's job.
     """
     unstarted_lists = yield from slot_queries.select_unstarted_jobs(keys)
     holders_by_key = {key: jobs for key, jobs in zip(keys, unstarted_lists, strict=True) if jobs}
@@ -153,14 +157,15 @@ def _add_standbys(
     standbys = []
     for key, job in first_waiting:
         slots_in_other_queues = len(holders_by_key[key]) - holder_counts[key, job.queue_id]
-        # Could this job run if those slots were freed? Each job has its own limit, and
-        # `free_slot_count` is negative if more slots are in use than that limit allows.
+        # Could this job run if it got the slots from the other queues? Not always, because jobs
+        # with the same key can have different limits. If this job allows 1 slot and 3 are in use,
+        # `free_slot_count` is -2, and the job needs all 3 to be freed.
         if slots_in_other_queues and key.free_slot_count(job) + slots_in_other_queues > 0:
             standbys.append((key, job))
     yield from slot_changes.activate_messages(standbys, newly_due_seqs, as_standbys=True)
 
-    # A worker may serve both queues, and prefer the standby's. So set the flag on the holders too:
-    # claiming a holder then calls `reassign_slots`, which can move the slot to the standby. Omit
+    # One worker may serve both A and B, and prefer B. So set the flag on the holders too. Trying to
+    # claim A's job then also runs `reassign_slots`, which can move the slot to B's job. Leave out
     # the holders in `claiming_queue_id`, because the current claim is about to take them.
     keys_with_standby = {key for key, _ in standbys}
     seqs_to_flag = [

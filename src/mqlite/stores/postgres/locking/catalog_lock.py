@@ -1,16 +1,17 @@
 """The SQL for the catalog lock, which keeps a queue from being deleted during a write to it.
 
-It is a lock on the table `mqlite_catalogue`, whose one row counts the changes to queues and topics.
-Every writing transaction takes it in shared mode. An operation that must run while nothing else
-writes, such as deleting a queue or changing its ordering mode, takes it exclusively. Neither mode
-blocks readers.
+The catalog lock is a table lock on `mqlite_catalogue`. That table has a single row, with a counter
+of the changes to queues and topics. Every writing transaction takes the lock in shared mode. An
+operation that must run while nothing else writes, such as deleting a queue, takes the lock
+exclusively. Neither mode blocks readers.
 
-Two other kinds of lock would be worse:
+A table lock suits this purpose better than PostgreSQL's other locks:
 
-- A shared row lock makes the server store a list of holders (a multixact) when writers overlap.
-- A statement that waits for an advisory lock already has its snapshot. After the wait, it would
-  read the old count, and miss the change that it waited for. A table lock is taken before the
-  snapshot.
+- A shared lock on the row costs more. Whenever writers overlap, the server has to store a list of
+  the lock's holders (a "multixact").
+- An advisory lock is taken too late. A statement first gets its snapshot of the data, and only then
+  waits for the advisory lock. So the statement would still read the old counter after waiting for a
+  change. With a table lock, the statement waits first and gets its snapshot afterwards.
 """
 
 from __future__ import annotations
@@ -24,19 +25,24 @@ LOCK_SHARED_AS_CONDITION: Final = (
 """Takes the same table lock as `LOCK_SHARED`, from within another statement's WHERE clause. The
 condition is always true, and locks no row."""
 LOCK_EXCLUSIVE: Final = "LOCK TABLE mqlite_catalogue IN EXCLUSIVE MODE; SET LOCAL mqlite.alone = on"
-"""Also sets `mqlite.alone`, by which a trigger can see that the transaction holds this lock."""
+"""Takes the lock exclusively. It also turns on the custom setting `mqlite.alone`, which tells the
+trigger below that the transaction has the exclusive lock."""
 EXCLUSIVE_WAIT_MS: Final = 250
-"""The timeout for `LOCK_EXCLUSIVE`. It is short, because new writers wait behind the request."""
+"""The timeout for `LOCK_EXCLUSIVE`. It is short, because all new writers are blocked while that
+statement waits for the lock."""
 
 # Compatibility with older releases of mqlite, which may still run during an upgrade.
 #
-# An older release locks the table's row instead of the table. That is safe in only one direction:
+# An older release locks the row of `mqlite_catalogue` instead of the table. There are two cases:
 #
-# - If this release deletes a queue, it waits for the older writers, because their row lock implies
-#   a shared lock on the table.
-# - If an older release deleted a queue, it would not wait for the writers of this release. So a
-#   trigger refuses the deletion unless `mqlite.alone` is set, which older releases never do. The
-#   trigger likewise refuses to switch a queue to or from strict FIFO order.
+# - This release deletes a queue. That is safe. PostgreSQL gives the older release's writers a
+#   shared table lock along with their row lock, so the deletion waits for them.
+# - The older release deletes a queue. That is unsafe. This release's writers do not lock the row,
+#   so the deletion would not wait for them.
+#
+# The trigger below prevents the second case. It refuses a deletion unless `mqlite.alone` is on, and
+# older releases never turn that setting on. The same applies to switching a queue to or from strict
+# FIFO order, which also needs the exclusive lock.
 
 CREATE_OLD_VERSION_TRIGGER: Final = """
 CREATE FUNCTION mqlite_guard() RETURNS trigger LANGUAGE plpgsql AS $$
@@ -56,5 +62,8 @@ HAS_OLD_VERSION_TRIGGER: Final = "to_regproc('mqlite_guard') IS NOT NULL"
 LOCK_SHARED_WITH_ROW_FALLBACK: Final = (
     f"SELECT FROM mqlite_catalogue WHERE NOT {HAS_OLD_VERSION_TRIGGER} FOR KEY SHARE"
 )
-"""Takes the shared lock in an application's transaction, which cannot install the trigger. If the
-trigger is missing, this also locks the row, so that an older release waits for the transaction."""
+"""Takes the shared lock when mqlite writes inside a transaction of the application.
+
+mqlite cannot install the trigger from there, so the trigger may be missing. In that case this
+statement also locks the row, which makes a deletion by an older release wait.
+"""

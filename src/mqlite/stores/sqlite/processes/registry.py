@@ -4,13 +4,16 @@ A lease reserves a received message for one process. If that process dies, the o
 leases without waiting for them to expire. They notice the death through file locks, which the
 operating system releases when a process ends:
 
-- Each process holds a shared lock on the state file, `<database>-state`. A process that gets this
-  lock exclusively keeps new ones out. The file's content is the processes' shared memory.
-- Each process takes a free number, its *slot*, by locking the file `<database>-p<slot>`
-  exclusively.
-- A process that leases messages picks a random *holder id*. It writes the id into its slot file,
-  and includes it in the token of each lease. So an id in an unlocked slot file identifies the
-  leases of a dead process.
+- Each process holds a shared lock on the *state file*, `<database>-state`. The first process to
+  open the database and the last to close it lock this file exclusively, which makes new processes
+  wait. The processes also map the file into memory, and use it as their shared memory.
+- Each process takes an unused number, called its *slot*. It does so by exclusively locking the
+  *slot file* `<database>-p<slot>`.
+- A process that leases messages is a *lease holder*, and picks a random *holder id*. It writes that
+  id into its slot file, and includes the id in the token of each lease.
+
+So if a slot file contains a holder id but is not locked, the leases with that id belong to a dead
+process.
 """
 
 from __future__ import annotations
@@ -57,7 +60,8 @@ def socket_suffix(slot: int) -> str:
 
 
 def iter_slot_files(database: Path) -> Iterator[tuple[int, CompanionFile]]:
-    """Yields each slot's number and file. The file stays open until the next iteration."""
+    """Yields each slot's number and file, skipping files that this user may not open. Each file
+    stays open until the next iteration."""
     for slot in count():
         try:
             file = CompanionFile(database, slot_suffix(slot), create=False)
@@ -72,9 +76,9 @@ def iter_slot_files(database: Path) -> Iterator[tuple[int, CompanionFile]]:
 class ProcessRegistration:
     """This process's locks on the state file and on its slot file.
 
-    A process creates this object, calls `register`, and then calls `admit_others`. If it is the
-    first to open the database, all other processes wait until that last call. The first process can
-    therefore migrate the database undisturbed.
+    A process creates this object, calls `register`, and then calls `admit_others`. If the process
+    is the first to open the database, all other processes wait until it calls `admit_others`. The
+    first process can therefore migrate the database undisturbed.
     """
 
     def __init__(self, database: Path, shared_state: SharedMemoryState) -> None:
@@ -98,7 +102,9 @@ class ProcessRegistration:
             waited_s = monotonic() - started
             try:
                 state = CompanionFile(self._database, STATE_FILE_SUFFIX)
-            except PermissionError:  # its creator may not have set the mode yet
+            except PermissionError:
+                # Another user has created the file, and may be about to set its permissions. If
+                # that does not happen soon, the file may be left over from an ended process.
                 if waited_s > _REGISTRATION_STEP_TIMEOUT_S and not self._remove_stale_state_file():
                     raise
             else:
@@ -117,8 +123,8 @@ class ProcessRegistration:
             time.sleep(random.uniform(0.5, 1.5) * min(_RETRY_PAUSE_S + waited_s / 8, 0.1))
 
     def _remove_stale_state_file(self) -> bool:
-        """Deletes another user's state file if the database has no write-ahead log, which shows
-        that no process has it open. Returns whether the file was deleted."""
+        """Deletes the state file if no process uses the database, and returns whether it did."""
+        # SQLite keeps a write-ahead log file for as long as any process has the database open.
         unused = not companion_path(self._database, "-wal").exists()
         return unused and remove_companion(self._database, STATE_FILE_SUFFIX)
 
@@ -135,16 +141,17 @@ class ProcessRegistration:
         self.is_first_process = self._has_exclusive_lock and not any_slot_in_use
         if self._has_exclusive_lock or any_slot_in_use:
             return True
-        # Another process shares the lock but has no slot yet, so it is starting too. One of the two
-        # should get the lock exclusively, because only the first process migrates the database. So
-        # retry for a while before accepting the shared lock.
+        # Another process shares the lock but has no slot yet, so that process is starting too. If
+        # both kept a shared lock, neither would count as the first process, and neither would
+        # migrate the database. So retry for a while before accepting the shared lock.
         return waited_s > _REGISTRATION_STEP_TIMEOUT_S
 
     def register(self, now_ms: int, *, is_only_process: bool) -> None:
         """Takes a slot. Raises OSError.
 
-        `is_only_process` means that no other process has the database open. This method then first
-        removes what earlier processes left behind.
+        `is_only_process` means that no other process has the database open. The caller determines
+        this from `is_first_process` and from a lock on the database file itself. If it is true,
+        this method first removes the slot files that earlier processes left behind.
         """
         if is_only_process:
             self._remove_slot_files()
@@ -154,7 +161,8 @@ class ProcessRegistration:
                 return
 
     def _attach_shared_memory(self, now_ms: int, *, is_only_process: bool) -> None:
-        """Maps the state file as shared memory, after zeroing it if it is stale or too short."""
+        """Maps the state file as shared memory. The file is first filled with zeros if its content
+        is left over from earlier processes, or if it is too short."""
         if is_only_process or (
             self._has_exclusive_lock and self._state_file.size < SHARED_MEMORY_BYTES
         ):
@@ -163,11 +171,13 @@ class ProcessRegistration:
         is_attached = self._shared_state.attach(self._database)
         numbers = self._shared_state.numbers
         numbers[OPENED_AT] = numbers[OPENED_AT] or now_ms
-        # Without shared memory this process cannot see others arrive, so it assumes that they have.
+        # Without shared memory, this process cannot notice when another process opens the database.
+        # To be safe, it then assumes that another process has already done so.
         numbers[OTHER_PROCESS_JOINED] = not is_only_process or not is_attached
 
     def _try_take_slot(self, slot: int) -> bool:
-        """Takes the slot unless it is locked, or still has the holder id of a dead process."""
+        """Tries to take the slot, and returns whether it did. A slot is not free while its file
+        contains a dead process's holder id, because that id is needed to end the leases."""
         try:
             file = CompanionFile(self._database, slot_suffix(slot))
         except PermissionError:
@@ -206,8 +216,8 @@ class ProcessRegistration:
     def iter_dead_lease_holders(self, *, read_slot_files: bool) -> Iterator[str]:
         """Yields the holder ids of processes that have ended.
 
-        The caller must end a holder's leases before it continues the iteration. Continuing erases
-        that id from its slot file.
+        The caller must end a holder's leases before it asks for the next id. At that point, this
+        generator erases the previous id from its slot file.
         """
         for slot in self._lease_holder_slots(read_slot_files=read_slot_files):
             if slot == self.slot:
@@ -218,8 +228,8 @@ class ProcessRegistration:
             ):
                 owner_has_ended = file.try_lock(shared=True)
                 if owner_has_ended and (holder_id := _read_holder_id(file)):
-                    # Unlock while the caller ends the leases. If this process were suspended with
-                    # the lock, no other could finish that work.
+                    # Unlock while the caller ends the leases. If this process were suspended while
+                    # it had the lock, no other process could take over the cleanup.
                     file.unlock()
                     yield holder_id
                     if file.try_lock() and _read_holder_id(file) == holder_id:
@@ -227,12 +237,16 @@ class ProcessRegistration:
                         self._clear_holder_flag(slot)
 
     def _lease_holder_slots(self, *, read_slot_files: bool) -> list[int]:
-        """Returns the slots of all lease holders, dead or alive. Unless `read_slot_files` is set,
-        this trusts the flags in shared memory where it can."""
+        """Returns the slots of all lease holders, dead or alive.
+
+        The flags in shared memory give the answer quickly. `read_slot_files` ignores the flags, and
+        reads every slot file instead.
+        """
         start = LEASE_HOLDER_FLAGS_START
         flags = self._shared_state.numbers[start : start + MAX_PROCESS_SLOTS]
-        # Only the first `MAX_PROCESS_SLOTS` slots have flags. Higher ones are likely to be in use
-        # if this process has one, or if the last flag is set.
+        # Only the first `MAX_PROCESS_SLOTS` slots have flags, so higher slots can be found only in
+        # the files. Slots are taken from 0 upwards. Higher slots are therefore likely to be in use
+        # if the last flag is set, or if this process's own slot is that high.
         higher_slots_are_likely = self.slot >= MAX_PROCESS_SLOTS or flags[-1]
         if read_slot_files or higher_slots_are_likely:
             return [slot for slot, file in iter_slot_files(self._database) if _read_holder_id(file)]
@@ -263,19 +277,21 @@ class ProcessRegistration:
         return True
 
     def try_lock_as_last_process(self) -> bool:
-        """Returns whether this is the last process. If so, new ones wait until `unregister`."""
+        """Returns whether this is the last process that has the database open. If so, it keeps the
+        state file locked exclusively, so that new processes wait until `unregister` is called."""
         if not self._has_exclusive_lock:
             self._has_exclusive_lock = (
                 self._state_file.try_lock() and self._state_file.is_still_at_path
             )
         if self._has_exclusive_lock:
-            # Even with that lock, this is the last process only if no other slot file is locked.
+            # A running process may have locked an earlier state file that has since been deleted.
+            # So also check that no other slot file is locked.
             others = (file for slot, file in iter_slot_files(self._database) if slot != self.slot)
             self._has_exclusive_lock = all(file.try_lock(shared=True) for file in others)
         return self._has_exclusive_lock
 
     def unregister(self, *, is_last_process: bool) -> None:
-        """Unregisters this process. The last one also deletes the files."""
+        """Unregisters this process. The last process also deletes the state and slot files."""
         self._shared_state.detach()
         if self._slot_file is not None:
             self._slot_file.close()
@@ -290,7 +306,9 @@ class ProcessRegistration:
         slot_count = 0
         while companion_path(self._database, slot_suffix(slot_count)).exists():
             slot_count += 1
-        for slot in reversed(range(slot_count)):  # highest first, so that a crash leaves no gap
+        # Readers stop at the first missing file. Delete the highest slot first, so that a crash in
+        # this loop leaves no gap in the numbers.
+        for slot in reversed(range(slot_count)):
             remove_companion(self._database, socket_suffix(slot))
             remove_companion(self._database, slot_suffix(slot))
 
