@@ -30,8 +30,8 @@ Row = tuple[Any, ...]
 
 
 class _Step(msgspec.Struct, frozen=True, gc=False):
-    """The base of all steps. Steps are structs because a struct is four times faster to create than
-    a named tuple, and each send creates five steps."""
+    """The base of all steps. Steps are msgspec structs, because every operation creates several
+    steps, and a struct is four times faster to create than a named tuple."""
 
 
 class Statement(_Step, frozen=True):
@@ -49,19 +49,24 @@ class ExecuteMany(_Step, frozen=True):
 
 
 class ExecuteAndCount(_Step, frozen=True):
-    """Runs one SQL statement that changes rows. The result is the number of changed rows. This
-    avoids RETURNING, which on SQLite takes longer than deleting a row does."""
+    """Runs one SQL statement that changes rows. The result is the number of changed rows.
+
+    A `Statement` with RETURNING could count the rows too, but is much slower on SQLite.
+    """
 
     sql: Sql
     params: Sequence[Any]
 
 
 class DeleteWithReceipts(_Step, frozen=True):
-    """Deletes messages, and leaves a receipt for each: a row by which a retry of the request is
-    recognized. The result is the number of deleted rows.
+    """Deletes messages, and writes a *receipt* for each. The result is the number of deleted
+    messages.
 
-    The store may commit right after this step, before any later one. So use it only if the deleted
-    rows need no further cleanup.
+    A receipt is a row that records the deletion. If the client retries its request, the receipt
+    shows that the first try succeeded.
+
+    The store may commit right after this step. So use this step only if no other write has to be in
+    the same transaction as the deletion.
     """
 
     sql: Sql
@@ -88,19 +93,23 @@ MAX_ROWS_PER_INSERT: Final = 64
 
 
 class InsertSingleMessage(_Step, frozen=True):
-    """Writes one message, with its job if it has one, in a single statement. The result is its
-    sequence number. An operation may yield this only as its last step, and only after
-    `RunsWithoutWriteLock` has returned true."""
+    """Inserts one message with a single statement. The result is the message's sequence number.
+
+    A single statement is atomic, so the store needs no explicit transaction for this step. An
+    operation may yield this step only last, and only after `RunsWithoutWriteLock` has returned
+    true.
+    """
 
     row: Row
     """The message's column values, for the placeholders in `insertion.UNGROUPED_PLACEHOLDERS`."""
     has_separate_payload: bool
     """Whether to store the body and properties in a row of their own."""
     fifo_group: str | None
-    """The message's FIFO group, if any. If other messages of this group come first, the message
-    cannot be received yet. The store then drops the operation's `MessagesReady` effect."""
+    """The message's FIFO group, if any. The messages of a group are received in order. If an
+    earlier message of the group blocks the new message, the store drops the operation's
+    `MessagesReady` effect."""
     job_id: str = ""
-    """Empty if the message has no job."""
+    """The id of the job that is inserted together with the message, or "" if there is no job."""
     job_subject: str = ""
     job_retain_ms: int = 0
     job_call_id: int = 0
@@ -129,69 +138,88 @@ class GetQueueById(_Step, frozen=True):
 
 
 class GetEarliestDueTime(_Step, frozen=True):
-    """Gets the earliest time at which maintenance work of this `kind`, such as expiring leases, can
-    be due. The kinds are listed in `DUE_KINDS`. The store answers from memory, and the result is 0
-    if it would need a query to know."""
+    """Gets the earliest time at which a kind of background work, such as expiring leases, can be
+    due. The store answers from memory. The result is 0 if the store does not know the time."""
 
     kind: str
 
 
 class HasDiskSpace(_Step, frozen=True):
-    """Checks whether `size` more bytes fit on the disk. The space that is reserved for consumers to
-    drain the queues does not count as free. The result is a bool."""
+    """Checks whether `size` more bytes fit on the disk. The result is a bool.
+
+    The store reserves some space, so that consumers can still empty the queues when the disk is
+    full. The reserved space does not count as free.
+    """
 
     size: int
 
 
 class RunsWithoutWriteLock(_Step, frozen=True):
-    """Checks whether the store is running the operation without the database's write lock. An
-    operation asks for that with `Operation.try_without_write_lock`."""
+    """Checks whether the store is running the operation without the database's write lock. The
+    store may do so if `Operation.try_without_write_lock` is set."""
 
 
 class SupportsCombinedWrites(_Step, frozen=True):
-    """Checks whether the store runs the `Sql.postgres` text of statements. That text can write to
-    several tables at once. If the result is false, the operation must yield further statements for
-    those writes."""
+    """Checks whether one statement can write to several tables, as it can on PostgreSQL.
+
+    An `Sql` object can have a PostgreSQL variant that combines several writes. If the result is
+    false, the store does not use that variant, and the operation must yield the other writes
+    itself.
+    """
 
 
 class InAppTransaction(_Step, frozen=True):
-    """Checks whether the operation runs inside a transaction that the application has opened, on a
-    store with concurrent writers.
+    """Checks whether the operation runs inside a transaction that the application has opened, in a
+    database that allows concurrent writers.
 
-    Such a transaction may stay open for long, so the operation must not lock rows that other
-    writers need. It records a *follow-up* instead: work that runs after the commit.
+    The application may keep its transaction open for a long time, so the operation must not lock
+    rows that other writers need. The operation postpones such writes until after the commit. A
+    postponed write is called a *follow-up*.
     """
 
 
 class FollowUpsExpected(_Step, frozen=True):
-    """Checks whether an application's transaction has recently left work for after its commit,
-    through this store; see `InAppTransaction`."""
+    """Checks whether follow-ups may be waiting to run, because an application's transaction has
+    recently recorded some through this store."""
 
 
 class GetProcessMark(_Step, frozen=True):
-    """Gets the text that this process puts into its lease tokens, so that the store can end the
-    leases if the process dies. The result is "" if the store cannot detect that."""
+    """Gets the *process mark*: a text that identifies this process.
+
+    A process that receives a message holds a lease on the message, and the lease's token includes
+    the mark. If the process dies, the store can therefore find and end its leases. The result is ""
+    if the store cannot detect that a process has died.
+    """
 
 
 class GetExpiryPostponedUntil(_Step, frozen=True):
-    """Gets the time, in epoch milliseconds, before which workers' leases must not expire. The store
-    postpones their expiry when a locked database has prevented renewals."""
+    """Gets the time, in epoch milliseconds, before which no worker's lease may expire.
+
+    Workers cannot renew their leases while the database is locked. The store then postpones the
+    expiry, so that the workers do not lose their messages.
+    """
 
 
 class MarkSafeToRetry(_Step, frozen=True):
-    """Declares that running the operation twice is harmless. The store may then retry it after a
-    commit with an unknown outcome, even if `Operation.is_safe_to_retry` is false."""
+    """Declares that running the operation twice is harmless.
+
+    If the connection breaks during a commit, the store cannot know whether the commit succeeded.
+    After this step, the store may retry the operation in that case, even if
+    `Operation.is_safe_to_retry` is false.
+    """
 
 
 class FinalStatement(_Step, frozen=True):
-    """Wraps the operation's last statement, so that the store can take a shortcut:
+    """Wraps the operation's last statement, so that the store can save work in two ways:
 
-    - A remote store commits in the same round trip as the statement.
-    - A store that commits several operations together normally gives each a savepoint. If this
-      statement is the operation's only write, none is needed: a failed statement changes nothing.
+    - A store that talks to a server sends the statement and the commit in one round trip.
+    - When several operations share a transaction, each normally gets a savepoint, so that it can be
+      rolled back alone. An operation whose only write is this statement needs no savepoint, because
+      a failed statement changes nothing.
 
-    If the statement changes any row, the operation may yield only effects afterwards. If it changes
-    none, the operation may yield any step, but that step might run in a new transaction.
+    If the statement changes any row, the operation may yield only effects afterwards. If the
+    statement changes no row, the operation may yield more steps, but they might run in a new
+    transaction.
     """
 
     step: Statement | ExecuteMany | Insert
@@ -255,31 +283,34 @@ class Operation(msgspec.Struct, Generic[T], eq=False):
     create_steps: Callable[[], OperationSteps[T]]
     """Creates the generator. The store calls it once for each try."""
     estimated_bytes: int = 0
-    """How much the operation adds to the database. The store limits the total of pending writes."""
+    """Roughly how many bytes the operation adds to the database. The store limits the total size of
+    the operations that are waiting to run."""
     is_settlement: bool = False
-    """Whether it is a *settlement*: it ends the leases on messages, as completing them does, or
-    does similar work. Part of the limit on pending writes is reserved for settlements, so that
-    sends cannot starve them."""
+    """Whether the operation is a *settlement*, such as completing or rejecting a message. A few
+    other urgent operations, such as renewing a lease, also set this flag. The store reserves part
+    of its capacity for settlements, so that a flood of sends cannot block them."""
     read_only: bool = False
     not_idempotent: bool = False
     """Marks a settlement that must not run twice. Other settlements are safe to retry."""
     merge_spec: MergeSpec | None = None
-    """How remote stores batch it with similar operations."""
+    """If set, a store that talks to a server can batch this operation with similar operations."""
     combines_requests: bool = False
-    """Whether it does the work of several requests. The store may then raise LockContended, instead
-    of making all of them wait for a lock that only one needs."""
+    """Whether the operation does the work of several requests. One of the requests may need a lock
+    that another transaction holds. The store may then raise LockContended instead of waiting, so
+    that the caller can retry each request separately."""
     is_quick: bool = False
-    """Whether it touches so few rows that it may run on an event loop's thread."""
+    """Whether the operation touches so few rows that it may run on an event loop's thread."""
     try_without_write_lock: bool = False
-    """Set this if the operation often writes nothing, or only one insert. The SQLite store first
-    runs it without the write lock, and starts over with the lock if that turns out to be needed.
-    The PostgreSQL store honors the flag only if `estimated_bytes` is set."""
+    """Set this if the operation often writes nothing, or only inserts one message. The SQLite store
+    first runs such an operation without the write lock, and starts over if the lock turns out to be
+    needed. The PostgreSQL store ignores this flag if `estimated_bytes` is 0."""
     fail_fast_if_locked: bool = False
-    """Set this if the caller has other work to do. If an open transaction holds a lock that the
-    operation needs, it soon raises Unavailable with the reason `open_transaction`."""
+    """Set this if the caller should not wait long for a lock that an open transaction holds. The
+    store then soon raises Unavailable, with the reason `open_transaction`."""
     claim_queue_name: str = ""
-    """The queue from which it receives messages, if it does. When that queue is known to have
-    messages, the SQLite store takes the write lock from the start."""
+    """The queue from which the operation receives messages, or "" if it receives none. If the
+    SQLite store knows that this queue has messages, the store takes the write lock from the
+    start."""
 
     @property
     def is_safe_to_retry(self) -> bool:
@@ -351,6 +382,6 @@ class MaintenancePass(NamedTuple):
     """The longest time between two runs."""
     create_plan: Callable[[], TransactionPlan[Any]]
     due_kind: str | None = None
-    """If set, the plan also runs whenever work of this kind is due. One of its operations must then
-    announce the earliest remaining work with a `WorkDue` effect, or the store assumes that there is
-    none."""
+    """If set, the store also runs the plan as soon as this kind of work is due. Each time the plan
+    runs, it must yield an operation that announces the next due time with a `WorkDue` effect.
+    Without that effect, the store assumes that no work remains."""

@@ -47,7 +47,7 @@ _ATTRIBUTE_BY_FIELD: Final = {
 
 
 class SpanDescription(NamedTuple):
-    """The operation that a span describes."""
+    """The data for one span of a trace: which operation was performed, and on which messages."""
 
     type: Literal["send", "receive", "process", "settle"]
     """To settle a message is to end its lease, for example by completing or rejecting it."""
@@ -60,7 +60,8 @@ class SpanDescription(NamedTuple):
 
     @property
     def span_name(self) -> str:
-        """The operation and its destination. A reply queue is omitted: its name is random."""
+        """The operation and its destination, such as "send orders". A temporary queue for replies
+        has a random name, which is left out."""
         shows_destination = self.destination and not self.destination.startswith(REPLY_QUEUE_PREFIX)
         return f"{self.name} {self.destination}" if shows_destination else self.name
 
@@ -96,7 +97,7 @@ def describe_request(request: Request[Any]) -> SpanDescription | None:
         case Receive(queue=str(queue)) | ReceiveDeferred(queue=str(queue)):
             return SpanDescription("receive", "receive", queue)
         case settling.Settlement(queue=str(queue)) if settlement_name:
-            # The request has the fields of the lease that it settles.
+            # This request has no message object, but has the message's `seq_number` itself.
             return SpanDescription("settle", settlement_name, queue, [request])
         case settling.CompleteBatch() | settling.ReleaseBatch() if settlement_name:
             return SpanDescription("settle", settlement_name, request.queue, request.messages)
@@ -153,14 +154,14 @@ def with_trace_context(request: Request[Any], context: Mapping[str, str]) -> Req
 
 
 def _message_with_trace_context(message: M, context: Mapping[str, str]) -> M:
-    # Keep a context that the sender has set itself. The "baggage" property alone does not count as
-    # one, because another tracer may add it.
+    # If the application has already put a trace context into the properties, keep that context.
+    # The "baggage" property alone is not a trace context, because another tracer may have added it.
     has_own_context = (message.properties.keys() & context.keys()) - {"baggage"}
     if has_own_context:
         return message
     if isinstance(message, Publication) and message.idempotency_key:
-        # A repeated publish must have the same properties as the first, except for the standard
-        # `TRACE_PROPERTIES`. Its trace context will differ, so add only those properties.
+        # A retry with the same idempotency key is refused if its properties differ. The trace
+        # context changes with each try, so add only `TRACE_PROPERTIES`, which are not compared.
         context = {name: value for name, value in context.items() if name in TRACE_PROPERTIES}
     return replace(message, properties={**context, **message.properties})
 
@@ -168,9 +169,9 @@ def _message_with_trace_context(message: M, context: Mapping[str, str]) -> M:
 def handler_exceptions(call: HandlerCall) -> list[BaseException]:
     """Returns the distinct exceptions with which a handler failed.
 
-    A handler's outcomes are exceptions too. Of those, `Abandon` and `Reject` count as failures; if
-    one was raised `from` another exception, that cause is returned in its place. The interruption
-    of a canceled job is not a failure.
+    Outcomes such as `Complete` are exceptions too, but only the outcomes `Abandon` and `Reject`
+    count as failures. For `raise Reject() from error`, the list has `error` instead of the outcome.
+    An exception that interrupted a canceled job is not a failure.
     """
     errors_by_id: dict[int, BaseException] = {}
     for message, outcome in zip(call.messages, call.outcomes, strict=True):

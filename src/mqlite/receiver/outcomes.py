@@ -1,7 +1,10 @@
-"""The outcomes that a handler returns or raises to decide what happens to its message: it is
-completed, redelivered, dead-lettered or set aside.
+"""The outcomes with which a handler decides what happens to its message.
 
-`to_handler_result` interprets everything else that a handler can return.
+A handler is the application's function that processes a message. By returning or raising an
+outcome, the handler can complete the message, have it delivered again, set it aside, or
+*dead-letter* it (keep it as failed, and stop delivering it).
+
+A handler can also return an ordinary value, which `to_handler_result` converts.
 """
 
 from __future__ import annotations
@@ -25,11 +28,12 @@ class Outcome(Exception):
     any call depth."""
 
     counted_as: ClassVar[str] = "completed"
-    """The field of the receiver's `Counts` that this outcome increments."""
+    """The name of the counter, in the receiver's statistics, that this outcome increments."""
 
     @property
     def why(self) -> str:
-        """The reason that is logged if this outcome dead-letters the message."""
+        """The reason to log if the message is dead-lettered after this outcome. Unless the handler
+        rejected the message, the cause is that the message has been delivered too often."""
         return "delivery limit reached"
 
 
@@ -58,7 +62,7 @@ class Abandon(Outcome):
 
     def __init__(self, delay: Duration = 0, error: str = "") -> None:
         super().__init__(delay, error)
-        to_ms(delay, "delay")  # only to validate it
+        to_ms(delay, "delay")  # raises if the delay is invalid
         self.delay = delay
         self.error = checks.validate_text(error, "error")
 
@@ -72,15 +76,18 @@ Retry = Abandon
 
 
 class Snooze(Outcome):
-    """Redeliver the message after `delay`, without counting a failure. On a queue that counts
-    deliveries, it uses up a delivery as `Abandon` does."""
+    """Redeliver the message after `delay`, without counting a failure.
+
+    If the queue limits the number of deliveries, and not the number of failures, a snoozed delivery
+    still counts towards that limit.
+    """
 
     counted_as = "snoozed"
     delay: Duration = 0
 
     def __init__(self, delay: Duration) -> None:
         super().__init__(delay)
-        to_ms(delay, "delay")  # only to validate it
+        to_ms(delay, "delay")  # raises if the delay is invalid
         self.delay = delay
 
 
@@ -113,14 +120,14 @@ class InvalidPayload(Reject):
 
 
 class Defer(Outcome):
-    """Set the message aside until `receive_deferred`."""
+    """Set the message aside. It stays in its queue, but only `receive_deferred` can receive it."""
 
     counted_as = "deferred"
 
 
 class Release(Outcome):
-    """Give the message back as if it had not been delivered, to be received again after `delay`.
-    For work that a receiver cannot start or finish."""
+    """Give the message back as if it had not been delivered. It can be received again after
+    `delay`. Use this when a receiver cannot start or finish the work."""
 
     counted_as = "released"
     delay: Duration = 0
@@ -128,7 +135,7 @@ class Release(Outcome):
 
     def __init__(self, delay: Duration = 0) -> None:
         super().__init__(delay)
-        to_ms(delay, "delay")  # only to validate it
+        to_ms(delay, "delay")  # raises if the delay is invalid
         self.delay = delay
 
 
@@ -140,9 +147,9 @@ def release_with_reason(reason: str, delay: Duration = 0) -> Release:
 
 
 class ParkOutcome(Release):
-    """Parks a job: suspends it partway, to be resumed by a later run.
+    """*Parks* a job: suspends the job partway through, so that a worker can resume it later.
 
-    A task is parked when it waits for a time, a signal or child jobs, or when its worker shuts
+    A job is parked when it has to wait for a time, a signal or child jobs, or when its worker shuts
     down.
     """
 
@@ -152,12 +159,13 @@ class ParkOutcome(Release):
         """The database request that suspends the job."""
         self.reason = reason
         self.rollbacks: list[Callable[[], Any]] = []
-        """Functions that end the transactions which the task left open. The worker calls them
-        before it sends `request`."""
+        """Functions that end any transactions that the job's code has left open. The worker calls
+        these functions before it sends `request`."""
 
 
 class Parked(BaseException):
-    """Unwinds a task that waits, or whose worker is shutting down. Do not catch it."""
+    """Raised inside a task's function to exit the function, so that its job can be parked. Do not
+    catch it."""
 
     def __init__(self, outcome: ParkOutcome) -> None:
         super().__init__(outcome.reason)

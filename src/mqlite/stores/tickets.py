@@ -1,11 +1,9 @@
-"""Tickets: the futures by which callers wait for a store's thread to run their database operation.
+"""Tickets: the futures with which callers wait for their database operations.
 
-A caller puts its ticket into the store's backlog. The store's thread takes it from there, runs the
-operation, and delivers the outcome, which is a result or an error. `SyncTicket` is for a waiting
-thread, and `AsyncTicket` is for an event loop.
-
-A signal handler can raise an exception almost anywhere in a waiting thread, so the order of the
-statements in `SyncTicket` matters: see `runtime/interrupts.py`.
+A store runs operations on a thread of its own. A caller puts a ticket into the store's *backlog*,
+the queue of waiting work. The store's thread takes the ticket, runs its operation, and delivers the
+*outcome*: a result or an error. A thread waits with a `SyncTicket`, and a coroutine waits with an
+`AsyncTicket`.
 """
 
 from __future__ import annotations
@@ -34,15 +32,18 @@ class ResultSink(Protocol):
 
 _TicketsByLoop = dict["asyncio.AbstractEventLoop", list["AsyncTicket"]]
 RemoveTicket = Callable[["Ticket"], bool]
-"""A function that removes a ticket from the backlog. It returns False if the ticket is no longer
-there, normally because it has started."""
+"""A function that removes a ticket from the backlog. It returns False if the ticket is not there,
+normally because the store's thread has already taken the ticket."""
 
 
 class Ticket:
-    """A request to the store's thread. Nothing waits for the outcome of a plain `Ticket`.
+    """A request to the store's thread. This base class is for requests that no caller waits for.
 
-    A ticket has either an `operation` to run, or a `lock_handle`. With a `lock_handle`, it asks for
-    the writer lock, which gives its caller the use of a SQLite store's writing connection.
+    There are two kinds of request:
+
+    - A ticket with an `operation` asks the store to run that operation.
+    - A ticket with a `lock_handle` is a *lock request*. Its caller wants to use a SQLite store's
+      connection directly, and asks the store to acquire the lock that guards the connection.
     """
 
     __slots__ = (
@@ -70,14 +71,16 @@ class Ticket:
         self.on_abandoned = (
             on_abandoned if lock_handle is None else lambda _: lock_handle.release_if_held()
         )
-        """Receives the result, on any thread, if the request succeeds after its caller has stopped
-        waiting. It can then undo the work. For a lock request, it releases the lock."""
+        """Called with the result if the request succeeds after its caller has stopped waiting, so
+        that the work can be undone. For a lock request, this function releases the lock. It may be
+        called on any thread."""
         self.lock_handle = lock_handle
         self.started = False
         self.size_bytes = 0 if operation is None else operation.estimated_bytes
         self.may_use_reserve = operation is None or operation.is_settlement
-        """Whether the ticket can use the last part of the backlog's capacity. That part is reserved
-        for lock requests and settlements, such as completing a message."""
+        """Whether the backlog accepts this ticket even when it is nearly full. The backlog reserves
+        some capacity for lock requests, and for operations that settle (for example, complete) a
+        message."""
         self.result: Any = None
         self.error: BaseException | None = None
         self._init_subclass_fields()
@@ -98,14 +101,20 @@ class Ticket:
         """
 
     def report_abandoned(self) -> None:
-        """Passes a committed result to `on_abandoned`, because the caller is gone. Idempotent."""
+        """Passes the result to `on_abandoned` if the request succeeded. Call this when the caller
+        has stopped waiting. A second call does nothing."""
         callback, self.on_abandoned = self.on_abandoned, None
         if callback is not None and self.error is None:
             callback(self.result)
 
 
 class SyncTicket(Ticket):
-    """The ticket of a waiting thread, which a signal handler can interrupt at any point."""
+    """The ticket of a waiting thread.
+
+    A signal handler, such as the handler for Ctrl-C, can raise an exception at almost any point in
+    that thread. The statements in this class are ordered so that no result is lost when that
+    happens.
+    """
 
     __slots__ = ("_caller_left", "_pending_lock")
 
@@ -130,10 +139,12 @@ class SyncTicket(Ticket):
         withdraw: RemoveTicket,
         on_timeout: Callable[[], Exception],
     ) -> Any:
-        """Adds the ticket to the backlog with `enqueue`, and waits for the result.
+        """Adds the ticket to the backlog with `enqueue`, and waits for the result. Raises the
+        operation's error if the operation fails.
 
-        Raises the operation's error, or `on_timeout()` if the operation has not started by the
-        deadline. The caller enforces that deadline itself, in case the store's thread is stuck.
+        If the operation has not started by the deadline, this method removes the ticket with
+        `withdraw`, and raises `on_timeout()`. The waiting thread checks the deadline itself,
+        because the store's thread might be stuck.
         """
         error: BaseException | None
         try:
@@ -143,14 +154,14 @@ class SyncTicket(Ticket):
                 error = self.error
             else:
                 error = on_timeout()
-                if not withdraw(self):  # it has started, so wait for the real outcome
+                if not withdraw(self):  # the operation has started, so wait for its outcome
                     with self._pending_lock:
                         error = self.error
             if error is None:
                 return self.result
         except BaseException:
-            # Set this first. If the cleanup below is interrupted too, the store's thread sees the
-            # flag and handles the result.
+            # Set the flag first. If the cleanup below is interrupted too, the store's thread sees
+            # the flag and calls `report_abandoned` itself.
             self._caller_left = True
             # If the operation has started, wait for it, and pass its result to `on_abandoned`.
             if not withdraw(self) and self.started:
@@ -178,8 +189,8 @@ class AsyncTicket(Ticket):
         self.result_sink: Any = result_sink or self.loop.create_future()
         """Receives the outcome."""
         self.deadline_watch_set: dict[AsyncTicket, None] = {}
-        """The set of tickets whose deadlines are being checked. `TicketDeadlineWatcher.watch`
-        assigns it, so that `deliver` can remove this ticket from it."""
+        """The tickets whose deadlines a `TicketDeadlineWatcher` checks, as the keys of a dict. The
+        watcher stores its own dict here, so that `deliver` can remove this ticket from the dict."""
 
     @property
     def is_wanted(self) -> bool:

@@ -3,8 +3,12 @@
 Arguments are stored by name where possible. For the task `add(a, b)`, the call `add(1, b=2)` has
 the body `{"kwargs": {"a": 1, "b": 2}}`.
 
-The parameters' annotations decide how values are decoded. When a job is enqueued, each value is
-also decoded once as a trial, so that the caller gets an error if it would not arrive unchanged.
+The worker decodes each value according to its parameter's annotation. JSON cannot represent every
+value, so the process that enqueues the job also decodes each value as a trial. If the decoded value
+differs from the original, the caller gets an error immediately.
+
+In this module, a task is *decorated* if one of the application's own decorators, such as `@retry`,
+wraps the task's function. The decorator that declares the task does not count.
 """
 
 from __future__ import annotations
@@ -46,8 +50,9 @@ _ArgsAndKwargs = tuple[tuple[Any, ...], dict[str, Any]]
 POSITIONAL_COUNT_PROPERTY: Final = "mqlite.positional"
 """The message property that says how many arguments of a decorated task were passed by position.
 
-The body stores arguments by name. But a decorator's wrapper can tell `args` from `kwargs`, so the
-worker uses this count to pass them as the original call did.
+The calls `add(1, 2)` and `add(1, b=2)` have the same body. But a decorator's `wrapper(*args,
+**kwargs)` may treat them differently. With this count, the worker can pass the arguments exactly as
+the caller did.
 """
 
 _KEYWORD_KINDS: Final = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
@@ -76,8 +81,8 @@ class _ParameterCodec(NamedTuple):
 
     decode: Decode
     requires_exact_class: bool
-    """Whether to refuse an object that would lose its class, as when a dataclass would arrive as a
-    dict."""
+    """Whether a value must still have the same class after decoding. If so, a dataclass that would
+    be decoded as a dict is refused."""
     is_annotated: bool
     """Whether the parameter has an annotation other than `Any` that could be resolved."""
 
@@ -92,18 +97,22 @@ class ArgumentCodec:
         # `lenient` makes a parameter optional if a decorator might supply its argument.
         signature = effective_signature(function, lenient=True)
         self._signature_codec = _SignatureCodec(task_name, function, signature)
-        """For the parameters that callers see, with the function's decorators applied."""
+        """The codec for the parameters that callers see, after the function's decorators are
+        applied."""
         self._legacy_codec = _SignatureCodec(task_name, function, undecorated_signature(function))
-        """For the parameters of the undecorated function, which version 0.2.0 used."""
+        """The codec for messages from mqlite 0.2.0, which used the parameters of the undecorated
+        function."""
 
     def encode(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], get_max_body_bytes: Callable[[], int]
     ) -> tuple[bytes, dict[str, str]]:
         """Returns the body and the properties of the message.
 
-        `get_max_body_bytes` may have to open the database, so it is called only for a large body.
-        Raises TypeError as a direct call would, MessageTooLarge, or InvalidArgument for a value
-        that would not arrive unchanged.
+        `get_max_body_bytes` returns the database's size limit. That may require opening the
+        database, so the function is called only for a large body.
+
+        Raises TypeError if the arguments do not fit the signature, MessageTooLarge if they exceed
+        the size limit, and InvalidArgument if a value would not reach the worker unchanged.
         """
         body = self._signature_codec.encode(args, kwargs, get_max_body_bytes)
         properties = {POSITIONAL_COUNT_PROPERTY: str(len(args))} if self._is_decorated else {}
@@ -150,8 +159,9 @@ class ArgumentCodec:
             return None
 
     def decode_result(self, result: Any) -> Any:
-        """Converts a result to the declared return type, if that can be decoded from JSON. Raises
-        InvalidArgument."""
+        """Converts a task's result from plain JSON data to the function's declared return type. If
+        that type cannot be decoded from JSON, the result is returned unchanged. Raises
+        InvalidArgument if the result does not match the type."""
         if self._result_decoder is None:
             return result
         try:
@@ -176,7 +186,8 @@ class _SignatureCodec:
         self._signature = signature
         self._parameters = signature.parameters
         self._parameter_codecs: dict[str, _ParameterCodec] = {}
-        """Filled at first use, because an annotation may name a class that is defined later."""
+        """The codecs by parameter name. Each codec is created on first use, because an annotation
+        may name a class that is defined after the task."""
 
         parameters = signature.parameters.values()
         name_by_kind = {each.kind: each.name for each in parameters}
@@ -215,8 +226,8 @@ class _SignatureCodec:
             except TypeError as error:
                 raise TypeError(f"{self._task_name}(): {error}") from None
 
-        # A huge value needs several times its size in memory, both to encode it and to decode it as
-        # a trial. So the size is checked twice: by an estimate now, and exactly after encoding.
+        # Encoding a huge value takes a lot of memory, and so does the trial decoding. So check the
+        # estimated size before encoding, and the exact size before the trial decoding.
         check_estimated_size((*args, *kwargs.values()), get_max_body_bytes)
         arguments = self._match_to_parameters(args, kwargs)
         encoded_values = [
@@ -224,8 +235,8 @@ class _SignatureCodec:
             for parameter, body_key, value in arguments
         ]
         size = sum(map(len, encoded_values))
-        # Getting the real limit may open the database, so skip that for a body within the default
-        # limit. The enqueue checks such a body later.
+        # Avoid opening the database for a body of ordinary size. If the database's limit is lower
+        # than the default, the body is still refused later, when the job is enqueued.
         if size > DEFAULT_MAX_MESSAGE_BYTES:
             check_size(size, get_max_body_bytes())
 
@@ -241,9 +252,13 @@ class _SignatureCodec:
     def _match_to_parameters(
         self, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> list[tuple[str, str | None, Any]]:
-        """Returns (parameter name, key in `TaskBody.kwargs`, value) for each argument. The key is
-        None for a value that goes into `TaskBody.args`. For `f(a, /, b, **rest)`, the call `f(1, 2,
-        c=3)` gives `("a", None, 1)`, `("b", "b", 2)` and `("rest", "c", 3)`.
+        """Decides where in the body each argument is stored.
+
+        Returns one tuple for each argument: (parameter name, key in `TaskBody.kwargs`, value). The
+        key is None for a value that goes into `TaskBody.args`. For example, with the signature
+        `f(a, /, b, **rest)`, the call `f(1, 2, c=3)` gives:
+
+            [("a", None, 1), ("b", "b", 2), ("rest", "c", 3)]
 
         Values are stored by name where Python allows, so that a later version of the task can add
         parameters anywhere.
@@ -269,9 +284,12 @@ class _SignatureCodec:
         return bound.args, bound.kwargs
 
     def decode_with_positional_count(self, body: TaskBody, positional_count: int) -> _ArgsAndKwargs:
-        """Decodes a call that was made with `positional_count` positional arguments. To reach that
-        count, values that were stored by name become positional again, as far as the signature
-        allows."""
+        """Decodes a call, passing the first `positional_count` arguments by position if the
+        signature allows.
+
+        For `add(a, b)` and a count of 1, the body `{"kwargs": {"a": 1, "b": 2}}` becomes the call
+        `add(1, b=2)`.
+        """
         if not self._var_kwargs_name and (unknown := body.kwargs.keys() - self._parameters.keys()):
             raise UnknownParameter(
                 f"task {self._task_name!r} has no parameter {min(unknown)[:100]!r}"
@@ -307,7 +325,7 @@ class _SignatureCodec:
     ) -> msgspec.Raw:
         """Returns `data`, the JSON of `value`. Raises InvalidArgument if the worker would not
         decode it to the same value."""
-        # A default of None makes None valid, even if the annotation omits it.
+        # For a parameter such as `limit: int = None`, accept None although the annotation does not.
         if value is None and self._parameters[parameter].default is None:
             return msgspec.Raw(data)
         codec = self._parameter_codec(parameter)

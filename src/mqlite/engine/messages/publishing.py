@@ -1,8 +1,12 @@
 """Publishes messages to the subscriptions of a topic.
 
 Each subscription that matches a message gets a *delivery*: a copy of the message, with the same id,
-in the subscription's queue. A message with an idempotency key is published only once, for as long
-as any of its deliveries is stored. Reusing the key with different content is a *conflict*.
+in the subscription's queue.
+
+A publisher can give a message an idempotency key, so that retrying the publish is safe. The key is
+remembered for as long as any delivery of the message is stored. During that time, another message
+with the same key is not published. That message is a *duplicate* if its content is the same, and a
+*conflict* if its content differs.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -57,10 +61,10 @@ def publish(
 
     - `routes`: the subscriptions that each message matches, if they were computed in advance.
     - `all_or_none`: if true, a conflict fails the whole call. If false, only the conflicting
-      message fails, and the result lists it in `conflicts`.
+      message fails, and the result lists that message in `conflicts`.
     - `caller_waits`: false if the publisher does not wait for the result, and so never sees
-      `conflicts`. Each conflict is then counted on the earlier message, where a status query can
-      find it.
+      `conflicts`. A conflict then increments a counter that is stored with the first message that
+      used the key. The publisher can read that counter later, in the message's status.
 
     Raises InvalidArgument, MessageTooLarge, NotFound, NoSubscription, GroupRequired, DedupConflict.
     """
@@ -69,8 +73,8 @@ def publish(
 
 
 def compute_visible_at(message: Publication, now: int) -> int:
-    """Returns when the message becomes visible: by default `now`, and possibly a time in the past.
-    Raises InvalidArgument."""
+    """Returns the time from which the message can be received. Without a delay or a scheduled time,
+    this is `now`. A scheduled time may be in the past. Raises InvalidArgument."""
     if message.scheduled_at_ms is not None:
         if message.delay_ms is not None:
             raise InvalidArgument("delay_ms and scheduled_at_ms are mutually exclusive")
@@ -88,11 +92,11 @@ def validate_and_assign_ids(
     now: int,
     duplicate: bool | None = None,
 ) -> list[Published]:
-    """Validates the messages without the database, and returns a provisional result for each. A
-    publisher that does not wait for the write gets these results.
+    """Validates the messages without using the database, and gives an id to each message that has
+    none. The id is derived from the idempotency key if there is one, so equal keys give equal ids.
 
-    A message without an id gets one, derived from its idempotency key if it has a key, so that
-    equal keys give equal ids. `duplicate` is copied into each result; None means "not known yet".
+    Returns a provisional result for each message. A publisher that does not wait for the write gets
+    these results. `duplicate` is copied into each result, where None means "not known yet".
     """
     send.check_messages(messages, max_bytes)
     if not topic.subscriptions:
@@ -142,16 +146,18 @@ def _publish(
         messages, results, all_or_none=all_or_none, caller_waits=caller_waits
     )
     if new_indexes:
-        if routes is None or routes.topic != topic:  # the topic may have changed since the routing
+        if routes is None or routes.topic != topic:  # the routes are missing or out of date
             routes = compute_routes(topic, messages, now, visible_times)
         yield from _insert_deliveries(routes, messages, new_indexes, visible_times, now)
     return results
 
 
 def _fast_path_queues(topic: Topic, messages: Sequence[Publication]) -> OperationSteps[list[Queue]]:
-    """Returns the subscriptions' queues in the simple case that each gets every message at once.
-    Returns an empty list if a filter, an idempotency key, a delay or scheduled time, or a
-    deduplication window is involved."""
+    """Returns the subscriptions' queues if every message can simply be inserted into every queue.
+
+    Returns an empty list if the publish needs more work: a subscription has a filter, a queue drops
+    duplicates, or a message has an idempotency key, a delay or a scheduled time.
+    """
     if topic.has_filters or set(map(publish_options_of, messages)) != {NO_PUBLISH_OPTIONS}:
         return []
     queues: list[Queue] = []
@@ -178,7 +184,8 @@ def _check_idempotency_keys(
     """
     new_indexes: list[int] = []
     conflicts: dict[int, DedupConflict] = {}
-    # The fingerprint (a digest of the content) and time of each new message of this call, by id.
+    # For each new message of this call, by id: its fingerprint (a digest of its content), and the
+    # time at which it becomes visible.
     new_in_call: dict[str, tuple[bytes, int]] = {}
     for index, message in enumerate(messages):
         if not message.idempotency_key:

@@ -1,11 +1,13 @@
-"""Creates, changes and lists cron schedules. Each time that a schedule is due is a *run*, and the
-module `runs` then sends the schedule's message.
+"""Creates, changes and lists cron schedules.
 
-A schedule's target is the queue or topic that it sends to. The public `Schedule` has the target's
-name in its `queue` field, and its `id` is a UUID that encodes the row's id.
+A schedule sends a message whenever its cron expression is due. Each such occasion is a *run*. The
+module `runs` does the sending.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. They yield `WorkDue` to set the timer for a schedule's next run.
+A schedule's *target* is the queue or topic that it sends to. In the public class `Schedule`, the
+field `queue` holds the target's name, even if the target is a topic.
+
+The generators here yield SQL to the store, which executes the SQL and sends back the rows; see
+`engine/steps.py`. They also yield `WorkDue`, which sets the timer for a schedule's next run.
 """
 
 from __future__ import annotations
@@ -84,7 +86,8 @@ SET_PAUSED: Final = Sql.write("""
     UPDATE mqlite_schedules SET paused = ?, version = version + 1, updated_at = ? WHERE id = ?
 """)
 MAKE_TOPIC_PERMANENT: Final = Sql.write("UPDATE mqlite_topics SET lasting = 1 WHERE name = ?")
-"""Keeps a topic from being deleted with its last subscription. It does nothing for a queue."""
+"""Keeps a topic from being deleted when its last subscription is removed. If the name belongs to a
+queue, the statement does nothing."""
 DELETE_QUEUED_RUNS: Final = Sql.write("""
     DELETE FROM mqlite_runs WHERE status = 'queued'
        AND schedule_id IN (SELECT id FROM mqlite_schedules WHERE target = ? AND name = coalesce(?, name))
@@ -109,9 +112,9 @@ class ScheduleRef(NamedTuple):
 
 @operation()
 def create(target: str, config: ScheduleConfig, max_bytes: int) -> OperationSteps[Schedule]:
-    """Creates a schedule for a queue or topic. From then on, the topic is kept even without
-    subscriptions. Raises InvalidArgument, MessageTooLarge, GroupRequired, NotFound,
-    NameConflict."""
+    """Creates a schedule for a queue or topic. A topic that gets a schedule is no longer deleted
+    when its last subscription is removed. Raises InvalidArgument, MessageTooLarge, GroupRequired,
+    NotFound, NameConflict."""
     now: int = yield GET_TIME
     first_run_at = _validate_and_get_first_run_time(config, max_bytes, now)
     yield from _check_target(target, config)
@@ -126,12 +129,13 @@ def create(target: str, config: ScheduleConfig, max_bytes: int) -> OperationStep
 def update(
     ref: ScheduleRef, config: ScheduleConfig, expected_version: int | None, max_bytes: int
 ) -> OperationSteps[Schedule]:
-    """Replaces a schedule's whole configuration, and computes its next run from now. Raises
-    VersionConflict unless `expected_version` is None or current, and the errors of `create`."""
+    """Replaces a schedule's whole configuration, and computes its next run from now. If
+    `expected_version` is given and differs from the schedule's version, raises VersionConflict.
+    Also raises the errors of `create`."""
     now: int = yield GET_TIME
     first_run_at = _validate_and_get_first_run_time(config, max_bytes, now)
     schedule = yield from require_schedule(ref)
-    if not ref.id:  # only a lookup by id locks the row on PostgreSQL
+    if not ref.id:  # read the row again by id, because only that query locks it on PostgreSQL
         schedule = yield from require_schedule(ScheduleRef(id=schedule.id))
     yield from _check_target(schedule.queue, config)
     if expected_version is not None and expected_version != schedule.version:
@@ -171,7 +175,7 @@ def delete_schedules_of_target(target: str, name: str | None = None) -> Operatio
 
 @operation(read_only=True)
 def get(ref: ScheduleRef) -> OperationSteps[Schedule]:
-    """The operation for `require_schedule`, in a transaction of its own."""
+    """Returns a schedule. Raises NotFound, or InvalidArgument if the name is ambiguous."""
     return (yield from require_schedule(ref))
 
 
@@ -183,8 +187,8 @@ def list_all() -> OperationSteps[list[Schedule]]:
 
 @operation(read_only=True)
 def list_after(after_target: str, after_name: str, limit: int) -> OperationSteps[list[Schedule]]:
-    """Returns a page of the schedules of all targets, in the order of `list_all`. A page ends at 32
-    MiB."""
+    """Returns up to `limit` schedules that sort after the given target and name. Returns fewer if
+    their size would exceed 32 MiB."""
     schedules, _ = yield from _read_page(SELECT_SIZES, after_target, after_name, limit)
     return schedules
 
@@ -193,8 +197,8 @@ def list_after(after_target: str, after_name: str, limit: int) -> OperationSteps
 def list_of(
     target: str, after_name: str, limit: int
 ) -> OperationSteps[tuple[list[Schedule], bool]]:
-    """Returns a page of one target's schedules, sorted by name, and whether there are more. A page
-    ends at 32 MiB."""
+    """Returns up to `limit` schedules of one target that sort after `after_name`, and whether there
+    are more. Returns fewer if their size would exceed 32 MiB."""
     return (yield from _read_page(SELECT_SIZES_OF_TARGET, target, after_name, limit))
 
 

@@ -28,8 +28,12 @@ _STORE_MODULES: Final = {
 
 
 def patch_celery_app_init() -> None:
-    """Patches `Celery` so that each new app preloads mqlite's modules once it is configured, and
-    watches for Django's database connections."""
+    """Patches `Celery.__init__` to do two more things for each new app:
+
+    - Import mqlite's modules as soon as the app is configured.
+    - Give Django's new connections mqlite's locking settings, if Django and Celery share a SQLite
+      file.
+    """
     from celery import Celery
 
     init = Celery.__init__
@@ -45,8 +49,9 @@ def patch_celery_app_init() -> None:
 
 
 def _preload_modules(source: Any, **_: Any) -> None:
-    """Imports in advance the modules that the first send needs, because applications such as
-    Airflow put a timeout on the send. `source` is the Celery app's configuration."""
+    """Imports the modules that sending a task needs, so that the first send is not slow. Some
+    applications, such as Airflow, put a timeout on each send. `source` is the Celery app's
+    configuration."""
     for url in (source.broker_write_url, source.result_backend):
         if isinstance(url, str) and url.startswith("mqlite"):
             with suppress(ImproperlyConfigured, ImportError):  # the first use will report the error
@@ -61,17 +66,19 @@ def patch_celery_worker(**_: Any) -> None:
     is_patched = "mqlite" in Mingle.compatible_transports
     if is_patched:
         return
-    # With mingle, workers synchronize at startup; with gossip, they follow each other's events.
-    # Celery enables both only for the transports in these sets.
+    # Celery's "mingle" feature synchronizes workers at startup, and "gossip" lets workers follow
+    # each other's events. Celery enables these features only for the transports in these sets.
     Mingle.compatible_transports.add("mqlite")
     Gossip.compatible_transports.add("mqlite")
+    # Make `celery inspect scheduled` also list the tasks that wait in the database.
     inspect_scheduled.include_tasks_in_database()
 
 
 def running_checks_by_delivery_tag(channel: Any) -> dict[int, Callable[[], bool]]:
-    """Returns a dict from the delivery tag of each of the channel's running tasks to a function
-    that says whether that task is still running."""
-    # A process that has not imported this module runs no worker, and so no tasks.
+    """Finds the running tasks that were received on `channel`. Returns a function for each task,
+    which checks whether the task is still running. The keys are the delivery tags, which identify
+    the tasks' messages."""
+    # If `celery.worker.state` has not been imported, this process is not a worker and has no tasks.
     active = getattr(sys.modules.get("celery.worker.state"), "active_requests", ())
     return {
         request.message.delivery_tag: partial(active.__contains__, request)
@@ -81,8 +88,8 @@ def running_checks_by_delivery_tag(channel: Any) -> dict[int, Callable[[], bool]
 
 
 def hide_tokens_in_reports() -> None:
-    """Masks tokens in `celery report` and `inspect conf`. Celery masks a URL's password, but not a
-    token in place of the user name."""
+    """Masks access tokens in the output of `celery report` and `celery inspect conf`. An mqlite URL
+    can have a token in place of the user name, but Celery masks only passwords."""
     from celery.app import utils
 
     for name in ("maybe_sanitize_url", "sanitize_url"):

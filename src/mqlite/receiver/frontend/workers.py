@@ -1,8 +1,12 @@
 """Defines `Workers`, the registry in which an application declares one handler for each queue.
 
-Each declared handler is wrapped in a `Worker` object. `Workers.run` starts one dispatcher, which
-receives from all the queues and calls their handlers in this process. The `mqlite worker` command
-normally runs the same registry in child processes instead.
+A handler is a function that processes messages. The registry wraps each handler in a `Worker`
+object. `Workers.run` starts a *dispatcher*, which receives messages from all the queues and calls
+their handlers in this process. The `mqlite worker` command normally runs the handlers in child
+processes instead.
+
+The parameter `mq` is always a *handle*: a sync or async object that gives access to a database,
+either directly or through a broker (mqlite's HTTP server).
 """
 
 from __future__ import annotations
@@ -93,7 +97,7 @@ class Workers:
 
     def __init__(self, *, max_running: int | None = None, strict_order: bool = False) -> None:
         self.pool = validate_pool_settings(max_running, strict_order)
-        """The settings that apply across all queues."""
+        """The values of `max_running` and `strict_order`, which apply across all queues."""
         self.hooks = Hooks()
         self._workers: dict[str, Worker[Any, ..., Any]] = {}
         """The declared handlers, by the name of their queue."""
@@ -102,7 +106,7 @@ class Workers:
         """The settings and counters of each queue, once the handlers have been started."""
         self._dispatcher: DispatcherControl | None = None
         self._pid = 0
-        """The process in which the dispatcher was attached."""
+        """The id of the process that called `attach`. It is kept in order to detect a fork."""
 
     @overload
     def worker(
@@ -118,9 +122,9 @@ class Workers:
     def worker(self, queue: str, **options: Unpack[ReceiverOptions]) -> RawHandlerDecorator: ...
 
     def worker(self, queue: str, **options: Unpack[ReceiverOptions]) -> Any:
-        """Declare the decorated function as the handler of a queue, and turn it into a `Worker`.
-        Takes the options of `receiver`. Raises InvalidArgument, also if the queue already has a
-        handler."""
+        """Declare the decorated function as the handler of a queue, and turn the function into a
+        `Worker`. The options are the same as for `mq.receiver`. Raises InvalidArgument if an option
+        is invalid, or if the queue already has a handler."""
         validate_receiver_options(queue, options)
 
         def declare(handler: Handler) -> Worker[Any, ..., Any]:
@@ -147,28 +151,33 @@ class Workers:
     def route(
         self, queue: str, router: Router, *, uses_loop: bool, **options: Unpack[RunOptions]
     ) -> None:
-        """Declare a queue whose messages go to different handlers. Set `uses_loop` if any of them
-        is a coroutine function. Raises InvalidArgument."""
+        """Declare a queue whose messages go to different handlers. `router` selects the handler for
+        each message. Set `uses_loop` if any of the handlers is a coroutine function. Raises
+        InvalidArgument."""
         worker = self.worker(queue, **options)(router)
         worker.routed = True
         worker.uses_loop = uses_loop
 
     def on_child_start(self, hook: HandlerT) -> HandlerT:
-        """Call the decorated function, sync or async, in each process that runs handlers, before
-        its first job. If it raises, the process fails to start."""
+        """Call the decorated function when a process that runs handlers starts, before the first
+        job. The function may be sync or async. If the function raises, the process fails to
+        start."""
         self.hooks.add_start(hook)
         return hook
 
     def on_child_stop(self, hook: HandlerT) -> HandlerT:
-        """Call the decorated function, sync or async, after the last job of a process, unless the
-        process is killed."""
+        """Call the decorated function when a process that runs handlers stops, after the last job.
+        The function may be sync or async. It is not called if the process is killed."""
         self.hooks.add_stop(hook)
         return hook
 
     def around_job(self, hook: HandlerT) -> HandlerT:
-        """Wrap each handler call in the decorated function. It receives the message (a list for a
-        batch), and either yields once or returns a context manager. The handler's exception is
-        raised at the `yield`; an exception from the hook fails the job."""
+        """Wrap each handler call in the decorated function.
+
+        The function receives the message, or a list of messages for a batch. It must either yield
+        once or return a context manager. If the handler raises, its exception appears at the
+        `yield`. If the function itself raises, the job fails.
+        """
         self.hooks.add_around(hook)
         return hook
 
@@ -180,12 +189,15 @@ class Workers:
         timeout: Duration | None = None,
         **settings: Unpack[ScheduleSettings],
     ) -> Callable[[HandlerT], HandlerT]:
-        """Run the decorated function on a cron schedule, with the settings of `create_schedule`.
-        The function receives the message if it has a parameter for it. `timeout` limits each call.
+        """Run the decorated function on a cron schedule.
 
-        `name` is the schedule's name, by default the function's. The schedule is created or updated
-        when the workers start. Each run is handled once, however many processes run the workers.
-        Its messages use a dedicated queue, `cron.<name>`. Raises InvalidArgument.
+        Each time the schedule is due, it sends one message to the queue `cron.<name>`. So the
+        function is called once, however many processes run the workers. The function may take that
+        message as a parameter.
+
+        `name` is the schedule's name, and defaults to the function's name. `timeout` limits each
+        call. `settings` are the same as for `create_schedule`. The schedule is created or updated
+        when the workers start. Raises InvalidArgument.
         """
         # Raises now if the expression or the time zone is invalid.
         Cron.parse(cron, settings.get("timezone", "UTC"))
@@ -212,9 +224,9 @@ class Workers:
         return iter(self._workers.values())
 
     def limit(self, queues: Collection[str] = (), **options: Unpack[RunOptions]) -> None:
-        """Run only the handlers of these queues, in this order; all of them if none is named.
-        `options` override the declared ones. Raises InvalidArgument for a queue without a
-        handler."""
+        """Remove all handlers except the handlers of `queues`, and put these in the given order. If
+        `queues` is empty, all handlers stay. `options` override the options that the handlers were
+        declared with. Raises InvalidArgument for a queue without a handler."""
         if unknown := sorted(set(queues) - self._workers.keys()):
             known = ", ".join(self._workers)
             raise InvalidArgument(
@@ -247,22 +259,24 @@ class Workers:
         return {lane.queue: running_by_queue.get(lane.queue, 0) for lane in self._lanes}
 
     def run(self, mq: BaseMQ, *, handle_signals: bool = True) -> bool:
-        """Run all handlers on a sync handle until they are stopped or a permanent error occurs; see
-        `Receiver.run`."""
+        """Run all handlers on a sync handle, until they are stopped or a permanent error occurs.
+        Returns whether every running handler finished. `Receiver.run` describes the handling of
+        signals and errors."""
         require_sync_handle(mq, suggested_method="run_async")
         return self.run_here(mq, handle_signals=handle_signals)
 
     async def run_async(self, mq: AsyncBaseMQ, *, handle_signals: bool = False) -> bool:
-        """Run all handlers on an async handle until they are stopped or a permanent error occurs;
-        see `AsyncReceiver.run`."""
+        """Like `run`, but on an async handle. `AsyncReceiver.run` describes the handling of signals
+        and errors."""
         require_async_handle(mq, suggested_method="run")
         return await self.run_here_async(mq, handle_signals=handle_signals)
 
     def run_here(self, mq: BaseMQ, *, handle_signals: bool, wait_for_queues: bool = False) -> bool:
-        """Create the schedules and run the handlers in this process.
+        """Create the cron schedules and run the handlers in this process. This is `run` with one
+        more option, for the `mqlite worker` command.
 
-        With `wait_for_queues`, a queue that does not exist yet is waited for instead of raising an
-        error.
+        A missing queue is normally an error. With `wait_for_queues`, the dispatcher waits until the
+        queue is created.
         """
         starter = self._make_dispatcher_starter(mq, wait_for_queues)
         base.run_requests(mq, self.establish(mq))
@@ -279,10 +293,11 @@ class Workers:
             return await run_until_stopped_async(starter, handle_signals=handle_signals)
 
     def establish(self, mq: BaseMQ | AsyncBaseMQ) -> base.RequestGenerator[None]:
-        """Yield the requests that create or update the declared schedules."""
-        # Even with no declared schedules, this call is useful: it warns of stored schedules whose
-        # function is gone. But a broker requires an extra permission for reading schedules, so
-        # there we do without the warning.
+        """Create or update the declared cron schedules. This generator yields the necessary
+        requests, and its caller runs them on `mq`."""
+        # The call below also warns about stored schedules whose function no longer exists, so it is
+        # useful even if no schedule is declared. On a broker (`mq.remote`), reading schedules needs
+        # an extra permission, so the call is not made just for that warning.
         if self._schedules or not mq.remote:
             yield from reconcile_cron_schedules(self._schedules)
 
@@ -302,8 +317,8 @@ class Workers:
         return self._dispatcher
 
     def prepare(self) -> list[QueueHandler]:
-        """Creates a `QueueHandler` for each queue, to run in this process. Raises
-        InvalidArgument."""
+        """Returns a `QueueHandler` for each queue: the object through which a dispatcher calls that
+        queue's handler. Raises InvalidArgument."""
         queue_handlers = [
             QueueHandler(
                 QueueLane(validate_receiver_options(worker.queue, worker.options), self.pool),
@@ -327,8 +342,8 @@ class Workers:
     ) -> DispatcherStarter:
         """Returns a function that starts a dispatcher for all handlers."""
         queue_handlers = self.prepare()
-        # Only `mqlite worker` waits for queues. It also exits if its credentials are refused, so
-        # that a process manager can restart it with new ones.
+        # The `mqlite worker` command must exit if its credentials are refused, so that a process
+        # manager can restart it with new credentials. Only that command sets `wait_for_queues`.
         is_worker_command = wait_for_queues
         return partial(
             start_dispatcher,

@@ -1,7 +1,7 @@
-"""Applies the `schema` option of an app to its database URL.
+"""Applies an app's `schema` option to its database URL.
 
-Version 0.2.0 ignored that option, and created its tables in the schema `public`. An upgraded app
-must keep using those tables, because they may hold waiting jobs.
+Version 0.2.0 of mqlite ignored that option, and created its tables in the schema `public`. An app
+that is upgraded from that version must keep using those tables, because they may hold waiting jobs.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def with_schema(url: str, schema: str) -> str:
                     schema,
                 )
     except psycopg.errors.InsufficientPrivilege:
-        pass  # tables that this role cannot read were never this app's
+        pass  # if the app may not read the tables in `public`, they belong to another app
     except psycopg.Error as error:
         failures.raise_translated(error)
     return url_with_schema
@@ -75,8 +75,9 @@ def _has_query(url: str) -> bool:
 def _created_by_old_version(connection: Connection) -> bool:
     """Whether version 0.2.0 or earlier created the tables in `public`.
 
-    All migrations that run when a schema is created get one timestamp. So if an old version created
-    it, the first migration after 0.2.0 is missing, or has a later timestamp than migration 1.
+    When mqlite creates its tables, it applies all the migrations that it knows, and records the
+    same timestamp for each. Version 0.2.0 knew only migrations 1 to 12. So if that version created
+    the tables, migration 13 is either missing or has a later timestamp than migration 1.
     """
     rows = connection.execute(_SELECT_APPLIED_MIGRATIONS).fetchall()
     time_by_migration: dict[int, object] = dict(rows)

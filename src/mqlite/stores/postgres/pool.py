@@ -1,10 +1,12 @@
-"""A pool of PostgreSQL connections that loses none when a signal handler raises.
+"""A pool of PostgreSQL connections that does not leak a connection when a signal handler raises.
 
-A handler, such as the one for Ctrl-C, can raise between any two Python instructions, but not inside
-a C call. With a plain `x = take(a, b)`, an exception just before the assignment would lose what was
-taken. So this module writes `held.extend(map(take, (a,), (b,)))`. That also calls `take(a, b)`
-once, but stores the result in the list `held` within the same C call. The cleanup code then gives
-back whatever is in `held`.
+A signal handler, such as the handler for Ctrl-C, can raise between any two Python instructions. In
+`x = take(a, b)`, the exception could come after `take` returns but before `x` is assigned. The
+cleanup code would then not know that something was taken from the pool.
+
+A handler does not run in the middle of C code. So this module writes `held.extend(map(take, (a,),
+(b,)))` instead. That expression also calls `take(a, b)` once, but appends the result to the list
+`held` without returning to Python in between. The cleanup code gives back whatever is in `held`.
 """
 
 from __future__ import annotations
@@ -39,8 +41,9 @@ _CONNECTION: Final = 1
 class ConnectionPool:
     """A pool of up to `size` connections.
 
-    A caller first takes one of `size` permits. If it then finds no idle connection, it opens one
-    itself, and so sees any connection error. Connections that the server has closed are discarded.
+    To enforce that limit, the pool has `size` *permits*, and a caller must take a permit before it
+    gets a connection. If no connection is idle, the caller's own thread opens a new connection, so
+    a failure to connect is raised to that caller.
     """
 
     def __init__(self, connect: Callable[[float], Connection], size: int) -> None:
@@ -68,8 +71,9 @@ class ConnectionPool:
         return self.size - self._permits.qsize()
 
     def getconn(self, timeout: float) -> Connection:
-        """Checks out a connection until `putconn`. Raises Unavailable if none becomes free in time,
-        and the driver's OperationalError."""
+        """Checks out a connection, which the caller must return with `putconn`. Raises Unavailable
+        if no connection becomes free in time, and psycopg's OperationalError if connecting
+        fails."""
         deadline = monotonic() + timeout
         held_entries: list[_PoolEntry] = []
         held_permits: list[None] = []
@@ -105,7 +109,8 @@ class ConnectionPool:
             try:
                 result = work(connection)
             except (MqliteError, psycopg.Error) as error:
-                # A read-only server is no longer the primary, so its connection is not reused.
+                # After a failover, the old server may have become read-only. Do not reuse a
+                # connection to such a server.
                 if not isinstance(error, ReadOnlySqlTransaction):
                     put_back = self._prepare_put_back(connection)
                 raise
@@ -155,7 +160,8 @@ class ConnectionPool:
                 return held_entries[-1][_CONNECTION]
         connection = self._connect(deadline - monotonic())
         held_entries.append((0, connection))  # the time of the last use is not needed here
-        # Without a handler, psycopg would accumulate the notifications that a pooler passes on.
+        # A proxy such as PgBouncer can pass on NOTIFY messages that this connection never asked
+        # for. Discard them, because psycopg would otherwise keep them in memory.
         connection.add_notify_handler(_ignore_notification)
         return connection
 
@@ -166,8 +172,8 @@ class ConnectionPool:
         if the connection is unusable.
         """
         now = monotonic()
-        # If this connection has stopped responding (`went_silent`), the idle ones probably have
-        # too. Close them all, since each would take just as long to fail.
+        # `went_silent` means that the server stopped responding on this connection. The idle
+        # connections are then probably dead too. Close them all, to avoid a timeout on each.
         cutoff = now if getattr(connection, "went_silent", False) else now - _MAX_IDLE_S
         with suppress(IndexError):
             while self._idle and self._idle[0][_LAST_USED_AT] < cutoff:
@@ -175,7 +181,7 @@ class ConnectionPool:
         if connection.pgconn.transaction_status != TransactionStatus.IDLE:
             with suppress(psycopg.Error):
                 connection.rollback()
-        # A connection that is still not idle is broken, or was interrupted during a command.
+        # If the status is still not IDLE, the connection is broken or in the middle of a command.
         if connection.pgconn.transaction_status != TransactionStatus.IDLE or self._closed:
             return None
         return partial(self._idle.append, (now, connection))

@@ -1,9 +1,12 @@
-"""Caches a database's queues and topics (its catalog), and notices when another process changes
-them.
+"""Caches a database's *catalog* (its queues and topics), and notices when another process changes
+the catalog.
 
-Every change to the catalog stores a new random *catalog version* in the database. A write
-transaction compares that version with the cache's. A lookup by name avoids this query: it only
-checks whether a copy of the version in shared memory, the *shared version*, has changed.
+Every change to the catalog stores a new random *catalog version* in the database. The cache is out
+of date if its own version differs from the database's.
+
+Reading the database's version takes a query, which is too slow for every lookup by name. So a
+process that changes the catalog also copies the new version to shared memory. This copy is the
+*shared version*. A lookup trusts the cache for as long as the shared version stays the same.
 """
 
 from __future__ import annotations
@@ -32,11 +35,11 @@ class SqliteNameCache(CatalogCache):
         self.catalog_version: str | None = None
         """The catalog version that the cached entries belong to, or None if that is unknown."""
         self.ready_queue_ids: set[int] = set()
-        """The queues that probably have new messages. A receiver on such a queue takes the write
-        lock without first checking for messages. The set is cleared together with the cache."""
+        """The ids of the queues that probably have new messages. A receiver normally checks for
+        messages before it takes the write lock. For these queues, the receiver skips that check."""
         self._shared_state = shared_state
         self._verified_shared_version = 0
-        """The version in shared memory when the cache was last checked against the database."""
+        """The shared version at the time when the cache was last checked against the database."""
         # The base class sets `get_by_name` as an attribute, so a method could not override it.
         self.get_by_name = self._get_by_name_if_current
 
@@ -54,8 +57,11 @@ class SqliteNameCache(CatalogCache):
         )
 
     def record_shared_version(self) -> None:
-        """Notes the current shared version, so that a later change of it is noticed. Call this
-        before reading the database's version for `adopt_version`."""
+        """Remembers the current shared version, so that the cache notices when it changes.
+
+        To verify the cache, call this method, then read the catalog version from the database, and
+        then pass that version to `adopt_version`.
+        """
         self._verified_shared_version = self._shared_state.numbers[CATALOG_CHANGE_MARK]
 
     def adopt_version(self, database_version: str) -> bool:
@@ -68,9 +74,10 @@ class SqliteNameCache(CatalogCache):
         return False
 
     def publish_shared_version(self) -> None:
-        """Copies the version to shared memory, after this process has committed a change."""
-        # The version is hexadecimal. The copy only has to change, so 1 serves for an unknown
-        # version.
+        """Copies the catalog version to shared memory, so that other processes verify their caches.
+        Call this after committing a change to the catalog."""
+        # Shared memory holds integers, and the catalog version is hexadecimal text. If the version
+        # is unknown, write 1: other processes only check whether the number has changed.
         self._shared_state.numbers[CATALOG_CHANGE_MARK] = int(self.catalog_version or "1", 16)
 
     def clear(self) -> None:

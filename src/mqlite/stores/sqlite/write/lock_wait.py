@@ -1,14 +1,17 @@
-"""Waits for SQLite's write lock, so that every process gets its turn.
+"""Waits for SQLite's write lock in a way that is fair to all processes.
 
-SQLite has no queue for this lock. Its busy handler sleeps so long between attempts that a waiter
-can starve next to a busy writer. So mqlite's writers poll for the lock themselves.
+SQLite does not queue the connections that wait for this lock. Its own way of waiting sleeps so long
+between attempts that a busy writer can keep the others out indefinitely. So mqlite's writers poll
+for the lock themselves.
 
-A writer that has waited long requests priority, in memory that the processes share. Other mqlite
-writers then hold back. The request expires unless it is renewed, so a suspended process delays no
-one.
+A writer that has waited for a long time requests *priority*, by writing to memory that all mqlite
+processes share. Other mqlite writers then let that writer go first. The request expires unless it
+is renewed, so a suspended process cannot block the others.
 
-Other programs do not hold back, but quick polls catch the gaps between their transactions. One long
-transaction has no gaps, so a writer that sees no commits polls slowly.
+Programs other than mqlite ignore these requests. To get the lock from such a program, a writer
+polls quickly, hoping to hit a *gap*: the brief moment between two of the program's transactions. If
+no commit is seen for a while, one long transaction probably holds the lock. There are then no gaps
+to hit, so the writer polls slowly.
 """
 
 from __future__ import annotations
@@ -26,21 +29,28 @@ from mqlite.stores.sqlite.processes.shared_memory import (
 RETRY_INTERVAL_S: Final = 0.0005
 """The first pause between quick polls."""
 _BACKOFF_DIVISOR: Final = 4
-"""The pause grows by the time waited so far, divided by this."""
+"""The pause between quick polls grows by the time waited so far, divided by this number. For
+example, after a wait of 8 ms, the pause is 2 ms longer than at first."""
 _MAX_QUICK_PAUSE_S: Final = 0.004
 _REQUEST_PRIORITY_AFTER_MS: Final = 150
 _PRIORITY_DURATION_MS: Final = 3
-"""How long a request for priority lasts. A writer that polls slowly adds its pause to this."""
+"""How long a request for priority lasts. If the writer polls slowly, the request lasts
+`_SLOW_PAUSE_MS` longer, so that it does not expire during the pause."""
 _SLOW_PAUSE_MS: Final = 10
 """The pause between slow polls."""
 _INITIAL_QUICK_POLLING_S: Final = 2.0
-"""Poll quickly at first even without commits: transactions that write nothing also have gaps."""
+"""How long polls stay quick at the start of a wait, even if no commit is seen. Another program may
+be running short transactions that write nothing, and so leave no visible commit."""
 _QUICK_POLLING_AFTER_COMMIT_S: Final = 10.0
 """How long polls stay quick after another connection was seen to commit."""
 
 
 class LockWait:
-    """Paces the attempts to take the write lock. The caller must hold the writer connection."""
+    """Decides how long a writer pauses between its attempts to take the write lock.
+
+    This class runs queries on `connection`, so the calling thread must have exclusive use of that
+    connection.
+    """
 
     def __init__(self, shared_state: SharedMemoryState, connection: sqlite3.Connection) -> None:
         self.sleeping = False
@@ -52,15 +62,18 @@ class LockWait:
         self._poll_quickly_until = 0.0
         """The monotonic time until which polls stay quick."""
         self._data_version: int | None = None
-        """The last value read of `PRAGMA data_version`, which changes with others' commits."""
+        """The latest result of `PRAGMA data_version`. SQLite changes this number whenever another
+        connection commits a write."""
 
     def resume_quick_polling(self) -> None:
-        """Polls quickly again. Call this if the lock changed hands since the last wait."""
+        """Starts a new period of quick polls. Call this at the start of a wait, unless the
+        transaction that blocked the previous wait may still hold the lock."""
         self._poll_quickly_until = time.monotonic() + _INITIAL_QUICK_POLLING_S
         self._data_version = None
 
     def other_writer_has_priority(self) -> bool:
-        """Whether another process has waited longer, and is about to try again."""
+        """Whether this process should hold back, because another process has waited longer and has
+        requested priority."""
         numbers = self._shared_state.numbers
         request_expires_at = numbers[WRITER_PRIORITY_UNTIL]
         if not request_expires_at:
@@ -83,10 +96,11 @@ class LockWait:
         polls_slowly = has_waited_long and not self._expects_gaps()
         if has_waited_long and not self.other_writer_has_priority():
             self._request_priority(now_ms, polls_slowly=polls_slowly)
+            # Other mqlite writers are now holding back, so try again soon.
             quick_pause_s = RETRY_INTERVAL_S / 2
         else:
-            # Back off gradually, because many writers that poll quickly would take the processor
-            # from the one that has the lock.
+            # Lengthen the pause gradually. Otherwise many polling writers would take CPU time away
+            # from the process that holds the lock.
             backoff_s = waited_ms / (1000 * _BACKOFF_DIVISOR)
             quick_pause_s = min(RETRY_INTERVAL_S + backoff_s, _MAX_QUICK_PAUSE_S)
         self.sleeping = True
@@ -102,17 +116,17 @@ class LockWait:
         self._shared_state.numbers[WRITER_PRIORITY_UNTIL] = now_ms + duration_ms
 
     def _expects_gaps(self) -> bool:
-        """Whether the lock is likely to be free for brief moments, so that quick polls pay off.
+        """Whether gaps are likely, so that polling quickly is worthwhile.
 
-        That is assumed early in a wait, and for a while after another connection has committed.
-        This method also looks for such commits.
+        Gaps are likely at the start of a wait, and for a while after another connection has
+        committed. This method detects such commits by reading `PRAGMA data_version`.
         """
         now = time.monotonic()
         if self._data_version is not None and now < self._poll_quickly_until:
             return True
         try:
             [(version,)] = self._connection.execute("PRAGMA data_version").fetchall()
-        except sqlite3.Error:  # an exclusive lock blocks readers too
+        except sqlite3.Error:  # the other connection's lock may block reads too
             return now < self._poll_quickly_until
         if self._data_version not in (None, version):
             self._poll_quickly_until = now + _QUICK_POLLING_AFTER_COMMIT_S
