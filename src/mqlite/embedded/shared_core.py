@@ -1,9 +1,13 @@
-"""`SharedCore` holds the `OpenDatabase` of one `mqlite.open` call, and reopens it in two cases:
+"""Keeps an open database usable after a fork, and after gevent's monkey patching.
 
-- In a forked child, which must not use its parent's connections and threads.
-- After gevent's monkey patching, because a lock that was created before the patching would block
-  all greenlets. gevent replaces `threading.Lock`, so a change of that attribute reveals the
-  patching.
+`mqlite.open` returns a *handle*, the object that the application calls. The handle's *core* is an
+`OpenDatabase`, which owns the connections and threads. `SharedCore` holds the core, and replaces it
+with a newly opened one in two cases:
+
+- The process is a forked child. A child must not use its parent's connections and threads.
+- gevent has patched the standard library. Waiting for a lock that was created before the patching
+  would block all greenlets. gevent replaces `threading.Lock`, so `SharedCore` detects the patching
+  by checking whether `threading.Lock` is still the same object.
 """
 
 from __future__ import annotations
@@ -24,11 +28,11 @@ from mqlite.runtime.locks import new_lock
 from mqlite.stores.urls import url_object_to_text
 
 _unclosed_shared_cores: Final[set[SharedCore]] = set()
-"""Every `SharedCore` that has not been closed. The references are strong, because messages and
-brokers may still use a database after the application has dropped its handle."""
+"""Every `SharedCore` that has not been closed. This is not a `WeakSet`, because a received message
+or a running broker may still need the database after the application has dropped its handle."""
 _inherited_databases: Final[list[OpenDatabase]] = []
-"""The databases that the parent process opened. This list keeps them from being garbage collected,
-because a child must not close its parent's resources."""
+"""In a forked child, the databases that the parent opened. Garbage collection would close the
+parent's connections, so this list keeps the databases alive."""
 
 
 class SharedCore:
@@ -40,16 +44,18 @@ class SharedCore:
         self.options = options
         self._closed = False
         self._reopen_locks: dict[object, threading.Lock] = {}
-        """The locks that let only one thread reopen the database, by process id and lock type. A
-        single lock would not do: a child could inherit it in a locked state, or it could predate
-        gevent's patching."""
+        """Locks that keep two threads from reopening the database at the same time.
+
+        There is one lock for each pair of process id and `threading.Lock` type. A single lock would
+        be unsafe: a child could inherit it while it is held, or it could predate gevent's patching.
+        """
         self._lock_type_at_open: object = None
         """`threading.Lock` as it was when the database was opened. `close_until_next_use` sets it
         to None, to force a reopening."""
         self._open(path_or_url)
         self.location = self._database.store.location
         self.reopen_target: str | os.PathLike[str] | None = path_or_url
-        """The URL or path to reopen. It is None for an in-memory database."""
+        """The URL or path to reopen, or None for an in-memory database, which is never reopened."""
         if hasattr(self.location, "path"):
             # For SQLite, use the resolved path, because the working directory may change.
             self.reopen_target = self.location.path
@@ -81,7 +87,8 @@ class SharedCore:
                 run_uninterrupted(self._replace_database)
 
     def _replace_database(self) -> None:
-        """Opens the database again. The old instance is closed, unless the parent opened it."""
+        """Opens the database again. Closes the old `OpenDatabase`, unless it belongs to the parent
+        process."""
         assert self.reopen_target is not None
         if self._pid_at_open != forks.last_seen_pid:  # This process is a forked child.
             _inherited_databases.append(self._database)
@@ -91,8 +98,8 @@ class SharedCore:
         self._open(self.reopen_target)
 
     def close_until_next_use(self) -> None:
-        """Closes the database, so that its threads end before gevent patches. The next use of
-        `core` reopens the database."""
+        """Closes the database, so that its threads end before gevent patches the standard library.
+        The next read of the `core` property reopens the database."""
         if self.reopen_target is not None and self._pid_at_open == forks.last_seen_pid:
             with suppress(MqliteError):
                 self._database.close()
@@ -121,7 +128,8 @@ forks.before_gevent_patch(_close_all_until_next_use)
 @atexit.register
 def _at_exit() -> None:
     """Writes the messages that `publish(wait=False)` has buffered."""
-    # This may be a child that never used mqlite, forked without Python's hooks. Reset its state
-    # now, or the interpreter's shutdown would close the parent's connections unsafely.
+    # A fork from C code skips Python's fork hooks, so this process may be a child that still has
+    # its parent's state. Reset that state now. Otherwise the interpreter's shutdown would close the
+    # parent's connections.
     forks.reset_if_forked_and_get_pid()
     BackgroundPublisher.flush_all_at_exit()

@@ -4,16 +4,16 @@ Concurrent operations of one kind are merged, so that they share round trips and
 
 1. A caller enqueues a *ticket*: its operation, and a future for the result.
 2. The ticket waits in a FIFO queue, called a *lane*. Operations that can be merged with each other
-   have the same merge key, and each merge key has its own lane.
-3. A pool thread takes a batch of tickets from one lane, and runs it as one transaction. In the
-   lanes without a merge key, a batch is a single ticket.
-4. If a merged batch fails, the cause may be a single ticket. So each ticket runs again on its own,
-   unless the failure concerns them all, as an outage does.
-5. At first, a ticket does not wait long for a database lock. If a lock blocks it, it runs again in
-   a separate lane, whose operations do wait.
+   have the same *merge key*, and share a lane. Other operations go to a lane for unmerged work.
+3. A pool thread takes a batch of tickets from one lane, and runs it as one transaction. In a
+   lane for unmerged work, a batch is a single ticket.
+4. If a merged batch fails, the cause may be a single ticket. So each ticket runs again on its own.
+   A failure that affects every ticket, such as an outage, is reported to all the callers instead.
+5. On its first run, an operation gives up quickly if it needs a database lock that is held. Its
+   ticket then moves to a separate lane, where operations wait for locks.
 
-The pool never runs an operation on a caller's thread, where an exception from a signal handler
-could damage the work of other callers.
+The pool never runs an operation on a caller's thread. An exception such as KeyboardInterrupt could
+interrupt a merged batch there, and damage the work of other callers.
 """
 
 from __future__ import annotations
@@ -95,8 +95,8 @@ class OperationPool:
     Settlements have high priority, so that finished work does not wait behind sends. They start
     first, and get `extra_settlement_threads` more threads.
 
-    `get_batch_wait_s` returns how long a batch waits for more tickets, if it is smaller than the
-    previous batch of its lane.
+    If a batch is smaller than the previous batch of its lane, the pool waits briefly for more
+    tickets. `get_batch_wait_s` returns the length of that wait.
     """
 
     def __init__(
@@ -119,7 +119,7 @@ class OperationPool:
         # only half of the connections for that.
         max_lock_waits = max(max_connections // 2, 1)
         self._high_priority = _PriorityLevel(self._max_threads, max_lock_waits)
-        """For settlements. A ticket is a settlement if it has `may_use_reserve` set."""
+        """For settlements, which the pool recognizes by `Ticket.may_use_reserve`."""
         self._normal_priority = _PriorityLevel(self._max_threads, max_lock_waits)
         self._merge_lanes: dict[Hashable, _Lane] = {}
         """The lanes for operations that can be merged, by merge key."""
@@ -349,8 +349,8 @@ class OperationPool:
             ticket.result = self._run(operation, ticket.deadline, waits_for_locks)
         except LockContended as error:
             if operation.combines_requests:
-                # The caller has combined several requests in this operation. It gets the error
-                # as a result, and then retries the requests separately.
+                # The caller, not this pool, has combined several requests into this operation.
+                # Return the error as the result, so that the caller retries each request alone.
                 ticket.result = error
             elif ticket.is_wanted:  # its caller still waits for it
                 raise

@@ -1,7 +1,8 @@
 """Tracks and wakes the threads and tasks that wait for something to happen in a store.
 
-Each waits on a channel: a queue's id, or a number that stands for another event, such as a job's
-end. There are two kinds of waiter:
+Such a thread or task is a *waiter*. It waits on a *channel*, which is an integer. A queue's channel
+is the queue's id. Other channels stand for other events, such as the end of a job. There are two
+kinds of waiter:
 
 - A receiver waits to *claim* a message from one queue, that is, to lock it for processing. Each new
   message wakes one receiver, in FIFO order.
@@ -34,18 +35,19 @@ _POLL_MS: Final = 50
 class Waiters:
     """The receivers and watchers of one store. Safe to share between threads and event loops.
 
-    A receiver registers before it tries to claim a message. So a message still wakes it if that
-    message arrives after the receiver has found the queue empty, but before it has begun to wait.
+    A message can arrive after a receiver has found the queue empty, but before the receiver sleeps.
+    To be woken by that message too, a receiver registers before it tries to claim.
     """
 
     def __init__(self, clock: Clock) -> None:
         self.closed = False
         self.notify_other_processes: Callable[[int], None] | None = None
-        """Called with a queue's id when it has more new messages than sleeping receivers here."""
+        """Called with a queue's id if this process has too few receivers for the new messages."""
         self.on_wait: Callable[[int], None] | None = None
         """Called with a channel each time a receiver or watcher begins to wait on it."""
         self.poll_other_processes: Callable[[], None] | None = None
-        """Checks for other processes' work. It is set only if no background thread can do that."""
+        """Checks whether other processes have added work. A background thread normally does that,
+        so this callback is set only if the store has no such thread."""
         self._clock = clock
         self._lock = new_lock()
         self._positions = count()
@@ -140,11 +142,13 @@ class Waiters:
                 waiter.used_wakeup = True
 
     def unregister(self, waiter: _BaseWaiter, *, failed: bool = False) -> None:
-        """Removes the waiter, and passes a wake-up that it did not use to the next receiver.
-        Idempotent.
+        """Removes the waiter. It is safe to call this more than once.
 
-        `failed` means that the receiver raised an error or was canceled. It might then not have
-        claimed the message for which it was last woken, so that wake-up is passed on too.
+        A new message wakes only one receiver. If that receiver leaves without trying to claim, the
+        message would go unnoticed, so this method wakes the next receiver.
+
+        `failed` means that the receiver raised an error or was canceled. Its last claim may not
+        have finished, so the next receiver is woken in that case too.
         """
         with self._lock:
             for channel in waiter.watched_channels:
@@ -207,7 +211,8 @@ class _BaseWaiter:
     """A receiver or a watcher. As a context manager, it unregisters itself on exit."""
 
     event: threading.Event | asyncio.Event
-    """What the waiter sleeps on. Other code can set it too, so it does not imply `woken`."""
+    """The event that ends the waiter's sleep. Other code can set the event without setting
+    `woken`."""
     loop: asyncio.AbstractEventLoop | None
     """The event loop of a waiting task, or None for a thread."""
     watched_channels: Collection[int] = ()

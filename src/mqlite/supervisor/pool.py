@@ -1,16 +1,18 @@
 """Decides which child process of a worker runs which messages.
 
-A worker's supervisor process receives messages, and its child processes run the handlers. A `Batch`
-is the messages of one handler call, and a `Claim` tracks the lease of one of these messages.
+A worker consists of a supervisor process, which receives messages, and child processes, which run
+the application's handlers. A `Batch` is the messages of one handler call. Each message is leased to
+the worker, and a `Claim` tracks that lease.
 
-1. The supervisor's dispatcher receives messages, and passes them to the pool as batches.
-2. The pool sends each batch to its *main child*, which runs all ordinary work. If a message has
-   crashed or blocked a child before, its batch goes to an *isolated child*, which runs it alone.
-3. The batch gets a *slot*: an entry in the memory that the supervisor shares with that child. There
-   the child records when the handler starts. An `Assignment` links the batch, child and slot.
-4. When the batch has ended, the pool passes its outcomes to the dispatcher, which stores them.
+1. The supervisor's `Dispatcher` receives messages, and passes them to a `ChildPool` as batches.
+2. The pool normally sends each batch to its *main child*. But a message that has crashed or blocked
+   a child could do so again. Its batch goes to an *isolated child*, which runs nothing else.
+3. The batch gets a *slot*: an entry in the memory that the supervisor shares with the child. The
+   child writes the handler's start time there. An `Assignment` links the batch, child and slot.
+4. Each message ends with an *outcome*, such as "complete" or "retry". The pool passes the outcomes
+   to the dispatcher, which writes them to the database.
 
-A child that is being replaced may still be finishing its batches, next to the new main child.
+When the main child is replaced, the old child may still finish its batches while the new one runs.
 """
 
 from __future__ import annotations
@@ -41,10 +43,11 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 _DECISION_TIMEOUT_MS: Final = 15_000
-"""How long a failed attempt waits for a child to decide its outcome."""
+"""When a child dies, another child may have to decide the outcomes of the interrupted batches. This
+is how long the pool waits for that decision; see `ChildPool.fail_attempt`."""
 _TIMEOUT_ACK_MS: Final = 1000
-"""A child that does not acknowledge a `TimeOut` frame within this time is assumed to be stuck in a
-C call that holds the GIL."""
+"""How long a child may take to acknowledge that a handler has timed out. A child that stays silent
+is assumed to be stuck in a C call that holds the GIL."""
 _UNLIMITED: Final = NEVER
 _HELD: Final = ClaimState.HELD
 
@@ -69,7 +72,7 @@ class ChildPool:
     def __init__(self, mq: BaseMQ, first_hello: protocol.Hello, shared: SharedByPools) -> None:
         self.mq = mq
         self.first_hello = first_hello
-        """The first child's description of the application's queues and options."""
+        """The application's queues and options, as the first child reported them at its start."""
         self.shared = shared
         self.lock = new_rlock()
         self.waiting_for_main: deque[Batch] = deque()
@@ -79,7 +82,7 @@ class ChildPool:
         self.assignments: dict[Batch, Assignment] = {}
         """The batches that have been sent to a child."""
         self.undecided_failures: dict[Batch, _UndecidedFailure] = {}
-        """The failed attempts that wait for a child to decide their outcome; see `fail_attempt`."""
+        """The batches whose child has died, and whose outcomes another child must decide."""
         self._now = mq.clock.elapsed
         self._max_running = first_hello.pool.max_running or _UNLIMITED
         self._queues_with_failure_callbacks = {
@@ -117,7 +120,7 @@ class ChildPool:
         return [Claim(message, clock) for message in messages]
 
     def start(self, batches: Sequence[Batch]) -> None:
-        """Adds the batches to those that wait for a child, and sends as many as possible."""
+        """Queues the batches, and sends the children as many as they can take."""
         with self.lock:
             if self.shared.messages_to_isolate:
                 for batch in batches:
@@ -146,7 +149,7 @@ class ChildPool:
                 self.record_start_if_started(assignment)
 
     def withdraw_unstarted(self, batches: Sequence[Batch]) -> list[Batch]:
-        """Takes back and returns those of the batches whose handlers have not started."""
+        """Takes back each of these batches whose handler has not started, and returns them."""
         selected = set(batches)
         with self.lock:
             withdrawn = self.revoke_unstarted(
@@ -161,8 +164,8 @@ class ChildPool:
         return withdrawn
 
     def time_out(self, batch: Batch) -> None:
-        """Tells the child that a batch has timed out. Sets the deadlines by which the child must
-        acknowledge that, and by which the handler must stop."""
+        """Tells the child that a batch has timed out. Sets two deadlines: one for the child to
+        acknowledge the timeout, and one for the handler to stop."""
         with self.lock:
             assignment = self.assignments.get(batch)
             if assignment is None:
@@ -170,7 +173,8 @@ class ChildPool:
             started_at = assignment.child.shared_slots.started_at(assignment.slot_index)
             now = self._now()
             if not started_at or now < started_at + batch.timeout_ms:
-                return  # the timeout belongs to an earlier start of this batch
+                # The batch was requeued after its timer was set, and its new run has not timed out.
+                return
             # The attempt fails with this error even if the handler still returns.
             batch.forced_error = batch.timeout_error()
             assignment.grace_deadline_ms = min(
@@ -212,7 +216,7 @@ class ChildPool:
         self.monitor.stopped = True
         self.monitor.wake()
 
-    # Sending batches to children. From here on, the caller of a public method holds the lock.
+    # Sending batches to children. Hold `self.lock` when calling any public method below.
 
     def assign_waiting_batches(self) -> None:
         """Sends as many waiting batches to the children as they can take."""
@@ -231,8 +235,9 @@ class ChildPool:
         if other_busy_children or self.waiting_for_isolation:
             self._assign_to_several_children(main_child)
         elif main_child is not None:
-            # Only the main child has work, and it enforces the concurrency limits itself. So it
-            # gets all the batches that it can hold, including those that cannot start yet.
+            # Only the main child has work, so that child can enforce the concurrency limits itself.
+            # Send even the batches that cannot start yet. Each batch needs a free slot, and
+            # `remaining_batches` is what is left of the child's `--max-jobs-per-child`.
             count = min(
                 len(self.waiting_for_main),
                 main_child.remaining_batches,
@@ -243,8 +248,8 @@ class ChildPool:
     def _assign_to_several_children(self, main_child: ChildHandle | None) -> None:
         """Sends only the batches that fit the concurrency limits. Each child sees only its own
         batches, so the pool must enforce the limits while several children have work."""
-        # Count the batches that the children have, by queue. Omit those with a `prior_failure`:
-        # they have failed in another child, and this child only decides their outcome.
+        # Count the assigned batches of each queue. A batch with a `prior_failure` does not count:
+        # its handler will not run, because the child only has to decide the outcome.
         in_progress = Counter(
             batch.lane
             for batch, assignment in self.assignments.items()
@@ -292,7 +297,7 @@ class ChildPool:
                 assignment = self._add_assignment(batch, child, now)
                 encoded_by_queue[batch.lane.queue].append((assignment.slot_index, messages))
                 child.remaining_batches -= 1
-            else:  # all of its claims are already settled or lost
+            else:  # every message of the batch is already finished, or has lost its lease
                 self.settle_batch(batch, outcomes={})
         for queue, encoded_batches in encoded_by_queue.items():
             worker_stamp = self.lane_group.lanes[queue].worker_stamp
@@ -337,8 +342,8 @@ class ChildPool:
         del self.assignments[assignment.batch]
 
     def revoke_unstarted(self, assignments: Iterable[Assignment]) -> list[Batch]:
-        """Forbids the children to start these assignments. Returns the batches that were stopped
-        before they started, which are no longer assigned."""
+        """Forbids the children to start these assignments. Returns the batches for which that was
+        in time. The returned batches are no longer assigned to a child."""
         slots_by_child: dict[ChildHandle, list[int]] = defaultdict(list)
         for assignment in assignments:
             if assignment.is_waiting_for_handler():
@@ -353,8 +358,8 @@ class ChildPool:
         return revoked_batches
 
     def requeue_or_release(self, batches: Sequence[Batch], *, isolated: bool) -> None:
-        """Makes batches wait for a child again, ahead of the others. During a shutdown, releases
-        their leases instead."""
+        """Puts the batches back at the front of the waiting batches. During a shutdown, releases
+        their leases instead, so that another worker can receive the messages."""
         for batch in batches:
             batch.began_at = batch.forced_error = batch.timeout_details = None
             batch.ended_at = 0
@@ -369,7 +374,8 @@ class ChildPool:
     def settle_batch(self, batch: Batch, outcomes: dict[Claim, Outcome]) -> None:
         """Has the dispatcher store the outcomes of a batch, unless the batch has already ended.
         Claims without an outcome are released, which returns their messages to the queue."""
-        # After a timeout, report where the handler hung instead of where the error was raised.
+        # After a timeout, the useful traceback is the one that shows where the handler hung. Report
+        # that traceback in place of the timeout error's own.
         timeout_details = batch.timeout_details
         if timeout_details is not None:
             for claim in batch.claims:
@@ -384,9 +390,9 @@ class ChildPool:
     def fail_attempt(self, batch: Batch, error: Exception) -> None:
         """Fails an attempt whose child has died.
 
-        The outcome, such as a retry, can depend on the application's callbacks, which only a child
-        can call. If the queue has such callbacks, the batch goes into `undecided_failures`, and is
-        later sent to the main child for a decision. Otherwise the pool decides now.
+        The application can have callbacks that decide the outcome, such as whether to retry. Only a
+        child can call them. If the queue has such callbacks, the batch waits in
+        `undecided_failures` until the main child has decided. Otherwise the pool decides now.
         """
         batch.ended_at = self._now()
         has_callbacks = batch.lane.queue in self._queues_with_failure_callbacks
@@ -397,8 +403,8 @@ class ChildPool:
             self._decide_without_callbacks(batch, error)
 
     def _request_failure_decisions(self, child: ChildHandle) -> None:
-        """Asks the child to decide the outcome of each failure that has not been sent to a child
-        yet."""
+        """Sends the child each batch in `undecided_failures` that no child has yet, so that the
+        child decides the outcome."""
         for batch, failure in self.undecided_failures.items():
             if batch not in self.assignments:
                 assignment = self._add_assignment(batch, child, self._now())
@@ -419,8 +425,8 @@ class ChildPool:
                 self._decide_without_callbacks(batch, failure.error)
 
     def _decide_without_callbacks(self, batch: Batch, error: Exception) -> None:
-        """Settles a failed attempt by the queue's plain settings. A job that must not start twice
-        is rejected."""
+        """Decides the outcome of a failed attempt from the queue's settings alone. An
+        `at_most_once` job must not start twice, so it is rejected and never retried."""
         claims = held_claims(batch)
         outcomes = dict(OutcomeResolver(batch.lane).resolve(claims, [error] * len(claims)))
         if batch.at_most_once:

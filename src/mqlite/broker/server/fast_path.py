@@ -1,11 +1,13 @@
 """The fast path: serves common requests with callbacks, without an asyncio task.
 
-A request to send, receive or settle (such as complete) messages usually needs only one result from
-the database, so a callback suffices. That saves about a sixth of a send's CPU time. A request that
-turns out to need a task continues in one.
+The broker, mqlite's HTTP server, normally runs each request in an asyncio task. But a request to
+send, receive or complete messages usually waits for just one result from the database. A callback
+can handle that result, which saves about a sixth of the CPU time of a send. `FastPathCall` works
+this way. If a request has to wait for anything more, `FastPathCall` hands the request to a task.
 
-A client's requests of one kind have identical headers, except for Content-Length. So
-`FastPathHeader` keeps a parsed header and recognizes it by its bytes, which saves another fifth.
+The fast path also avoids parsing headers. When a client repeats a kind of request, only the
+Content-Length in the header changes. So `FastPathHeader` keeps the parsed header, and recognizes
+the next request by comparing bytes. That saves another fifth of the CPU time.
 """
 
 from __future__ import annotations
@@ -32,11 +34,12 @@ StartTask = Callable[[Callable[[Scope, Receive, Send], Awaitable[None]]], None]
 _CONTENT_LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d+)(?=\r\n)", re.IGNORECASE)
 _MAX_LENGTH_DIGITS: Final = 5
 _MAX_CACHED_HEADER_BYTES: Final = 8 * 1024
-"""The size limit of a cached header, which stays in memory as long as its connection."""
+"""Larger headers are not cached, because a cached header stays in memory until its connection
+closes."""
 
 
 class FastPathHeader:
-    """The request line and header fields of a request that can take the fast path, once parsed."""
+    """The parsed request line and header fields of a request that can take the fast path."""
 
     __slots__ = ("_auth_result", "_raw_prefix", "_raw_suffix", "broker", "path", "route", "scope")
 
@@ -56,15 +59,19 @@ class FastPathHeader:
     def for_request(cls, broker: Broker, scope: Scope) -> FastPathHeader | None:
         """Returns the header of a request, or None if its route does not support the fast path."""
         method, path = scope["method"], scope["path"]
-        # The connection has not decoded `path` or removed its query, so it is also the raw target.
+        # `find_route` also needs the URL as the client sent it. That is `path`, because the
+        # connection has not percent-decoded `path` or removed its query string.
         route = broker.api_for_path(path).find_route(method, path, target=path)
         if isinstance(route, FastPathRoute) and route.method == method:
             return cls(broker, route, scope)
         return None
 
     def permissions_or_key_digest(self) -> GrantedPermissions | bytes:
-        """Returns the request's permissions, or the digest of an access key that must be looked up
-        in the database. The result depends only on the header, so it is cached."""
+        """Returns the request's permissions, if the broker knows them without the database.
+        Otherwise returns the digest of the request's access key, for the caller to look up.
+
+        The result depends only on the header, so it is cached.
+        """
         if self._auth_result is None:
             header_fields = self.scope["headers"]
             self._auth_result = self.broker.auth.permissions_or_key_digest(self.path, header_fields)
@@ -110,11 +117,13 @@ class FastPathHeader:
 class FastPathCall:
     """Runs one completely received request on the fast path. Use it only on the event loop.
 
-    `begin` submits the request to the store (the database layer). The store treats this object as a
-    future: it calls `done`, and then `set_result` or `set_exception`, which send the response.
+    `begin` submits the request to the store (the database layer), and passes this object in place
+    of a future. The store checks `done`, and then calls `set_result` or `set_exception`. Those two
+    methods send the response.
 
-    The broker's *budget* limits the memory of all requests and responses in progress. First the
-    request counts toward it, and then the response does, until the client has received it.
+    The broker's *budget* limits the total memory of all requests and responses in progress. The
+    request's body counts toward the budget until there is a response. The response then counts
+    until the client has received it.
     """
 
     __slots__ = ("_broker", "_call", "_header", "_is_done", "_request", "_route", "_start_task")
@@ -128,13 +137,13 @@ class FastPathCall:
         self._call = header.broker.new_call(
             header.route, header.path, header.scope, asgi_receive, time.perf_counter()
         )
-        """The `ServerCall` that holds the request's state, as it does outside the fast path."""
+        """The request's state, a `ServerCall`. A task that takes over the request uses it too."""
         self._start_task = start_task
         self._is_done = False
 
     def begin(self, body: bytes | bytearray, is_only_request: bool) -> None:
-        """Authenticates and submits the request. The response may be sent before this returns, so
-        the connection must have finished parsing its data.
+        """Authenticates and submits the request. This method may send the response before it
+        returns, so the connection must finish parsing its input before calling it.
 
         `is_only_request` means that no concurrent request is expected, so the store need not wait
         to commit several requests together.
@@ -193,21 +202,24 @@ class FastPathCall:
         else:
             if response is None:
                 self._continue_in_task()
-            elif self._call.undo_if_undelivered is None:  # The request has leased no messages.
+            elif self._call.undo_if_undelivered is None:
+                # The request has leased no messages, so a disconnect needs no cleanup.
                 self._send_response(response)
             else:
-                # If the client has disconnected, its leased messages must be released. So let the
-                # event loop check the socket before the response is sent.
+                # The request has leased messages. If the client has disconnected, the messages
+                # must return to their queue. Send the response a little later, so that the event
+                # loop can notice a disconnect first.
                 call_soon = asyncio.get_running_loop().call_soon
                 if self._call.is_only_request:
-                    # We may be inside the socket's read callback. A callback scheduled from there
-                    # runs before the socket's next event is handled, so use `call_soon` twice.
+                    # This code may be running inside the socket's read callback. A single
+                    # `call_soon` would then send before the loop handles the socket's next event.
                     call_soon(call_soon, partial(self._send_response, response))
                 else:
                     call_soon(self._send_response, response)
 
     def set_exception(self, error: BaseException, /) -> None:
-        if isinstance(error, BudgetFull):  # No memory for the response; a task can wait and retry.
+        if isinstance(error, BudgetFull):
+            # The budget has no room for the response. A task can wait for room, and then retry.
             self._continue_in_task()
         else:
             self._send_response(self._broker.handle_error(error, self._call))
@@ -222,8 +234,8 @@ class FastPathCall:
                 delivered.add_done_callback(self._on_response_flushed)
             self._broker.record_finished_request(response, self._call)
         except Exception:
-            # The store reports a batch of results in a loop. Do not raise, so that the other
-            # requests of that batch still get their responses.
+            # Do not raise: the store may be looping over the results of several requests, and the
+            # other requests must still get their responses.
             LOGGER.exception("could not send or log the response")
 
     def _on_response_flushed(self, flushed: asyncio.Future[bool]) -> None:

@@ -1,13 +1,16 @@
 """Redrives or purges a queue's dead letters: the messages that it has given up delivering.
 
-A redrive makes them active again, and a purge deletes them. Both first call `determine_scope`, which decides
-which dead letters to handle. Messages that are sent after that are left alone.
+A *redrive* makes dead letters deliverable again, and a *purge* deletes them. Both first call
+`determine_scope`, which decides which dead letters to handle. Messages sent later are left alone.
 
 Each transaction handles one small chunk, so that other writers never wait long and the work can be
 canceled between chunks. `preview` counts the affected dead letters without changing them.
 
-A generator that returns a `TransactionPlan` yields whole transactions for a store to run. The
-others yield the steps of one transaction, such as SQL statements; see `engine/steps.py`.
+A dead letter can be a failed job. Other jobs, its *dependents*, may have been canceled because of
+that failure. A redrive does not restore the dependents, so its result lists their ids.
+
+The generators here yield work for the store (the database layer) to run; see `engine/steps.py`. A
+`TransactionPlan` yields whole transactions. `OperationSteps` yields the steps of one transaction.
 """
 
 from __future__ import annotations
@@ -118,9 +121,9 @@ def redrive(
     """Makes dead letters active again, oldest first, in their own queue or in `target`. A `limit`
     or `rate_per_sec` of 0 means unlimited.
 
-    In their own queue they keep their sequence numbers and expiry times; a time to live that has
-    run out starts again. In another queue they become new messages without an expiry. Raises
-    InvalidArgument, NotFound.
+    A message that stays in its own queue keeps its sequence number and its expiry time. If that
+    time has passed, the message's time to live starts again. A message that moves to `target`
+    becomes a new message that never expires. Raises InvalidArgument, NotFound.
     """
     _check_not_negative(max=limit, older_than_ms=older_than_ms, rate_per_sec=rate_per_sec)
     target = "" if target == queue_name else target
@@ -179,8 +182,8 @@ def _run_chunks(
     """Runs one chunk after another. `make_chunk(after_seq, size)` returns the transaction that
     handles one chunk.
 
-    If the work is canceled, this returns the count so far, with `complete=False`. It does the same
-    after an error if some messages were already handled, because raising would lose their count.
+    If the work is canceled, this returns the count so far, with `complete=False`. An error after
+    some messages were handled has the same result, because raising would lose the count.
     """
     handled_count = 0
     after_seq = 0
@@ -233,8 +236,8 @@ def redrive_chunk(
     yield CountMessageEvent("redriven", queue.id, len(letters))
     job_ids = {letter.ref.job_id for letter in letters if letter.ref.job_id}
     dependent_jobs = yield from dependents.mark_dependents_left_canceled(job_ids)
-    # A job is superseded if a later job has the same debounce key. The redrive has canceled such
-    # jobs instead of running them again, so they do not count.
+    # Jobs can share a debounce key, which means that only the latest of them should run. The
+    # redrive has canceled each job that a later job supersedes, so do not count those jobs.
     redriven_count = len(letters) - len(superseded_job_ids)
     return ChunkResult(redriven_count, resume_after_seq, dependent_jobs.still_canceled)
 

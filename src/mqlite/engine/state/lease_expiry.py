@@ -1,7 +1,8 @@
 """Reclaims leases that have expired, or whose process has died.
 
-A leased message has the state "locked", and its lease ends at `locked_until`. Reclaiming the lease
-counts as a failed delivery, so the message is retried or becomes a dead letter.
+A *lease* gives one receiver the exclusive use of a message for a limited time. A leased message has
+the state "locked", and its lease ends at `locked_until`. To *reclaim* the lease is to take the
+message back. That counts as a failed delivery, so the message is retried or becomes a dead letter.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
@@ -38,7 +39,7 @@ from mqlite.engine.steps import (
 CHUNK_ROWS: Final = 500
 """The most messages that one transaction handles, so that other writers never wait long."""
 _POSTPONED_RECHECK_MS: Final = 100
-"""The shortest interval between checks while the expiry of workers' leases is postponed."""
+"""While workers' leases may not expire (see `expire`), the least time until the next check."""
 LEASE_EXPIRED_ERROR: Final = "delivery lease expired"
 
 SELECT_EXPIRED: Final = Sql.skip_locked(
@@ -57,7 +58,7 @@ SELECT_EXPIRED_EXCEPT_WORKERS: Final = Sql.skip_locked(
     """,
     lock_fifo_groups=True,
 )
-"""Like `SELECT_EXPIRED`, but skips the leases of workers, which renew them automatically."""
+"""Like `SELECT_EXPIRED`, but skips the leases that workers hold."""
 SELECT_NEXT_EXPIRY: Final = Sql.no_lock("""
     SELECT locked_until FROM mqlite_messages WHERE state = 'locked' ORDER BY locked_until LIMIT 1
 """)
@@ -78,8 +79,8 @@ SELECT_ORPHANED: Final = Sql.no_lock(f"""
 def expire(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
     """Reclaims up to `limit` expired leases, and returns how many."""
     now: int = yield GET_TIME
-    # Workers renew their leases automatically. If a locked database has prevented that, the store
-    # postpones the expiry of their leases.
+    # A worker renews its leases automatically, but cannot do so while the database is locked. After
+    # such a delay, the store postpones the expiry of workers' leases, to give them time to renew.
     postponed_until: int = yield GET_EXPIRY_POSTPONED_UNTIL
     is_postponed = postponed_until > now
     select = SELECT_EXPIRED_EXCEPT_WORKERS if is_postponed else SELECT_EXPIRED
@@ -90,7 +91,8 @@ def expire(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
         next_rows = yield Statement(SELECT_NEXT_EXPIRY)
         if next_rows:
             [(next_expiry,)] = next_rows
-            # If that lease is overdue but was skipped, `next_pass_time` adds a pause.
+            # That lease may already have expired, if the query above skipped its row. In that case
+            # `next_pass_time` adds a short delay, to avoid a busy loop.
             check_at = follow_ups.next_pass_time(next_expiry, now)
             if is_postponed:
                 check_at = max(check_at, now + _POSTPONED_RECHECK_MS)
@@ -102,8 +104,9 @@ def expire(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
 def recover(process_mark: str = "", limit: int = CHUNK_ROWS) -> OperationSteps[int]:
     """Reclaims up to `limit` leases of a process that has ended, and returns how many.
 
-    `process_mark` identifies the process in its lease tokens; "" matches all processes. Leases of
-    remote clients, and those in queues with `keep_leases`, are left to expire.
+    Each lease token contains a mark that identifies its process. `process_mark` is the mark to look
+    for, or "" for all processes. This function skips the leases of remote clients, and the leases
+    in queues with `keep_leases`. Those leases expire at their normal time.
     """
     now: int = yield GET_TIME
     token_pattern = f"{IN_PROCESS_TOKEN_PREFIX}{process_mark}%"

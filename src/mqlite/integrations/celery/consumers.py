@@ -1,11 +1,16 @@
-"""The consuming side of a channel of kombu, Celery's messaging library.
+"""Delivers messages from mqlite's queues to Celery.
 
-A `Fetcher` thread receives messages from the database into a buffer, and wakes Celery's thread.
-That thread calls `deliver_next` to pass each message to its consumer's callback.
+Celery receives messages through its messaging library, kombu. It opens a *channel*, and adds a
+*consumer* for each queue: a callback for that queue's messages. A message goes through three steps:
 
-mqlite renews a message's lease until the channel settles the message: acknowledges it, rejects it,
-or returns it to its queue. The settlement "release" returns a message without raising its delivery
-count.
+1. A `Fetcher` thread receives the message from the database into a buffer, and wakes Celery's
+   thread. The message is now *leased*, so no other worker can receive it.
+2. Celery's thread calls `deliver_next`, which passes the message to the consumer. The message gets
+   a *delivery tag*, a number by which Celery refers to it.
+3. The channel *settles* the message: it acknowledges the message, rejects it, or returns it to its
+   queue. mqlite keeps renewing the lease until then.
+
+To *release* a message is to return it to its queue without counting the delivery.
 """
 
 from __future__ import annotations
@@ -33,11 +38,11 @@ _delivery_tags: Final = count(1)
 
 
 class ConsumerConnection(Protocol):
-    """What the consumers need of their connection, a `transport.KombuTransport`."""
+    """The parts of the channel's connection, a `KombuTransport`, that this module uses."""
 
     options: TransportOptions
     doorbell: Doorbell
-    """Ringing it wakes Celery's thread, which then calls `start_fetching` and `deliver_next`."""
+    """`doorbell.ring()` wakes Celery's thread, which calls `start_fetching` and `deliver_next`."""
 
     @property
     def database(self) -> SharedDatabase: ...
@@ -53,7 +58,7 @@ class _Consumer(NamedTuple):
 class ChannelConsumers:
     """The consumers of one kombu channel, and the messages that the channel holds for them.
 
-    Queue names in this class are the names in the database.
+    This class identifies a queue by its name in the database, not by Celery's name for it.
     """
 
     def __init__(self, channel: Any, connection: ConsumerConnection) -> None:
@@ -67,7 +72,8 @@ class ChannelConsumers:
         self._fetch_error: Exception | None = None
         """The error that ended the fetcher's thread, for `deliver_next` to raise."""
         self._command_queue: str | None = None
-        """The queue from which this channel consumes remote-control commands, if it does."""
+        """The queue that brings this channel Celery's remote-control commands, such as `revoke`.
+        None if the channel receives no commands."""
 
     @property
     def _leases(self) -> LeaseKeeper:
@@ -111,7 +117,8 @@ class ChannelConsumers:
     def remove(self, consumer_tag: str) -> QueueDeclaration | None:
         """Forgets a consumer, and returns its queue's declaration, or None for an unknown tag.
 
-        Unlike `clean_up_after_removal`, which must follow, this is safe in a forked child.
+        Call `clean_up_after_removal` next. The two steps are separate because only this first step
+        is safe in a forked child process.
         """
         consumer = self._by_consumer_tag.pop(consumer_tag, None)
         return None if consumer is None else consumer.declaration
@@ -150,17 +157,18 @@ class ChannelConsumers:
     def _on_fetched(self, messages: list[Message]) -> None:
         """Buffers a batch of messages from one queue. Runs in the fetcher's thread."""
         self._leases.keep_renewing(messages)
-        # Before delivering tasks, let earlier commands such as a revoke take effect. That costs a
-        # read, so a busy worker skips it.
-        is_task = messages[0].subject != ""  # only a task has a subject: its name
-        # `claim_ahead_count` is how many messages to fetch in advance. Only a busy channel does so.
+        # Commands and tasks arrive through different queues, so a task could overtake the `revoke`
+        # command that should stop it. To prevent that, wait for earlier commands to be handled.
+        # The wait needs a database read, so a busy channel skips the wait.
+        is_task = messages[0].subject != ""  # a task's name is its subject; others have no subject
+        # A channel that settles messages quickly fetches `claim_ahead_count` extra ones in advance.
         is_busy = self._window.claim_ahead_count > 0
         if is_task and not is_busy:
             self._commands.wait_for_commands()
         if messages[0].queue in self._by_queue:
             self._window.undelivered.extend(messages)
             self._connection.doorbell.ring()
-        else:  # the consumer was canceled during the receive
+        else:  # the consumer was removed while the fetcher was receiving
             self._leases.settle_now("release", messages)
 
     def _on_fetch_error(self, error: Exception) -> None:
@@ -191,8 +199,9 @@ class ChannelConsumers:
         if consumer.no_ack:
             self.settle("complete", [delivery_tag], synchronously=False)
         elif not has_small_prefetch_limit:
-            # The fetcher may be waiting for room in the buffer, which this delivery has made. (With
-            # a small prefetch limit, it waits for settlements instead, and `settle` wakes it.)
+            # Without a small prefetch limit, the buffer's size is what holds the fetcher back, and
+            # this delivery has made room in the buffer. With a small limit, a delivered message
+            # still counts toward the limit, so there is no new room until `settle` runs.
             window.wake_fetcher_if_needed()
         consumer.callback(envelope.to_kombu(message, self._channel, delivery_tag))
         if message.queue == self._command_queue:
@@ -217,8 +226,8 @@ class ChannelConsumers:
         return [*self._window.unsettled.copy()]
 
     def settle(self, verdict: Verdict, delivery_tags: list[int], *, synchronously: bool) -> None:
-        """Settles delivered messages. Unless `synchronously`, a background thread writes the
-        settlement to the database."""
+        """Settles delivered messages in the way that `verdict` names, such as "complete". If
+        `synchronously` is false, a background thread writes the settlement to the database."""
         window = self._window
         messages = [
             message for tag in delivery_tags if (message := window.unsettled.pop(tag, None))
@@ -233,10 +242,10 @@ class ChannelConsumers:
             self._leases.settle_soon(verdict, messages)
 
     def release_unless_running(self) -> None:
-        """Releases the delivered messages of a closing channel, except those of running tasks.
+        """Releases a closing channel's delivered messages, unless their tasks are running.
 
-        Those tasks continue while Celery reconnects, and later acknowledge their messages on the
-        closed channel. So they keep their leases.
+        A running task continues while Celery reconnects, and later acknowledges its message on the
+        closed channel. So its message must stay leased.
         """
         is_running_by_tag = hooks.running_checks_by_delivery_tag(self._channel)
         unsettled = self._window.unsettled.copy()

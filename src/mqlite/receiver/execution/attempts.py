@@ -6,7 +6,7 @@ calls the handler inside the application's `around_job` hooks. It returns one `H
 each message: an outcome such as `Complete`, or the exception that the handler raised.
 
 A job can also stop partway, to wait for a time, a signal or child jobs. This module then *parks*
-the job: the database ends its lease, and suspends it until it can continue.
+the job: the job's lease ends, and the job waits in the database until it can continue.
 """
 
 from __future__ import annotations
@@ -50,8 +50,8 @@ class QueueHandler:
     """Calls the handler of one queue.
 
     A queue can also have several handlers. The caller then sets `routed`, and passes a `Router` in
-    place of `handler`. A router is a function that returns a `Route` for each message: the handler,
-    timeout and retry policy to use for it.
+    place of `handler`. A router is a function that takes a message and returns a `Route`. The route
+    holds the handler, timeout and retry policy for that message.
     """
 
     def __init__(
@@ -82,9 +82,9 @@ class QueueHandler:
     ) -> list[Claim]:
         """Returns a claim for each received message.
 
-        Each message is bound to the database handle that suits its handler: `mq` for a plain
-        function, and `async_mq` for a coroutine function. If `async_mq` is None, the attempt of a
-        coroutine function will fail.
+        A handler can call methods on its message, such as `complete`. So each message gets a
+        connection to mqlite: `mq` if its handler is a plain function, and `async_mq` if its handler
+        is a coroutine function. If `async_mq` is None, a coroutine function's attempt will fail.
         """
 
         def claims_for(messages: Sequence[BaseMessage], *, handler_is_async: bool) -> list[Claim]:
@@ -106,7 +106,8 @@ class QueueHandler:
         try:
             return self._router(message)
         except Exception as error:
-            # Fail this attempt and not the worker, by using a handler that returns the exception.
+            # A router's error must fail only this attempt, and must not stop the worker. So route
+            # the message to a handler that returns the error.
             router_error = error
             return Route(handler=lambda _: router_error)
 
@@ -114,9 +115,9 @@ class QueueHandler:
         """Calls a plain function for the batch, and returns its result for each message. Exceptions
         are returned, not raised."""
         if batch.at_most_once:
-            # The job must never start twice. If a database crash undid its lease, the job would be
-            # delivered again. So wait until the lease is on disk. If that fails, return the job to
-            # its queue without starting it.
+            # The job must never start twice. If a database crash undid the lease, the job would be
+            # delivered again. So wait until the lease is on disk. If the wait fails, return the job
+            # to its queue without starting the job.
             message: Any = batch.claims[0].message
             release_outcome = run_requests(message._runner, make_claim_durable(message))
             if release_outcome is not None:
@@ -252,6 +253,7 @@ def _park(claim: Claim, outcome: ParkOutcome) -> RequestGenerator[Outcome]:
     try:
         yield request
     except (Unavailable, OutcomeUnknown, LockLost) as error:
-        # Return the job to its queue. Its next run reaches the same point, and parks it then.
+        # Return the job to its queue. The job will run again, and be parked at the same point.
         return release_with_reason(f"not parked: {error}", delay=1)
-    return RELEASE  # a placeholder: parking has ended the lease, so there is nothing to release
+    # Every attempt needs an outcome. RELEASE has no effect here, as parking has ended the lease.
+    return RELEASE

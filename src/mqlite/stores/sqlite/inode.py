@@ -1,14 +1,16 @@
-"""Locks a database file itself, and not one of its paths.
+"""Places mqlite's own locks on a SQLite database file.
 
-The locks are the open file description (OFD) locks of Linux and macOS. Such a lock covers a range
-of bytes, and belongs to one `open` of the file. It conflicts with the locks of any other `open`,
-across names, mounts and containers. mqlite uses them for two purposes:
+These locks solve two problems:
 
-- `lock_database_under_one_name` controls which processes may use a database. A lock file next to
-  the database is not enough if a hard link or a bind mount gives the database two paths. These
-  locks are on bytes that SQLite does not use.
-- `duplicate_sqlite_locks` backs up SQLite's own locks. Those are the older POSIX locks, which a
-  process loses as soon as it closes any descriptor of the file.
+- A hard link or a bind mount can give one database two paths. A separate lock file next to the
+  database would then not keep other processes out. So `lock_database_under_one_name` locks the
+  database file itself (its inode), which is the same through every path.
+- SQLite uses POSIX locks. A process loses all its POSIX locks on a file as soon as it closes any
+  descriptor of that file. So `duplicate_sqlite_locks` takes a second set of locks that survives.
+
+Both functions use the open file description (OFD) locks of Linux and macOS. An OFD lock covers a
+range of bytes, which may lie beyond the end of the file. The lock belongs to one `open` call, so
+closing a descriptor from another `open` call does not release it.
 """
 
 from __future__ import annotations
@@ -39,26 +41,27 @@ _LINUX_FLOCK: Final = struct.Struct("hhqqi0q")
 """The layout of `struct flock`, which differs between Linux and macOS."""
 _DARWIN_FLOCK: Final = struct.Struct("qqihh")
 _DARWIN_COMMANDS: Final = {"F_OFD_SETLK": 90, "F_OFD_GETLK": 92}
-"""From `sys/fcntl.h`; Python's `fcntl` lacks them if it was built with an older SDK."""
+"""The numbers of the OFD commands on macOS, from `sys/fcntl.h`. Python's `fcntl` module lacks these
+constants if Python was built with an older macOS SDK."""
 _ACCESS_BYTE: Final = 0x40000000 + 512
-"""The byte whose lock grants access to the database: the first after those that SQLite locks."""
+"""A process must lock this byte to use the database. SQLite's own locks are on the 512 bytes from
+offset 0x40000000, so this is the first byte after them."""
 _NAME_BYTES_START: Final = _ACCESS_BYTE + 1
-"""The start of the *name bytes*, which stand for the file's possible names; see
-`lock_database_under_one_name`."""
+"""The start of the *name bytes*. A process locks one of these bytes to show under which name it has
+opened the file; see `lock_database_under_one_name`."""
 _SQLITE_IN_USE_BYTES: Final = {"": 0x40000000 + 2, "-shm": 128}
-"""The byte that SQLite locks in a database and in its `-shm` file while it uses them, by the suffix
-of the file's name."""
+"""SQLite marks a file as in use by locking one byte. These are the offsets of that byte in the
+database file (no suffix) and in the index of the write-ahead log (suffix `-shm`)."""
 _TO_END: Final = 0
-"""As the length of a range, this covers all bytes from its start on."""
+"""To `fcntl`, a length of 0 means that the range has no end."""
 
 _descriptors_lock = new_lock()
 _locking_descriptors: Final[set[int]] = set()
 _idle_descriptors: Final[set[int]] = set()
 """The descriptors that hold no lock any more, and wait to be reused or closed.
 
-Closing any descriptor of a file drops all of the process's POSIX locks on that file, including
-SQLite's locks for the application's connections. So a descriptor is closed only when the process
-has no other one for that file.
+Closing a descriptor would drop the POSIX locks that SQLite holds on the same file. So an idle
+descriptor stays open for as long as this process uses the file through any other descriptor.
 """
 
 
@@ -89,7 +92,7 @@ class InodeLock:
         is exclusive, and "F_RDLCK" is shared.
 
         Raises BlockingIOError if another lock conflicts, NotImplementedError if the system has no
-        such locks, and OSError.
+        OFD locks, and OSError for any other failure.
         """
         if sys.platform not in ("linux", "darwin"):
             raise NotImplementedError
@@ -114,7 +117,7 @@ class InodeLock:
         return os.fstat(self._descriptor).st_size
 
     def has_other_holders(self) -> bool:
-        """Whether the same byte is locked through another open file."""
+        """Whether another lock, in this process or another, covers the same byte."""
         return _is_locked(self._descriptor, start=self._byte, length=1)
 
     def release(self) -> None:
@@ -133,13 +136,14 @@ def lock_database_under_one_name(database: Path, *, shared: bool) -> InodeLock:
     """Locks a database, and refuses if another process has it open under another name, such as a
     hard link. With `shared`, processes that use the same name can hold the lock together.
 
-    A name here is a directory and a file name in it. Each process hashes its name to the offset of
-    a *name byte*, and locks that byte. Processes with the same name lock the same byte. So a lock
-    on any other name byte shows that the file is open under another name.
+    A *name* is a directory plus a file name. Each process hashes the name that it uses, and locks
+    the name byte at that offset. Processes that use the same name therefore lock the same byte. If
+    any other name byte is locked, the file is open under another name.
 
     Raises the same errors as `InodeLock`.
     """
-    # This is disabled on macOS, where it is untested: a false conflict would fail every open.
+    # This check is untested on macOS. A wrongly reported conflict would keep every database from
+    # opening, so the check is disabled there.
     if sys.platform == "darwin":
         raise NotImplementedError
     name_hash = crc32(repr((file_identity(database.parent), database.name)).encode())
@@ -164,15 +168,16 @@ def _is_any_other_name_byte_locked(descriptor: int, our_byte: int) -> bool:
 
 
 def duplicate_sqlite_locks(database: Path, cleanup: ExitStack) -> InodeLock | None:
-    """Duplicates the locks by which SQLite in other processes knows that the database is in use.
+    """Duplicates the locks that tell other processes that this process is using the database.
 
-    This process loses SQLite's own locks if it opens and closes the file, for example to copy it.
-    Without the duplicates, another process could then take itself for the last one, and delete the
-    write-ahead log when it closes the database.
+    The application may open and close the database file, for example to copy it. This process then
+    loses SQLite's own locks. Without the duplicates, SQLite in another process could conclude that
+    it is the database's last user, and delete the write-ahead log when it closes.
 
-    Closing `cleanup` releases the duplicates, which must happen before the last connection closes.
-    Returns the lock on the `-shm` file. Returns None on Windows, if locking failed, or if a helper
-    process holds the duplicates.
+    Closing `cleanup` releases the duplicates. Close it before this process's last connection.
+
+    Returns the lock on the `-shm` file, or None if this process has no such lock. That is the case
+    on Windows, after a failure to lock, and on systems without OFD locks.
     """
     if sys.platform == "win32":  # Windows locks belong to a handle, and are not lost
         return None

@@ -1,17 +1,21 @@
 """Reads who holds the slots of a concurrency or rate limit, and which jobs wait for one.
 
-A limit allows only so many jobs to run. For example, a limit named "email" with a concurrency of 3
-has three *slots*, and "email" is its *key*. A job with that key goes through these stages:
+A concurrency limit caps how many jobs run at a time. A rate limit caps how many attempts are made
+in a period. To enforce either limit, mqlite lets a job run only while the job holds a *slot*.
 
-1. It waits for a slot, in the phase "limited". Waiting jobs are served by priority, and then in
-   the order of their sequence numbers (`seq`).
-2. It gets a slot, which is a new row in `mqlite_slots`. The job is still *unstarted*.
-3. A worker claims (receives) the job's message, and runs it.
-4. The attempt ends, and the row's `seq` is cleared. The row stays for as long as the attempt counts
-   toward a rate limit.
+For example, a limit named "email" with a concurrency of 3 has three slots. The name "email" is the
+limit's *key*. Jobs in different queues can share a key. Each job goes through these stages:
 
-The generators here yield SQL for the store to run; see `engine/steps.py`. In SQL, `|| ''` keeps the
-planner from choosing a worse index.
+1. The job waits for a slot, with the `phase` "limited". Waiting jobs are served by priority, and
+   then oldest first. A job's `seq` is the sequence number of its message, and gives that order.
+2. The job gets a slot, which is a new row in `mqlite_slots`. The job is still *unstarted*, so it
+   can lose the slot to another job.
+3. A worker *claims* (receives) the job's message, and runs the job.
+4. The attempt ends, and the `seq` in the slot's row becomes NULL. The row stays for as long as the
+   attempt counts toward a rate limit. After that, the row has *expired*.
+
+The generators here yield SQL for the store (the database layer) to run; see `engine/steps.py`. The
+SQL writes `state || ''` for `state`, so that the query planner does not use an index on `state`.
 """
 
 from __future__ import annotations
@@ -42,7 +46,8 @@ def _if_occupied_sql(column: str) -> str:
 
 
 def _first_waiting_in_next_queue_sql(after_queue_id: str) -> str:
-    """Returns a query for the first waiting job in the next queue that has one, by queue id."""
+    """Returns a query for one waiting job of the key `?1`. The query finds the lowest queue id
+    above `after_queue_id` that has waiting jobs, and selects the first of those jobs."""
     return f"""
     SELECT {_WAITING_COLUMNS} {_FROM_WAITING} AND queue_id > {after_queue_id} ORDER BY queue_id, priority DESC, seq LIMIT 1
 """
@@ -54,8 +59,8 @@ DELETE_EXPIRED_SLOTS: Final = Sql.with_advisory_lock(
     """,
     key=LockKeySpec((), json_list_index=0, kind="named"),
 )
-"""Locks some limit keys, and deletes their expired slots. Parameters: a JSON list of the keys,
-which are also the names of the locks, and the current time."""
+"""Locks the given limit keys, and deletes their expired slot rows. The parameters are a JSON list
+of the keys, and the current time."""
 SELECT_USAGE: Final = Sql.no_lock(f"""
     SELECT count(seq), count(*), min({_if_occupied_sql("priority")}),
            min({_if_occupied_sql("queue_id")}), max({_if_occupied_sql("queue_id")})
@@ -64,7 +69,7 @@ SELECT_USAGE: Final = Sql.no_lock(f"""
 """Selects these values for the key `?1`:
 
 - The number of slots that jobs hold.
-- The number of all its rows, which includes those of ended attempts.
+- The number of slot rows, including the rows of attempts that have ended.
 - The lowest priority among the holders.
 - The lowest and the highest queue id among the holders.
 """
@@ -73,8 +78,8 @@ SELECT_NEXT_WAITING_JOB: Final = Sql.no_lock(f"""
            (SELECT queue_id {_FROM_WAITING} ORDER BY queue_id DESC LIMIT 1)
       {_FROM_WAITING} ORDER BY priority DESC, seq LIMIT 1
 """)
-"""Selects a key's first waiting job, followed by the lowest and highest queue id of all its waiting
-jobs."""
+"""Selects a key's first waiting job. Two more columns hold the lowest and the highest queue id
+among all the key's waiting jobs."""
 SELECT_WAITING: Final = Sql.no_lock(
     f"SELECT {_WAITING_COLUMNS} {_FROM_WAITING} ORDER BY priority DESC, seq LIMIT ?2"
 )
@@ -93,8 +98,11 @@ SELECT_FIRST_WAITING_IN_LATER_QUEUES: Final = Sql.no_lock(
     SELECT * FROM firsts
     """,
 )
-"""Selects a key's first waiting job in the next queue after the id `?2`. On PostgreSQL it covers
-all further queues too. The SQLite text cannot, because Turso has no recursive queries."""
+"""Selects a key's first waiting job in each queue whose id is above `?2`.
+
+PostgreSQL returns all these jobs at once. The SQLite version returns only one job, so the caller
+must repeat the query. That version also runs on the Turso database, which has no recursive queries.
+"""
 SELECT_UNSTARTED: Final = Sql.no_lock("""
     SELECT j.priority, -j.seq, j.queue_id, j.queue_name, s.kept_until,
            (SELECT m.standby FROM mqlite_messages AS m WHERE m.seq = s.seq)
@@ -112,7 +120,8 @@ LOCK_DEFERRED_OR_ACTIVE: Final = Sql.skip_locked("""
     SELECT seq, state, sort_at, delivery_count FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND state || '' IN ('deferred', 'active')
 """)
-"""Locks the messages of jobs that are about to gain or lose a slot. It skips those that another
+"""Locks the messages of jobs that are about to gain or lose a slot. A message is "deferred" while
+its job waits for a slot, and "active" once a worker can claim it. Skips any message that another
 transaction has locked."""
 
 
@@ -132,18 +141,18 @@ class WaitingJob(NamedTuple):
 
 
 class UnstartedJob(NamedTuple):
-    """A job that has a slot but has not started, and so can still lose the slot."""
+    """A job that has a slot but has not started. The slot can still move to another job."""
 
     priority: int
     negative_seq: int
-    """Negated, so that these tuples sort by lowest priority and then by newest."""
+    """The job's `seq`, negated so that the newest job sorts first among jobs of equal priority."""
     queue_id: int
     queue_name: str
     reserved_until_ms: int
     """Until this time, the slot is reserved for the workers of the job's queue."""
     has_standby_flag: int
-    """1 if jobs in other queues compete for the slot, so that a claim must first decide which queue
-    gets it; see `standbys.py`."""
+    """1 if a job in another queue is waiting for this slot. A worker of that queue may then take
+    the slot by claiming first; see `standbys.py`."""
 
     @property
     def seq(self) -> int:
@@ -163,8 +172,8 @@ class LimitKeyState:
         self.occupied_slots: int = occupied_slots
         """The number of slots that jobs hold now."""
         self.slots_in_rate_period: int = all_slots
-        """The number of slots that count toward a rate limit: those that jobs hold now, and those
-        whose attempts ended within the period."""
+        """The number of slots that count toward a rate limit. These are the occupied slots, plus
+        the rows of ended attempts that have not expired."""
         self.lowest_holder_priority: int | None = lowest_priority
         """None if no job holds a slot."""
         self.spans_queues = len(queue_ids) > 1
@@ -172,8 +181,8 @@ class LimitKeyState:
         self.next_waiting_job: WaitingJob | None = WaitingJob(*job_columns)
         """The next job to get a slot, or None once all waiting jobs got one or were skipped."""
         self.skipped_seqs: set[int] = set()
-        """The jobs that this transaction leaves alone, because their messages are locked by another
-        transaction or no longer in the expected state."""
+        """The jobs that this transaction skips. Either another transaction has locked the job's
+        message, or the message's state has changed."""
 
     def free_slot_count(self, job: WaitingJob) -> int:
         """Returns how many slots are free under the limit that this job was enqueued with. The
@@ -196,8 +205,8 @@ class LimitKeyState:
 
 
 def select_each(sql: Sql, parameters: Sequence[Row]) -> OperationSteps[list[list[Row]]]:
-    """Runs a SELECT once for each set of parameters, and returns the rows of each. It yields them
-    as one tuple, so that the PostgreSQL store can merge them into one statement."""
+    """Runs a SELECT once for each set of parameters, and returns the rows of each run. The
+    statements are yielded together, so that the PostgreSQL store can merge them into one."""
     return (yield tuple(Statement(sql, each) for each in parameters)) if parameters else []
 
 
