@@ -12,12 +12,12 @@ from zlib import crc32
 
 import msgspec
 
-# The kinds of maintenance work that become due at a known time.
+# The kinds of maintenance work that become due at a known time. Processes that run different
+# releases exchange these strings, so the strings must not change.
 LEASE_EXPIRY_DUE: Final = "lock"
 """A message's lease expires."""
 SCHEDULED_MESSAGE_DUE: Final = "schedule"
-"""A scheduled message becomes visible. Earlier versions use this value too, so it must not
-change."""
+"""A message that was sent with a delay becomes visible to receivers."""
 TTL_EXPIRY_DUE: Final = "expiry"
 """A message's time to live ends."""
 SCHEDULE_RUN_DUE: Final = "run"
@@ -25,8 +25,8 @@ SCHEDULE_RUN_DUE: Final = "run"
 LIMIT_SLOT_DUE: Final = "slot"
 """A concurrency or rate limit lets another job run.
 
-This kind has a second use: a transaction has postponed some work until after its commit. One
-maintenance pass handles both.
+This kind also announces work that a transaction has postponed until after its commit, because the
+same maintenance task does both.
 """
 DUE_KINDS: Final = (
     LEASE_EXPIRY_DUE,
@@ -37,7 +37,8 @@ DUE_KINDS: Final = (
 )
 
 FilterFailureStage = Literal["compile", "evaluate"]
-"""When a filter failed: while it was compiled, or while it was evaluated for a message."""
+"""A subscription's filter is an expression that selects the messages it gets. A filter can fail
+while it is compiled, or while it is evaluated for a message."""
 
 
 class _Effect(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -71,25 +72,24 @@ class QueueDeleted(_Effect, frozen=True, tag="Gone"):
 
 class QueuePaused(_Effect, frozen=True, tag="HeldBack"):
     """Announces that a queue or its topic was paused. The store wakes the queue's waiting
-    receivers, because a receive through the broker's `/v1` API must return immediately if the queue
-    is paused."""
+    receivers, because some of them must stop waiting as soon as the queue is paused."""
 
     queue_id: int
 
 
 class WakeWaiters(_Effect, frozen=True, tag="Signal"):
-    """Wakes all threads and tasks that wait on a numbered channel. Each then checks again for its
-    condition, such as the end of a job.
+    """Wakes all threads and tasks that wait on a *channel*: a number that stands for a condition,
+    such as the end of a certain job. Each waiter then checks whether its condition is true.
 
-    The store keeps all waiters in one table, by number. The numbers have three ranges:
+    The channel numbers have three ranges:
 
-    - Below `FIRST_CHANNEL`: queue ids, on which receivers wait. This effect does not use them.
+    - Below `FIRST_CHANNEL`: reserved for receivers, which wait on their queue's id.
     - From `FIRST_CHANNEL`: ordinary channels.
-    - From `FIRST_RARE_CHANNEL`: channels that are rarely woken. They are separate so that a process
-      that waits only on these need not be notified about the ordinary ones.
+    - From `FIRST_RARE_CHANNEL`: channels that are rarely woken. A process that waits only on rare
+      channels can ignore the frequent notifications for ordinary channels.
 
-    The last two ranges have 2**32 channels together, because the libSQL store records a channel as
-    a 32-bit offset from `FIRST_CHANNEL`.
+    A channel's offset from `FIRST_CHANNEL` must fit in 32 bits, because the libSQL store records
+    channels in that form.
     """
 
     FIRST_CHANNEL: ClassVar[int] = 2**32
@@ -108,8 +108,11 @@ class WakeWaiters(_Effect, frozen=True, tag="Signal"):
 
 
 class CatalogChanged(_Effect, frozen=True, tag="Changed"):
-    """Announces that the queue or topic of this name was created, changed or deleted. The store's
-    cached data about it is stale immediately, even within this transaction."""
+    """Announces that the queue or topic of this name was created, changed or deleted.
+
+    Unlike other effects, this one also matters before the commit: the rest of the transaction must
+    not use the store's cached copy of the queue or topic.
+    """
 
     name: str
 

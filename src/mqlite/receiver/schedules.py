@@ -1,9 +1,13 @@
-"""Creates and updates the schedules of the functions that are declared with `workers.cron`.
+"""Creates and updates the schedules of *cron functions*: functions declared with `workers.cron`.
 
-Each cron function has its own queue, to which a stored schedule sends a message at every run. The
-schedule records which module declared it, so that two functions with the same name do not silently
-overwrite each other's schedule. Functions that return a `RequestGenerator` yield database requests,
-and are sent the responses.
+Each cron function has its own queue, and a schedule in the database. At every due time, the
+schedule sends a message to the queue, and a worker then calls the function.
+
+By default, a schedule is named after its function. Functions in two modules can have the same name,
+so the schedule also records its module. That stops one function from silently overwriting the
+other's schedule.
+
+A `RequestGenerator` is a generator that yields database requests, and is sent the responses.
 """
 
 from __future__ import annotations
@@ -43,8 +47,8 @@ PERIODIC_TASK_PROPERTY: Final = "mqlite.periodic"
 """The property with which `mqlite.tasks` marks a periodic task's schedule, to distinguish it from
 one that an operator created."""
 _MIN_TIME_TO_NEXT_RUN_MS: Final = 10_000
-"""When a cron function has merely moved to another module, its schedule is left alone if the next
-run is at most this far away."""
+"""Updating a schedule can skip a run that is about to start. So an update that would only record a
+new module is postponed if the next run is within this time."""
 
 _log: Final = logging.getLogger("mqlite.receiver")
 
@@ -94,8 +98,8 @@ def make_cron_handler(function: Handler) -> Handler:
 
 
 def _takes_message(function: Handler) -> bool:
-    """Returns whether to pass the message. An optional parameter with another purpose, as in `def
-    cleanup(dry_run=False)`, does not receive it."""
+    """Returns whether the function should be called with the message. An optional parameter with
+    another purpose, such as `dry_run=False`, does not get the message."""
     if not inspect.isfunction(function):  # such as a method or a partial
         return True
     parameters = parameters_of(function)
@@ -190,8 +194,8 @@ def _declaring_module(schedule: Schedule) -> str:
 def _check_no_name_clash(existing: Schedule, function: CronFunction) -> None:
     """Raises InvalidArgument if the stored schedule belongs to a function in another module.
 
-    Equal settings or an explicit name are taken to mean that the same function has moved from the
-    other module, which is allowed.
+    Moving a function to another module is allowed. The function is assumed to have moved if its
+    settings equal the stored settings, or if its declaration names the schedule explicitly.
     """
     stored_module = _declaring_module(existing)
     if (
@@ -219,10 +223,10 @@ def _needs_update(existing: Schedule, function: CronFunction) -> RequestGenerato
 
 
 def _warn_if_name_may_clash(existing: Schedule, function: CronFunction) -> None:
-    """Warns of a change that might mean that two functions share a schedule name.
+    """Warns if an update suggests that two functions share a schedule name.
 
-    A changed cron expression is reported even within one module, because two programs can have
-    modules of the same name.
+    A changed cron expression causes a warning even if the module is unchanged. Two different
+    programs might each have a module of that name.
     """
     config = function.config
     old_module = _declaring_module(existing)

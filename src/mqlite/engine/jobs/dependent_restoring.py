@@ -36,15 +36,16 @@ SELECT_FORMER_KEYS: Final = Sql.no_lock(f"""
     SELECT seq, queue_id, former_key FROM mqlite_jobs
      WHERE {_SEQ_IN_LIST} AND former_key <> '' AND debounce_key = ''
 """)
-"""Selects the unique keys that these jobs gave up when they ended, except for debounced jobs."""
+"""Selects the unique keys that the given jobs gave up when they ended. Debounced jobs (jobs that
+merge repeated calls into one run) are left out."""
 SELECT_UNIQUE_KEY_HOLDER: Final = Sql.no_lock(
     "SELECT seq FROM mqlite_jobs WHERE queue_id = ?1 AND unique_key = ?2 AND unique_key <> ''"
 )
 RETAKE_KEYS: Final = Sql.write(
     f"UPDATE mqlite_jobs SET unique_key = former_key WHERE {_SEQ_IN_LIST} AND forget_at + 0 = 0"
 )
-"""Gives jobs their unique keys back, if they are unfinished again (`forget_at` is 0). The `+ 0`
-keeps the planner from choosing a worse index."""
+"""Gives jobs their unique keys back, if the jobs are unfinished again. `forget_at` is 0 for an
+unfinished job. The `+ 0` stops the query planner from using an index on that column."""
 _RESTORED_STATE_SQL: Final = "CASE WHEN visible_at > ? THEN 'scheduled' ELSE 'deferred' END"
 RESTORE_MESSAGES: Final = Sql.write(f"""
     INSERT INTO mqlite_messages (
@@ -57,13 +58,17 @@ RESTORE_MESSAGES: Final = Sql.write(f"""
       FROM mqlite_finished AS f WHERE {_SEQ_IN_LIST}
     RETURNING state, visible_at
 """)
-"""Copies kept messages back into their queue. One that is not scheduled for later becomes
-'deferred', which hides it from receivers while its job waits for predecessors. Parameters: the
-queue's id, the time, twice whether the queue is `strict_fifo`, and the sequence numbers.
+"""Copies kept messages back into their queue.
 
-`line` is the message's FIFO group; in a `strict_fifo` queue, all messages form the group ''. `head`
-is 1 if no earlier message of the group is in the way. A grouped message is inserted with 0, and
-`fifo.correct_heads` then marks the first of each group.
+A message whose time is in the future becomes 'scheduled'. Any other message becomes 'deferred',
+which hides it from receivers while its job waits for predecessors.
+
+The column `line` names the message's FIFO group: a set of messages that are delivered in order. In
+a `strict_fifo` queue, all messages form one group, named ''. The column `head` is 1 if no earlier
+message of the group has to be delivered first. A message in a group is inserted with `head` 0, and
+`fifo.correct_heads` later sets the right value.
+
+The parameters are `(queue_id, now, is_strict_fifo, is_strict_fifo, seqs_json)`.
 """
 RESTORE_JOBS: Final = Sql.write(f"""
     UPDATE mqlite_jobs
@@ -74,20 +79,25 @@ RESTORE_JOBS: Final = Sql.write(f"""
            finished_at = 0, forget_at = 0, error = '', arguments = NULL
      WHERE {_SEQ_IN_LIST}
 """)
-"""Makes canceled dependents unfinished again, each waiting for all its predecessors.
-`_update_blocked_jobs` then subtracts the predecessors that have ended."""
+"""Makes canceled dependents unfinished again, by resetting their `phase` (the job's state).
+
+`waiting_for` is set to the number of all the job's predecessors. `_update_blocked_jobs` later
+subtracts the predecessors that have already ended.
+"""
 
 
 def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[RestoreOutcome]:
-    """Restores the canceled dependents of the retried jobs, if they can still run. A retried job
-    that is itself a canceled dependent is restored too.
+    """Restores the canceled dependents of the retried jobs, if those dependents can still run.
 
-    The retried and restored jobs get their unique keys back, unless other jobs have taken them.
+    `retried_seq_by_id` normally has failed jobs. It can also have a canceled dependent that the
+    application retries directly. That dependent is then restored too.
+
+    The retried and restored jobs get their unique keys back, unless other jobs have taken the keys.
     """
     canceled = yield from dependents.find_canceled_dependents(retried_seq_by_id)
     retried_seqs = {*retried_seq_by_id.values()}
-    # Lock unique keys and FIFO groups first. We might have to wait for them, and must not hold a
-    # predecessor's lock meanwhile.
+    # The order of the locks matters. This transaction may have to wait for the lock of a unique key
+    # or FIFO group, and must not keep a predecessor's row locked while it waits.
     free_key_by_seq = yield from _lock_former_keys(
         [*{*retried_seq_by_id.values(), *(dependent.seq for dependent in canceled)}]
     )
@@ -98,16 +108,18 @@ def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[Rest
         # Read the dependents again, because they may have changed before they were locked.
         canceled = yield from dependents.find_canceled_dependents(retried_seq_by_id)
 
-    # Decide which job gets each free key back. Several jobs may have held the same key in turn, so
-    # the first one wins. The failed jobs that are being retried go first.
+    # Decide which job gets each free key back. Several jobs may have held the same key at
+    # different times, but only one job can have it now. The failed jobs choose first, oldest first.
+    # The dependents choose in the next loop.
     owner_seq_by_key: dict[UniqueKey, int] = {}
     failed_seqs = retried_seqs - {dependent.seq for dependent in canceled}
     for seq in sorted(failed_seqs):
         if key := free_key_by_seq.get(seq):
             owner_seq_by_key.setdefault(key, seq)
 
-    # Decide which dependents to restore. `canceled` lists each one after its predecessors. So
-    # `_can_run` can see in `phase_by_id` which of those predecessors this loop has chosen.
+    # Decide which dependents to restore. Suppose that C runs after B, and both were canceled.
+    # `canceled` lists B first. If the loop chooses B, it records B as "blocked" (waiting for
+    # predecessors). `_can_run` then sees that C's predecessor is no longer canceled.
     restorable = []
     for dependent in canceled:
         if not _can_run(dependent, queues.get(dependent.queue_id), phase_by_id):
@@ -116,7 +128,7 @@ def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[Rest
         if key is not None:
             owner_seq_by_key.setdefault(key, dependent.seq)
         gets_key_back = key is not None and owner_seq_by_key[key] == dependent.seq
-        # If another job has the key, that job may be doing this dependent's work already.
+        # A dependent stays canceled if another job has taken its key and does the same work.
         is_duplicate = not gets_key_back and _key_identifies_its_work(dependent)
         if not is_duplicate:
             phase_by_id[dependent.id] = "blocked"
@@ -130,8 +142,8 @@ def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[Rest
 
 
 def _lock_former_keys(seqs: Sequence[int]) -> OperationSteps[dict[int, UniqueKey]]:
-    """Locks the unique keys that these jobs used to hold. Returns those that no job holds now, by
-    the sequence number of their former holder."""
+    """Locks the unique keys that the given jobs used to hold. Returns the keys that are still free,
+    by the sequence number of their former holder."""
     rows = yield Statement(SELECT_FORMER_KEYS, (json.dumps(seqs),))
     key_by_seq = {seq: (queue_id, key_text) for seq, queue_id, key_text in rows}
     if not key_by_seq:
@@ -148,7 +160,8 @@ def _lock_former_keys(seqs: Sequence[int]) -> OperationSteps[dict[int, UniqueKey
 
 
 def _lock_fifo_groups(canceled: Collection[CanceledDependent]) -> OperationSteps[dict[int, Queue]]:
-    """Locks the dependents' FIFO groups. Returns those of their queues that still exist, by id."""
+    """Locks the dependents' FIFO groups. Returns the dependents' queues by id, except for queues
+    that have been deleted."""
     group_ids_by_queue_id: dict[int, set[str]] = defaultdict(set)
     for dependent in canceled:
         group_ids_by_queue_id[dependent.queue_id].add(dependent.group_id)
@@ -158,7 +171,7 @@ def _lock_fifo_groups(canceled: Collection[CanceledDependent]) -> OperationSteps
         if queue is not None:
             queues[queue_id] = queue
             fifo_groups = [*map(queue.fifo_group_of, group_ids_by_queue_id[queue_id])]
-            # Only the locks that this takes are needed, not its result.
+            # This call locks the groups. Its result is not needed here.
             yield from fifo.compute_head_flags(queue_id, fifo_groups)
     return queues
 
@@ -166,14 +179,15 @@ def _lock_fifo_groups(canceled: Collection[CanceledDependent]) -> OperationSteps
 def _lock_with_predecessors(
     canceled: Collection[CanceledDependent],
 ) -> OperationSteps[dict[str, str]]:
-    """Locks the dependents that have a kept message, and their predecessors. Returns their phases
-    (the state in a job's row, such as "failed") by job id."""
+    """Locks the rows of the dependents that have a kept message, and the rows of their
+    predecessors. Returns the phase of each locked job, by job id."""
     job_ids = {
         job_id
         for dependent in canceled
         if dependent.message_is_kept
         for job_id in (dependent.id, *dependent.predecessor_ids)
     }
+    # The statement is an UPDATE, so it locks the rows that it returns.
     rows = yield Statement(job_predecessors.MARK_FOLLOWED, (json.dumps([*job_ids]),))
     return {job_id: phase for job_id, phase, *_ in rows}
 
@@ -194,16 +208,18 @@ def _can_run(
     if "deleted" in predecessor_phases:
         return False
     if dependent.is_failure_handler:
-        # It runs only after a failure, so it needs a predecessor that has failed or still can.
+        # A failure handler is a dependent that runs only if a predecessor fails. So at least one
+        # predecessor must have failed, or must still be unfinished.
         return bool(predecessor_phases - {"completed", "canceled"})
     return predecessor_phases.isdisjoint(("failed", "canceled"))
 
 
 def _key_identifies_its_work(dependent: CanceledDependent) -> bool:
-    """Whether any other job with the dependent's former key must be a duplicate of the dependent.
+    """Whether another job with the dependent's former key would be a duplicate of the dependent.
 
-    That is so if the key includes a digest of the predecessors. mqlite 0.2 stored keys without a
-    digest, and an unrelated job may hold such a key.
+    A dependent's key normally ends with a digest (a hash) of its predecessors. Two jobs with such a
+    key have the same predecessors, so they do the same work. mqlite 0.2 stored keys without the
+    digest. A job with different predecessors can have the same key of that older form.
     """
     return DIGEST_SEPARATOR in dependent.former_key
 
@@ -237,12 +253,11 @@ def _restore_messages_and_jobs(
 
 
 def _update_blocked_jobs(restored: Sequence[CanceledDependent]) -> OperationSteps[None]:
-    """Recounts how many predecessors a job still waits for, and cancels the job if it can never
-    run. This covers two groups:
+    """Recounts how many predecessors each affected job still waits for, and cancels any job that
+    can never run. The affected jobs are:
 
     1. The restored jobs.
-    2. The blocked jobs that run after the restored ones. These are failure handlers, which run only
-       if a predecessor fails.
+    2. The failure handlers that are waiting for a restored job.
     """
     canceled_messages, _ = yield from job_propagation.recount_predecessors(
         [job.seq for job in restored]

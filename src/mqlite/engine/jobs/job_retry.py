@@ -1,9 +1,11 @@
 """Retries a failed job, and undoes the consequences of its failure.
 
-1. It *redrives* the job: the job's dead letter becomes an active message again.
+When a job fails, its message is set aside as a *dead letter*. A retry has three parts:
+
+1. It *redrives* the job: the dead letter becomes an active message again.
 2. It restores the job's *dependents*: the jobs that were to run after it, and were canceled.
-3. It resets any *fatal wait*: a wait that made the job fail, because no signal came in time or a
-   child job failed. Without the reset, the job would fail again immediately.
+3. It resets any *fatal wait*. A job can wait for a signal or for its child jobs, and the result of
+   the wait is saved. If that result made the job fail, the job would fail again without the reset.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -38,8 +40,9 @@ SELECT_JOB: Final = Sql.no_lock("SELECT seq, phase, queue_id FROM mqlite_jobs WH
 def retry_job(job_id: str) -> TransactionPlan[Job]:
     """Retries a failed job, in two transactions.
 
-    The job can also be a canceled dependent, which is restored if its failed predecessors have been
-    redriven. Raises InvalidArgument for any other job, and NotFound.
+    `job_id` can also name a canceled dependent. That job is restored, provided that the failed jobs
+    before it have been redriven. Raises InvalidArgument for any other job, and NotFound if the job
+    or its dead letter does not exist.
     """
     check_name(job_id, "id")
     yield run_pending_follow_ups()
@@ -49,11 +52,11 @@ def retry_job(job_id: str) -> TransactionPlan[Job]:
 
 @operation(try_without_write_lock=True, logged_as="settle_follow_ups")
 def run_pending_follow_ups() -> OperationSteps[None]:
-    """Runs the *follow-ups*: work that earlier transactions left for after their commit. If another
-    process is running them, waits for that process.
+    """Runs the *follow-ups*: work that earlier transactions postponed until after their commit. If
+    another process is running the follow-ups, this waits for that process.
 
-    This must precede a retry, because a follow-up can cancel a dependent or link it to the job. The
-    retry has to restore that dependent too.
+    A retry must do this first. For example, a pending follow-up may be about to cancel a dependent
+    of the failed job. The retry can restore that dependent only after it has been canceled.
     """
     yield from follow_up_runner.run_due(wait_for_lock=True).create_steps()
 
@@ -109,11 +112,11 @@ def _cannot_retry_error(job: Job) -> InvalidArgument | NotFound:
 
 
 def restore_dependents_and_waits(seq_by_job_id: dict[str, int]) -> OperationSteps[RestoreOutcome]:
-    """Restores the dependents of these jobs, and resets their fatal waits. Each job has just been
-    redriven, or is itself a canceled dependent.
+    """Restores the dependents of the given jobs, and resets the jobs' fatal waits. Each given job
+    has just been redriven, or is itself a canceled dependent.
 
-    If a job failed because its child jobs failed, those children are retried in the same way, one
-    generation after another.
+    If a job failed because its child jobs failed, those children are retried too. So are their own
+    failed children, and so on.
     """
     outcome = yield from restore_dependents(seq_by_job_id)
     generation = seq_by_job_id
@@ -129,7 +132,7 @@ def _redrive_children(
     children_by_queue_id: dict[int, dict[str, int]],
 ) -> OperationSteps[dict[str, int]]:
     """Redrives the child jobs that still have a dead letter, and returns their sequence numbers by
-    job id. The argument has such a dict for each queue."""
+    job id. The argument has the form `{queue_id: {job_id: seq}}`."""
     redriven: dict[str, int] = {}
     for queue_id, seq_by_child_id in sorted(children_by_queue_id.items()):
         queue: Queue | None = yield GetQueueById(queue_id)

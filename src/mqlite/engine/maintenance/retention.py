@@ -1,11 +1,14 @@
 """Limits each queue's dead letters by age, count and size, deleting the oldest first.
 
-A dead letter is a message that has failed for good. For each queue, `find_excess` finds the newest
-dead letter that exceeds a limit. That one and all older ones are then deleted in small chunks, one
-transaction each, so that other writers never wait long.
+A dead letter is a message that has failed permanently. Messages are ordered by their sequence
+number, `seq`: an older message has a lower number.
 
-The operations yield SQL to the store, which runs it and sends back the rows; see `engine/steps.py`.
-A `TransactionPlan` yields whole operations instead, each of which is one transaction.
+For each queue, `find_excess` finds the newest dead letter that exceeds a limit. That dead letter
+and all older dead letters are the queue's *excess*. The excess is deleted in small chunks, with one
+transaction per chunk, so that other writers never wait long.
+
+A function marked `@operation` is one transaction. It yields SQL to the store, which runs the SQL
+and sends back the rows. A `TransactionPlan` is a generator that yields several operations.
 """
 
 from __future__ import annotations
@@ -65,15 +68,18 @@ class DeadLetterLimits(NamedTuple):
 
 
 def effective_limit(queue_setting: int, default: int) -> int:
-    """Returns the limit that a queue's setting stands for, or 0 for unlimited."""
+    """Returns the limit for a queue, or 0 for unlimited.
+
+    In a queue's own setting, 0 has a different meaning: it selects the default.
+    """
     if queue_setting == 0:
         return default
     return max(queue_setting, 0)  # a negative setting means unlimited
 
 
 def delete_excess_dead_letters(defaults: DeadLetterLimits) -> TransactionPlan[None]:
-    """Deletes the excess dead letters of all queues. `defaults` has the limits for queues that set
-    none."""
+    """Deletes the excess dead letters of all queues. A queue without its own limits uses
+    `defaults`."""
     queues: list[Queue] = yield all_queues()
     for queue in queues:
         config = queue.config
@@ -94,7 +100,7 @@ def _delete_excess_of_queue(queue: Queue, limits: DeadLetterLimits) -> Transacti
     chunk_rows = CHUNK_ROWS
     total_deleted = 0
     while total_deleted < MAX_DELETIONS_PER_QUEUE:
-        # If the chunk had to shrink, continue with the size that worked.
+        # On a full disk, the helper retries with fewer rows. Later chunks keep that smaller size.
         result, chunk_rows = yield from chunks.run_chunk_shrinking_on_full_disk(
             delete_chunk, chunk_rows
         )
@@ -112,11 +118,12 @@ def find_excess(queue: Queue, limits: DeadLetterLimits) -> OperationSteps[int]:
     if limits.max_age_ms:
         now: int = yield GET_TIME
         cutoff = now - limits.max_age_ms
-        # Find the first dead letter that is young enough to keep, and then the one before it.
+        # Find the first dead letter that is young enough to keep.
         rows = yield Statement(SELECT_FIRST_WITHIN_MAX_AGE, (queue.id, cutoff))
         first_young_seq = rows[0][0] if rows else MAX_INT64
-        # Deleting up to `first_young_seq - 1` would be unsafe, because live messages can lie
-        # between the two dead letters. One that failed before the deletion would be deleted too.
+        # Then find the dead letter before it. Simply using `first_young_seq - 1` would be unsafe.
+        # Suppose that 10 is an old dead letter, 11 is a young live message, and 12 is a young dead
+        # letter. If 11 fails just before the deletion runs, deleting up to 11 would remove it too.
         rows = yield Statement(SELECT_LAST_TOO_OLD, (queue.id, first_young_seq, cutoff))
         excess_seqs += [seq for (seq,) in rows]
     if limits.max_count:

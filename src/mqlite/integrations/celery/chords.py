@@ -1,12 +1,15 @@
-"""Counts the finished parts of a chord, and sends its callback after the last one.
+"""Counts the finished parts of a chord, and sends its callback after the last part.
 
-A Celery chord is a group of tasks (the *header*; each task is a *part*) and a callback that gets
-their results. In mqlite's key-value store, a key has both a value and a list. The value of a
-chord's key is the number of parts, and its list holds the results of the finished parts.
+A Celery chord is a group of tasks and a callback that gets their results. The group is called the
+*header*, and each of its tasks is a *part*.
 
-In a chord of three parts, the part whose result becomes the third item sends the callback. A part
-that runs again adds no item, and gets the same position as before. So a rerun cannot send the
-callback early. And if the third part dies before sending the callback, its rerun sends it.
+Each chord has a key in mqlite's key-value store, where a key has both a value and a list. The value
+is the number of parts. Each part appends its result to the list, and is told the result's position.
+In a chord of three parts, the part that gets position 3 sends the callback.
+
+A part can run twice, for example after a crash. The second run appends nothing, and gets the same
+position as the first run. So a rerun cannot send the callback early. And if the part at position 3
+crashes before sending the callback, its rerun sends the callback.
 """
 
 from __future__ import annotations
@@ -52,7 +55,8 @@ def result_too_large_error(error: MessageTooLarge) -> Exception:
 
 
 class _FinishedPart(NamedTuple):
-    """An item of a chord's list. It is stored as a list of these fields."""
+    """The result of one part. It is stored in the chord's list, encoded as an array of these
+    fields."""
 
     index_in_header: int | None
     task_id: str
@@ -71,8 +75,8 @@ class ChordCounter:
         return key
 
     def _added_parts_key(self, group_id: str) -> str:
-        """Returns the key whose list has one item for each part that was added to the chord while
-        it was running."""
+        """Returns the key that counts late parts. Celery lets a task add parts to a chord that is
+        already running. This key's list has one empty item for each such part."""
         key: str = self._backend.get_key_for_chord(group_id, ".added")
         return key
 
@@ -81,8 +85,8 @@ class ChordCounter:
         return self._backend.ttl_seconds("result_chord_expires")
 
     def save_header_if_nested(self, group_id: str, results: Any, *rest: Any) -> None:
-        """Saves the header if it has nested groups, because the callback's argument must have the
-        same structure."""
+        """Saves the header's structure if the header contains nested groups. The callback must get
+        the results nested in the same way, and the chord's flat list cannot express that."""
         # `_regen` is Celery's lazy list, which must not be consumed here.
         lazy = isinstance(results, _regen)
         if not lazy and any(isinstance(result, GroupResult) for result in results):
@@ -117,7 +121,7 @@ class ChordCounter:
         position = self._append_result(chord_key, request, state, result)
         values = backend.call_with_retries(lambda mq: mq.get_values(keys))
         if chord_key not in values or not values[chord_key].data:
-            return  # the header is still being sent, or the chord has finished
+            return  # the number of parts is not stored yet, or the chord has already finished
         header_size = int(values[chord_key].data)
         added_count = values[added_key].item_count if added_key in values else 0
         if position == header_size + added_count:

@@ -1,7 +1,9 @@
 """Runs one attempt of a Django task in an mqlite worker.
 
-The worker passes the job's message to `run_task`. That calls the task, settles the message (marks
-it as completed, to be retried or failed), and sends Django's `task_started` and `task_finished`.
+Each enqueued task is an mqlite job, which reaches the worker as a message. The worker passes the
+message to `run_task`. That function calls the task, and then *settles* the message: it marks the
+message as completed, as to be retried, or as failed. It also sends Django's signals `task_started`
+and `task_finished`.
 """
 
 from __future__ import annotations
@@ -44,8 +46,12 @@ def run_task(backend: Any, retry: RetryPolicy, message: mqlite.Delivery) -> None
 
 
 class _ProgressAfterCommit:
-    """Defers progress reports inside `atomic` on SQLite, where they would wait for the task's own
-    write lock. The latest report is stored after the commit."""
+    """Postpones a task's progress reports while the task is in an `atomic` block on SQLite.
+
+    A report is written through another connection, and SQLite allows only one writer. The report
+    would therefore wait for the task's own transaction to end. Instead, this class remembers the
+    latest report, and stores it after the commit.
+    """
 
     def __init__(self, alias: str, message: mqlite.Delivery) -> None:
         self._alias = alias
@@ -60,7 +66,7 @@ class _ProgressAfterCommit:
         if not database.may_hold_sqlite_write_lock(self._alias):
             message.report_progress(progress, note)
             return
-        # Building the request validates the arguments now; it is not sent.
+        # The request is built only to validate the arguments now. It is not sent.
         build_progress_request(message.queue, *message.lease, progress, note)
         if message.lost:
             raise mqlite.LockLost("the task was canceled, has timed out, or has lost its lease")
@@ -98,7 +104,8 @@ class _AttemptRunner:
             subject=message.subject,
             attempts=message.delivery_count,
             enqueued_at_ms=message.enqueued_at_ms,
-            # A job has no fields for the worker and start time, so its free-text note holds them.
+            # Django reports the worker and the start time. `Job` has no fields for them, so they
+            # are stored as JSON in the job's progress note.
             note=msgspec.json.encode(attempt).decode(),
         )
         self._record = TaskRecord()
@@ -107,9 +114,12 @@ class _AttemptRunner:
     def run(self) -> None:
         """Calls the task and settles its message.
 
-        If the task snoozes or parks, the worker handles the message instead. A task *parks* when it
-        gives up its worker to wait, as in `current_task().sleep`: that call raises an internal
-        exception, and the task is run again later.
+        A task can also pause, by raising an exception that must reach the worker. The worker then
+        arranges for the task to run again later. There are two ways to pause:
+
+        - The task *snoozes* by raising `mqlite.Snooze`.
+        - The task *parks* by calling a waiting method, such as `current_task().sleep`. That method
+          raises an internal exception, so that the worker is free during the wait.
         """
         task_result = self._start()
         worker_pid = os.getpid()
@@ -119,8 +129,8 @@ class _AttemptRunner:
         try:
             call_task = _original_call_method(task)
             return_value = call_task(*context_args, *task_result.args, **task_result.kwargs)
-            # `_park_outcome` is set once the task has asked to park. If the task has returned
-            # anyway, it caught the internal exception. Leave the message to the worker.
+            # If `_park_outcome` is set, the task asked to park but caught the internal exception.
+            # The task is not finished, so leave the message to the worker.
             if mqlite_context._park_outcome:
                 return
             self._record.return_value = results.round_trip_json(return_value)
@@ -159,23 +169,24 @@ class _AttemptRunner:
     def _handle_task_error(
         self, mqlite_context: mqlite.TaskContext, error: BaseException
     ) -> mqlite.Outcome:
-        """Settles the attempt as failed, and returns the outcome to raise to the worker.
+        """Settles the attempt as failed. Returns the exception that tells the worker how the
+        message was settled.
 
         Call this inside the `except` block, because mqlite's attempt history and Django's logging
         read the current exception.
         """
-        # The error may come from a wait, such as one for a signal that timed out. The job stores
-        # that outcome, so every later attempt would fail in the same way. Mark the stored record,
-        # so that a manual retry of the job can replace it.
+        # mqlite saves how each of a task's waits ended, and later attempts reuse what was saved. So
+        # a wait that has timed out would fail every later attempt too. If a wait caused this error,
+        # mark that wait, so that a manual retry of the job starts the wait afresh.
         mqlite_context._mark_records_that_caused(error)
-        # `current_task().step` runs a function and saves its result. If that result cannot be
-        # stored, a retry would fail too, so the task is rejected.
+        # The error may also come from `current_task().step`, which runs a function and saves its
+        # result. If that result cannot be saved, a retry cannot help, so the task fails for good.
         rejection = mqlite_context._rejection_for_unstorable_result(error)
         return self._retry_or_reject(rejection or error)
 
     def _retry_or_reject(self, error: BaseException) -> mqlite.Outcome:
-        """Settles the message, and returns how: `Abandon` retries the task, and `Reject` fails it
-        permanently."""
+        """Settles the message after an error. Returns `Abandon` if the task will be retried, or
+        `Reject` if the task has failed permanently."""
         message = self._message
         outcome: mqlite.Abandon | mqlite.Reject
         if isinstance(error, mqlite.Reject):
@@ -204,6 +215,10 @@ class _AttemptRunner:
 
 
 def _original_call_method(task: Any) -> Any:
-    """Returns Django's own `call` method, bypassing the override in `DjangoTask`. The override is
-    for a task that another task calls as a function, whereas this task is the job itself."""
+    """Returns Django's own `call` method for the task.
+
+    `DjangoTask` overrides `call` for the case that one task calls another like a plain function.
+    The override keeps the called task away from the running job's saved steps. Here the task is the
+    running job, so the override must be bypassed.
+    """
     return super(DjangoTask, task).call if isinstance(task, DjangoTask) else task.call

@@ -1,11 +1,13 @@
 """Runs a worker's handlers in this process, within its concurrency limits.
 
-The dispatcher receives messages and passes them to `LocalExecutor` as batches. A `Batch` holds the
-messages for one handler call (an *attempt*), each wrapped in a `Claim` that tracks its lease. The
-batch's `lane` has the name and settings of its queue.
+The worker's *dispatcher* receives messages, and passes them to `LocalExecutor` in batches. A
+`Batch` holds the messages for one handler call, which is also called an *attempt*. Each message is
+wrapped in a `Claim`, which tracks how long the message stays reserved for this worker. `batch.lane`
+has the name and settings of the batch's queue.
 
-The executor *admits* a batch once the limits allow it to run: it passes the batch to a thread, or
-to the event loop if the handler is async.
+There are two limits: `concurrency` for each queue, and `max_running` for all queues together. Once
+both limits allow a batch to run, the executor *admits* the batch. It passes the batch to a thread,
+or to the event loop if the handler is async.
 """
 
 from __future__ import annotations
@@ -37,9 +39,11 @@ MAX_HUNG_THREADS: Final = 20
 """The worker stops when this many threads are stuck in handlers that have timed out. Only a restart
 frees them."""
 _MAX_QUEUES_WITH_OWN_THREADS: Final = 16
-"""A worker with up to this many queues gives each queue its own threads, because a handler can keep
-an object that works only in the thread that created it, such as a `sqlite3` connection. If the
-worker has more queues, or sets `max_running`, all queues share one pool of threads."""
+"""A worker with up to this many queues gives each queue its own threads. That helps a handler that
+keeps an object which works in only one thread, such as a `sqlite3` connection.
+
+If the worker has more queues, or sets `max_running`, all queues share one pool of threads.
+"""
 
 
 class _QueueAdmission:
@@ -65,7 +69,8 @@ class LocalExecutor:
     runs_in_dispatcher_process: Final = True
     is_awaiting_process_exit: Final = False
     listener: AttemptListener
-    """Is told when each handler call starts and ends, and gets the outcomes of its messages."""
+    """The executor reports to this object when each handler call starts and ends. It also reports
+    each message's *outcome*, such as "complete" or "retry"."""
 
     def __init__(
         self,
@@ -151,10 +156,12 @@ class LocalExecutor:
         self._admit_waiting(queue)
 
     def report_starts(self) -> None:
-        """Does nothing, because the listener learns of each handler's start as it happens."""
+        """Does nothing. The protocol requires this method, but this executor has already reported
+        each handler's start to the listener."""
 
     def withdraw_unstarted(self, batches: Sequence[Batch]) -> list[Batch]:
-        """Removes those of the batches whose handlers have not started, and returns them."""
+        """Takes back the given batches, except where the handler has already started. Returns the
+        batches that were taken back."""
         selected = set(batches)
         queues = {self._queues[batch.lane] for batch in batches}
         with self.lock:
@@ -172,26 +179,27 @@ class LocalExecutor:
     def finish_attempt(self, batch: Batch, results: Sequence[HandlerResult]) -> bool:
         """Reports the end of a handler call, and each message's outcome, to the listener.
 
-        `results` has the handler's outcome or exception for each message. It is empty if the
-        handler was not called. Returns False if the end was already reported, as after a timeout.
+        `results` has one exception for each message: either an error, or an outcome (outcomes are
+        exceptions too). It is empty if the handler was not called.
+
+        Returns False if the end was already reported, for example because the call had timed out.
         """
         if not self.listener.end_attempt(batch):
             return False
-        # In a supervisor's child process, a timeout overrides whatever the handler has returned.
+        # `forced_error` is a timeout error that overrides whatever the handler has returned.
         if batch.forced_error is not None:
             results = [batch.forced_error] * len(batch.claims)
         outcomes = self.queue_handler_for(batch).resolve_outcomes(batch, results)
         for result in results:
-            # An error such as SystemExit stops the worker. Outcomes never do, because their classes
-            # derive from `Exception`.
+            # An error that is not an `Exception`, such as SystemExit, stops the worker.
             if not isinstance(result, Exception | asyncio.CancelledError):
                 self.listener.stop_with_error(result)
         self.listener.submit_outcomes(batch, outcomes)
         return True
 
     def interrupt(self, batch: Batch) -> None:
-        """Takes the batch's messages away from its handler, which can then no longer complete or
-        abandon them. If the handler is async, this also cancels its task."""
+        """Stops the handler from deciding the outcomes of the batch's messages. If the handler is
+        async, this also cancels its task."""
         for claim in batch.claims:
             claim.set_taken_from_handler()
         if self._task_runner is not None:
@@ -218,8 +226,8 @@ class LocalExecutor:
     def time_out(self, batch: Batch) -> None:
         """Fails the batch immediately, without waiting for its handler to end.
 
-        A thread cannot be stopped, so this frees the batch's capacity. Another thread then runs the
-        next batch.
+        Python cannot stop a thread, so the handler may keep running. But the batch no longer counts
+        toward the limits, and another thread runs the next batch.
         """
         runs_in_thread = isinstance(batch.claims[0].message, Delivery)
         if not self.finish_attempt(batch, [self.timeout_error(batch)] * len(batch.claims)):

@@ -1,9 +1,11 @@
 """Keeps receiving fast while a long transaction stops PostgreSQL from removing finished messages.
 
-A *claim* is the statement that takes a queue's next messages for a receiver. It scans the index of
-the messages that are ready to be received. PostgreSQL keeps the index entries of finished messages
-for as long as any transaction's snapshot may need them. These dead entries pile up at the front of
-the index, and every claim would visit them all. This module skips them:
+A *claim* is the statement that takes a queue's next messages for a receiver. A claim scans the
+index of the messages that are ready to be received, highest priority first.
+
+PostgreSQL keeps the index entry of a finished message for as long as any open transaction might
+still see the message. These *dead entries* pile up at the front of the index, and every claim would
+visit them all. This module lets claims skip the dead entries:
 
 1. After a slow claim, a *probe* query counts the dead entries, and finds the first ready message of
    each priority.
@@ -12,8 +14,9 @@ the index, and every claim would visit them all. This module skips them:
 3. Probes repeat and move the floors. Once the dead entries are gone, the floors are dropped.
 
 A message can appear below a floor, if it is retried or if its sender commits late. Claims then miss
-it until the next probe. This delay cannot reorder a FIFO group, because only the group's first
-message is ever ready. In SQL, that message has `head = 1`.
+the message until the next probe. This delay is safe even for a FIFO group, whose messages must be
+delivered in order. Only the group's first message (`head = 1`) is ever ready, so the later messages
+cannot overtake it.
 """
 
 from __future__ import annotations
@@ -48,21 +51,22 @@ _SCANS_THAT_CLAIM_NOTHING: Final = (claim_sql.SELECT_BATCH_BYTES, claim_sql.SELE
 SLOW_CLAIM_SECONDS: Final = 0.001
 """A claim that takes this long triggers a probe."""
 _MANY_DEAD_ENTRIES: Final = 2000
-"""This many dead entries about double the time of a claim."""
+"""The number of dead entries at which floors are used. So many entries make a claim take about
+twice as long."""
 _IDLE_PAUSE_S: Final = 1.0
 """The minimum pause between probes while there are no floors."""
 _MIN_PAUSE_S: Final = 0.1
 """The minimum pause between regular probes while there are floors."""
 _PROBE_PAUSE_FACTOR: Final = 20
-"""The pause between probes while there are floors, in multiples of a probe's duration."""
+"""While there are floors, the pause after a probe is this many times as long as the probe took."""
 _PROBE_PAUSE_FACTOR_IF_EMPTY: Final = 4
-"""Replaces `_PROBE_PAUSE_FACTOR` after a claim that found nothing. It is smaller, because that
-claim may have missed a message below a floor."""
+"""Replaces `_PROBE_PAUSE_FACTOR` after a claim that found nothing. Such a claim may have missed a
+message below a floor, so the next probe comes sooner."""
 _MAX_PRIORITIES: Final = 32
-"""The most priorities that a probe examines. It also limits the size of
-`ScanFloors._last_claimed`."""
+"""The maximum number of priorities that a probe examines, and for which the last claimed message is
+remembered."""
 
-# The indexes of three columns in a claimed row.
+# The positions of three columns in a row that a claim returns.
 _SEQ_COLUMN: Final = 0
 _SORT_AT_COLUMN: Final = columns.MESSAGE_COLUMN_COUNT
 _PRIORITY_COLUMN: Final = MessageData.__struct_fields__.index("priority")
@@ -99,7 +103,8 @@ _READY_SCAN: Final = re.compile(
 lock. `rewrite_claim_with_floors` copies the named groups into the new scan."""
 
 Position = tuple[int, int]
-"""A message's position within its priority: `sort_at` and `seq`."""
+"""A message's place in the index, among the messages of its priority. They are sorted by a time
+(`sort_at`), and then by their sequence number (`seq`)."""
 _LOWEST_POSITION: Final = (-MAX_INT64, 0)
 _RunQuery = Callable[[str, Sequence[Any]], list[Row]]
 
@@ -147,15 +152,16 @@ def rewrite_claim_with_floors(sql: str, parameter_count: int, schema: str) -> st
 
 
 class ScanFloors:
-    """The floors of one queue. Threads share them without a lock: a race only costs a probe."""
+    """The floors of one queue. Threads share this object without a lock, because a race between
+    them causes at worst an extra probe."""
 
     def __init__(self) -> None:
         self.ranges: ScanRanges | None = None
         """None while there are few dead entries, so that claims need no floors."""
         self.expected_message_count = 0
         """The number of messages that this process has made ready since the last probe, and has not
-        claimed yet. If a claim finds nothing although some are expected, they may be below a
-        floor."""
+        claimed yet. If this number is positive and a claim finds nothing, the messages may be below
+        a floor."""
         self._last_claimed: dict[int, Position] = {}
         """The position of the last claimed message, by priority."""
         self._last_claim_was_slow = False
@@ -174,18 +180,20 @@ class ScanFloors:
         return since_probe_s >= max(_PROBE_PAUSE_FACTOR * self._probe_duration_s, _MIN_PAUSE_S)
 
     def probe(self, run_probe_query: Callable[[], list[Row]]) -> None:
-        """Sets the floors if the probe passes many dead entries, and drops them otherwise."""
+        """Runs a probe. Sets the floors if there are many dead entries, and otherwise drops the
+        floors."""
         started = self._probed_at = monotonic()
         self._last_claim_was_slow = False
         self.expected_message_count = 0
         [(visited_before, first_messages, visited_after)] = run_probe_query()
         if visited_after - visited_before >= _MANY_DEAD_ENTRIES and self.ranges is None:
-            # A scan marks the dead entries that no transaction needs any more, and later scans skip
-            # those. So the first count may be too high; a second probe counts only what remains.
+            # Before starting to use floors, count again. PostgreSQL cleans up as it scans: it flags
+            # the dead entries that no transaction can see any more, and later scans skip them. So
+            # the first query may already have solved the problem.
             started = monotonic()
             [(visited_before, first_messages, visited_after)] = run_probe_query()
-        # A priority's floor is its first ready message, or the last message that this process has
-        # claimed, whichever is lower.
+        # Each floor starts at the last message that this process claimed. A priority thus has a
+        # floor even if it has no ready message now. An earlier ready message lowers the floor.
         floor_by_priority = self._last_claimed.copy()
         for priority, sort_at, seq in first_messages:
             position = (sort_at, seq)

@@ -1,5 +1,12 @@
-"""The response bodies of the `/v1` API. Docstrings and `describe_field` texts become its OpenAPI
-descriptions."""
+"""The response bodies of the broker's `/v1` HTTP API.
+
+A client publishes a *message* to a *topic*. Each *subscriber* of the topic gets its own copy, a
+*delivery*. A consumer *claims* a delivery, which reserves the delivery for a limited time (a
+*lease*). The consumer then *settles* the delivery, by reporting success or failure. A delivery that
+has failed permanently is a *dead letter*.
+
+The class docstrings and `describe_field` texts become the API's OpenAPI descriptions.
+"""
 
 from __future__ import annotations
 
@@ -73,6 +80,8 @@ class PublishReceipt(_Output):
         Literal["admitted", "persisted"],
         describe_field("Whether the message is written or still buffered."),
     ]
+    # True if an earlier message had the same idempotency key. That is unknown while the message is
+    # still buffered.
     duplicate: Annotated[
         bool | None,
         describe_field("Whether its key was already published; null if not yet known."),
@@ -107,8 +116,8 @@ class MessageStatus(_Output):
     headers: dict[str, str] = {}
     correlation_id: str = ""
     idempotency_key: str = ""
-    # Counts the different messages that were dropped for reusing this `idempotency_key`. Their
-    # publishers did not wait for the write, so they could not get an error.
+    # Reusing an `idempotency_key` for different content is an error. But a publisher that does not
+    # wait for the write cannot be told so. Its message is dropped, and counted here instead.
     conflicts: Annotated[
         int, describe_field("Different messages published under its key without waiting.")
     ] = 0
@@ -281,5 +290,6 @@ class Problem(msgspec.Struct, kw_only=True, omit_defaults=True):
     status: int
     detail: Annotated[str, describe_field("Human-readable; do not parse it.")]
     code: Code
+    # Set only if the error is about the requested path.
     instance: Annotated[str, describe_field("The request path, if that is the problem.")] = ""
     reason: Annotated[str, describe_field("Distinguishes causes that share a `code`.")] = ""

@@ -1,6 +1,8 @@
 """Counts commits, to tell whether SQLite's write-ahead log (WAL) needs a checkpoint.
 
-The `Committer` records its commits here, and the `Checkpointer` records its checkpoints.
+SQLite appends each commit to the WAL. A *checkpoint* copies those commits into the database file,
+so that the WAL's space can be reused. The code that commits and the code that runs checkpoints
+share one `WalTracker`.
 """
 
 from __future__ import annotations
@@ -12,8 +14,8 @@ from typing import Final
 from mqlite.stores.sqlite.external_commits import ExternalCommitWatcher
 
 BYTES_PER_WRITE_UNIT: Final = 64 * 1024
-"""The WAL's growth is estimated in *write units*. An operation counts as one unit, plus one for
-each multiple of this size."""
+"""The WAL's growth is estimated in *write units*. Each write counts as one unit, plus one unit for
+every full 64 KiB of its data. For example, a write of 130 KiB counts as three units."""
 _WRITE_UNITS_PER_SIZE_CHECK: Final = 64
 
 
@@ -24,14 +26,16 @@ class WalTracker:
         self, connection: sqlite3.Connection, external_commits: ExternalCommitWatcher
     ) -> None:
         self.commit_count_at_checkpoint = 0
-        """The value of `commit_count` when a checkpoint last copied the whole WAL into the database
-        file. While the two are equal, there is nothing to copy."""
+        """The value that the property `commit_count` had when a checkpoint last copied the whole
+        WAL. If `commit_count` still has this value, a checkpoint would have nothing to copy."""
         self.is_syncing = False
-        """Whether a thread is syncing the WAL to disk, which might block a commit."""
+        """Whether a thread is flushing the WAL to disk. A commit might have to wait for that
+        flush."""
         self.on_size_check_due: Callable[[], None] = lambda: None
-        """Called after a commit when so much was written that the WAL's size should be checked."""
+        """Called after a commit, once enough write units have accumulated to check the WAL's
+        size."""
         self.own_commit_count = 0
-        """The number of commits on the writer connection that have changed rows."""
+        """The number of commits on `connection` that have changed rows."""
         self._connection = connection
         self._external_commits = external_commits
         self._total_changes_at_last_commit = 0
@@ -39,16 +43,18 @@ class WalTracker:
 
     @property
     def commit_count(self) -> int:
-        """`own_commit_count`, plus one for each time that others' commits were detected."""
-        # `detection_count` also counts the very first check, which is not a commit.
+        """A number that grows when this connection commits a change, and when a commit of another
+        connection is detected."""
+        # The watcher polls for commits of other connections. It counts its first poll as a
+        # detection even if nothing was committed, so subtract one.
         return self.own_commit_count + max(self._external_commits.detection_count - 1, 0)
 
     def assume_uncopied_commits(self) -> None:
-        """Makes the WAL count as needing a checkpoint, until the next complete one."""
-        self.commit_count_at_checkpoint = -1
+        """Makes the WAL count as needing a checkpoint, until a checkpoint has copied all of it."""
+        self.commit_count_at_checkpoint = -1  # never equal to `commit_count`
 
     def record_commit(self, write_units: int) -> None:
-        """Counts a commit on the writer connection."""
+        """Counts a commit on this connection. `write_units` is the commit's estimated size."""
         total_changes = self._connection.total_changes
         if total_changes != self._total_changes_at_last_commit:
             self._total_changes_at_last_commit = total_changes
