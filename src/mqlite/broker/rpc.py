@@ -58,7 +58,8 @@ async def _run_request(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msg
     """Runs a request and returns its response struct. Raises the operation's errors, and
     `BudgetFull` if the broker has no memory to spare for the response."""
     call.log_fields = request_log_fields(request)
-    # A client without the permission `manage` may make only some writes to Celery's data.
+    # The Celery integration keeps data in mqlite. Some writes to that data need the permission
+    # `manage`.
     celery_access.check_write_permission(request, call.permissions)
     match request:
         case Receive():
@@ -81,7 +82,8 @@ async def _run_request(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msg
             return await call.monitoring.observe(call.permissions, request)
         case Observe():
             return await call.monitoring.observe(call.permissions)
-    # Run any other request. `work_ms` limits how long a redrive or purge works before it responds.
+    # Run any other request. For a long operation, such as purging a queue, `work_ms` limits how
+    # long the broker works before it responds.
     result = await dispatch_async(call.core, request, call, budget_ms=rpc.work_ms or None)
     if isinstance(request, Peek | ReceiveDeferred):
         call.log_fields += ("msgs", len(result))
@@ -156,9 +158,10 @@ async def _run_receive(call: ServerCall, request: Receive) -> responses.Claimed:
     waited_ms = 0
     if claimed and is_long_poll:
         waited_ms = clock.elapsed() - began_ms
-        # The client estimates the end of a lease as: start of its request + waited_ms + lease_ms.
-        # The next call sets each message's `lease_ms` to the time left, and drops messages whose
-        # lease has expired. `waited_ms` is measured before it, so that the estimate is never late.
+        # The client estimates that a lease ends `waited_ms + lease_ms` after it sent the request.
+        # `check_leases_after_commit` sets each message's `lease_ms` to the time left, and drops
+        # messages whose lease has expired. Measuring `waited_ms` first ensures that the estimate is
+        # never later than the real end.
         claimed.check_leases_after_commit(clock.now())
     call.log_fields += ("msgs", len(claimed))
     call.log_success_at_debug = not claimed

@@ -1,9 +1,12 @@
 """Runs receives on a database that this process has opened.
 
-A receive claims messages, which means that it leases them to the receiver. If there are none, a
-long poll registers a waiter with the store, sleeps until a commit wakes it, and claims again. If
-the messages cannot reach the receiver, for example after Ctrl-C, the claim is undone and does not
-count as a delivery.
+A receive *claims* messages: it runs a transaction that leases them to the receiver. A *long poll*
+is a receive that waits if the queue is empty. It registers a *waiter* with the store (the database
+backend), and sleeps on that waiter. A commit that adds messages wakes the waiter, and the long poll
+claims again.
+
+Claimed messages may never reach the receiver, for example after Ctrl-C. The claim is then undone:
+the messages return to their queue, and the delivery is not counted.
 """
 
 from __future__ import annotations
@@ -44,8 +47,8 @@ class MessageClaimer:
         self.store = store
         self._clock = store.clock
         self._last_emptied_queue: dict[str, int] = {}
-        """Maps the name of the queue that the last long poll left empty to its id. It has at most
-        one entry; it is a dict so that a thread can test and remove that entry with one `pop`."""
+        """The name and id of the queue that the last long poll left empty, as `{name: id}`. It is a
+        dict so that a thread can look up and remove the entry with one atomic `pop`."""
 
     def _build_claim(
         self,
@@ -58,8 +61,8 @@ class MessageClaimer:
         """Returns the transaction that claims the request's messages. For `reserve_memory` and
         `remote`, see `receive_async`."""
         limit = min(max(request.max_messages, 1), MAX_RECEIVE_BATCH)
-        # A worker can limit how many of the claimed messages are on their last delivery, after
-        # which a failure would make them dead letters.
+        # A message becomes a dead letter if its last allowed delivery fails. A worker can limit how
+        # many such last deliveries it takes in one claim.
         max_last_deliveries = request.max_last_deliveries
         deletes = request.receive_mode == RECEIVE_AND_DELETE
         has_special_options = (
@@ -68,7 +71,8 @@ class MessageClaimer:
             or request.worker
             or max_last_deliveries is not None
         )
-        # Some stores can batch concurrent plain claims of one message each into one transaction.
+        # Some stores can merge concurrent claims into one transaction. That works only for claims
+        # that take one message and have no special options.
         if self.store.merges_operations and limit == 1 and not has_special_options:
             return batching.mergeable_claim_one(request.queue, remote=remote, on_claimed=on_claimed)
         if max_last_deliveries is not None:
@@ -93,8 +97,9 @@ class MessageClaimer:
     def receive(
         self, request: Receive, long_polls: LongPollStopper, deliver: Callable[[ClaimedMessages], T]
     ) -> T:
-        """Claims messages, and returns what `deliver` returns for them. Waits for the first message
-        until the request's time is up or `long_polls` is stopped. Raises Closed.
+        """Claims messages, passes them to `deliver`, and returns its result. If the queue is empty,
+        waits until a message arrives, the wait time ends, or `long_polls` is stopped. Raises
+        Closed.
 
         Wherever this call is interrupted, even inside `deliver`, the claim is undone.
         """
@@ -103,9 +108,9 @@ class MessageClaimer:
         operation = self._build_claim(request, on_claimed=cleanup.record_claim)
         try:
             deadline = self._deadline(min(request.wait_time_ms, MAX_WAIT_MS))
-            # To register a waiter, a long poll needs the queue's id, which it normally learns from
-            # a first claim. If the previous long poll left this queue empty, the id is already
-            # known, and that first claim is skipped.
+            # A long poll normally starts with a claim, which also returns the queue id that the
+            # waiter needs. If the previous long poll left this queue empty, that claim would
+            # probably find nothing. So skip it, and reuse the id.
             known_queue_id = self._last_emptied_queue.pop(request.queue, 0) if deadline else 0
             skipped_first_claim = known_queue_id != 0
             if skipped_first_claim:
@@ -117,9 +122,10 @@ class MessageClaimer:
             # The long poll. `deadline` is 0 if the request does not wait.
             # - The outer loop registers a waiter under the queue's id. It repeats only if the queue
             #   is deleted and created again, which changes its id.
-            # - The inner loop sleeps and claims in turn.
-            # If the first claim was skipped, the outer loop runs even with no time left, so that
-            # the receive claims at least once.
+            # - The inner loop sleeps until the waiter is woken, and then claims again.
+            #
+            # Every receive must claim at least once. So `skipped_first_claim` forces one pass
+            # through the outer loop, even if the deadline has passed.
             while skipped_first_claim or (
                 deadline and self._remaining_ms(claimed, deadline) > 0 and not long_polls.is_stopped
             ):
@@ -159,15 +165,16 @@ class MessageClaimer:
     ) -> ClaimedMessages:
         """The async version of `receive`. Canceling the task undoes the claim.
 
-        `reserve_memory` charges the messages' size to the broker's memory budget. `remote` means
-        that the receiver is an HTTP client, whose leases must outlive this process.
+        The broker, mqlite's HTTP server, passes the last two arguments. `reserve_memory` charges
+        the messages' size to the broker's memory budget. `remote` means that the receiver is an
+        HTTP client, whose leases must outlive this process.
         """
         wait_ms = min(request.wait_time_ms, MAX_WAIT_MS)
         operation = self._build_claim(request, reserve_memory, remote=remote)
         claimed = await self.claim_async(operation, wait_ms, long_polls)
         if reserve_memory is not None and operation.merge_spec is not None and claimed:
-            # A claim with a `merge_spec` is for one message, and the store may batch it with
-            # others. A batch cannot reserve memory for each caller, so do that now.
+            # This claim is of the kind that the store may merge with other claims. Such a claim
+            # does not call `reserve_memory` itself, so call it here for the single message.
             try:
                 reserve_memory(size_of(claimed[0]))
             except BaseException:
@@ -182,9 +189,10 @@ class MessageClaimer:
         result_sink: ResultSink,
         is_only_request: bool,
     ) -> None:
-        """Starts a claim for an HTTP client, without an asyncio task and without waiting for
-        messages. `result_sink` gets the outcome, as a future would. `is_only_request` means that
-        the caller expects no other request in this iteration of the event loop."""
+        """Starts a claim for an HTTP client, and returns immediately. The claim needs no asyncio
+        task, and does not wait for messages. The store passes its result or error to `result_sink`.
+        `is_only_request` tells the store that no other request is expected in this iteration of the
+        event loop."""
         operation = self._build_claim(request, reserve_memory, remote=True)
         self.store.submit(operation, result_sink, is_only_request=is_only_request)
 
@@ -222,15 +230,15 @@ class MessageClaimer:
         return self._clock.elapsed() + wait_ms if wait_ms > 0 else 0
 
     def _remaining_ms(self, claimed: ClaimedMessages, deadline: int) -> int:
-        """Returns how many more milliseconds to wait. That is 0 if the claim has messages. It is
-        also 0 if the receive is a retry that got the stored result of its earlier attempt
-        (`replayed`)."""
+        """Returns how many more milliseconds to wait, or 0 if the result is final. A result is
+        final if it has messages, or if it is `replayed`: the client has retried a receive, and gets
+        the earlier result again."""
         return 0 if claimed or claimed.replayed else deadline - self._clock.elapsed()
 
 
 def set_visible_times(request: Receive, claimed: ClaimedMessages) -> ClaimedMessages:
-    """If the request asks for it with `report_due`, sets each message's `visible_at_ms` to the time
-    when it became claimable. It stays 0 for a message that was redriven from the dead letters."""
+    """Sets each message's `visible_at_ms` to the time when the message became ready to be received,
+    if that time is known. Does nothing unless the request sets `report_due`."""
     if request.report_due:
         for message in claimed:
             if visible_at_ms := claimed.visible_at_by_seq.get(message.seq_number):
@@ -263,8 +271,8 @@ class _ReceiveCleanup:
         self.finished.acquire()
         self._receiver_thread_id = threading.get_ident()
         self._unused_undo = [claimer.undo_claim]
-        """Holds the undo function, and is empty once a thread has taken it. It is a list because
-        `pop` is atomic, so that only one thread gets the function."""
+        """Ensures that only one thread undoes the claim. That thread takes the function out of this
+        list with an atomic `pop`, and other threads find the list empty."""
         self._claimer = claimer
 
     def record_claim(self, claimed: ClaimedMessages) -> None:
@@ -275,8 +283,8 @@ class _ReceiveCleanup:
     def undo_claim_once(self, claimed: ClaimedMessages) -> None:
         """Undoes the claim, at most once. After an interrupt, both the store and `run` might call
         this."""
-        # On the receiver's own thread, do nothing and leave the work to `run`. A second interrupt
-        # could arrive there between the `pop` and the call, and the messages would stay leased.
+        # The receiver's own thread could be interrupted again between the `pop` and the call below,
+        # and the messages would stay leased. So that thread leaves the work to `run`.
         if claimed and threading.get_ident() != self._receiver_thread_id:
             with suppress(IndexError):
                 undo_claim = self._unused_undo.pop()

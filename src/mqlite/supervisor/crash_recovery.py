@@ -1,15 +1,20 @@
 """Deals with the jobs of a worker's child process that has died or was killed.
 
-The unit is a batch: the leased messages (`claims`) of one handler call. What happens to a batch
-depends on its part in the crash:
-- If its handler had not started, it waits for another child.
-- If it timed out or caused the crash, its attempt fails.
-- If it was canceled or its lease has expired, it ends without an outcome.
-- Any other running batch was merely *interrupted*, and normally returns to its queue.
+The supervisor is the worker's main process. It sends *batches* to its children. A batch holds the
+leased messages (`claims`) for one handler call. When a child dies, each of its batches is in one of
+these cases:
 
-An interrupted batch fails instead if it must not start twice. If one of the interrupted batches
-might have caused the crash, those that may start again rerun in *isolation*. Each then has a
-process of its own, so that another crash shows which one is at fault.
+- The handler had not started. The batch waits for another child.
+- The handler timed out or caused the crash. The attempt fails.
+- The job was canceled or its lease has expired. The batch is dropped.
+- Otherwise the batch was merely *interrupted*.
+
+An interrupted batch is recovered in one of three ways:
+
+1. If its job must never start twice, the attempt fails.
+2. If an unidentified job may have caused the crash, the batch reruns in *isolation*: in a process
+   of its own. Another crash then shows which job is at fault.
+3. Otherwise the batch is *released*, which returns its messages to their queue.
 """
 
 from __future__ import annotations
@@ -44,11 +49,12 @@ _MAX_MESSAGES_TO_ISOLATE: Final = 10_000
 def recover_batches(pool: ChildPool, child: ChildHandle, exit_code: int) -> None:
     """Fails, reruns or releases the batches of a dead child. The caller holds the pool's lock.
 
-    The child's descendants must be dead too, and all its reports must have been read.
+    Before this call, all processes that the child started must have ended. The supervisor must also
+    have read every report that the child sent. A report says how a handler call ended.
     """
     now = pool.mq.clock.elapsed
-    # Handlers had begun to settle (for example, complete) these messages themselves, but will never
-    # confirm that. Let the supervisor settle them instead.
+    # A handler can settle its own message, for example by completing it. The dead child will never
+    # confirm the settlements that were in progress, so the supervisor takes them over.
     for claim in child.claims_being_settled.values():
         claim.abort_settlement()
     # An assignment is a batch that was sent to the child, and whose report is still outstanding.
@@ -59,8 +65,8 @@ def recover_batches(pool: ChildPool, child: ChildHandle, exit_code: int) -> None
     unstarted = []
     for assignment in [*child.assignments.values()]:
         if assignment.deferred_report is not None:
-            # The handler had returned, but had left threads or processes running. Its report was
-            # held back until they ended, which is now.
+            # The handler had returned, but had left threads or processes running. The supervisor
+            # postponed its report until those ended, and they have now died with the child.
             assignment.deferred_report.ended_at_ms = now()
             _isolate_from_now_on(pool, assignment.batch, child)
             apply_attempt_report(pool, assignment, assignment.deferred_report)
@@ -78,8 +84,8 @@ def recover_batches(pool: ChildPool, child: ChildHandle, exit_code: int) -> None
     for batch, _ in analysis.interrupted:
         batch.ended_at = now()
     if analysis.interrupted and not pool.monitor.killing_all:
-        # Recover them on the dispatcher's thread. That takes database requests, which must not
-        # delay this thread's checks of the other children's deadlines.
+        # Recovering interrupted batches takes database requests, which can be slow. This thread
+        # must keep watching the other children, so the dispatcher's thread does the work.
         pool.dispatcher.loop.call_soon(partial(_recover_interrupted, pool, analysis))
 
 
@@ -134,15 +140,16 @@ def _find_single_attempt_queues(mq: BaseMQ, queues: Collection[str]) -> Collecti
     failure, and the queue's own settings decide whether it is retried.
     """
     try:
-        # This request is sent only because its response lists such queues.
+        # This does not wait for messages. We only need the `single_attempt` list in the response.
         return mq.do(WaitForMessages(queues=[*queues])).single_attempt
     except MqliteError:
         return queues
 
 
 def _try_renew_leases(renewer: Renewer, batches: Sequence[Batch]) -> bool:
-    """Renews the leases to detect those that are gone, for example because a handler completed its
-    message in its own transaction. Returns False if a request failed."""
+    """Renews the leases, to find out which messages this worker still holds. For example, a handler
+    may have completed its message just before the crash, and must not rerun. Returns False if a
+    request failed."""
     claims_by_queue: dict[str, list[Claim]] = defaultdict(list)
     for batch in batches:
         claims_by_queue[batch.lane.queue] += held_claims(batch)
@@ -156,8 +163,9 @@ def _try_renew_leases(renewer: Renewer, batches: Sequence[Batch]) -> bool:
 def _record_interrupted_attempts(mq: BaseMQ, batches: Sequence[Batch], reason: str) -> None:
     """Adds the interrupted attempts to the history of their jobs.
 
-    The jobs will rerun under the same lease, so each attempt is reported as part of a lease
-    renewal. Errors are ignored, so that they cannot prevent the rerun.
+    An attempt is normally recorded when its lease ends. These jobs keep their leases for the rerun,
+    so a lease renewal carries the record instead. Errors are ignored, so that they cannot prevent
+    the rerun.
     """
     with suppress(MqliteError):
         for batch in batches:

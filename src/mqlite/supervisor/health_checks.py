@@ -36,11 +36,11 @@ _MIN_AGE_TO_CHECK_MS: Final = 25
 _START_TIMEOUT_MS: Final = 1000
 """An assignment that the child has not started within this time returns to its queue."""
 _ABOUT_TO_TIME_OUT_MS: Final = 1000
-"""Killing a child also ends its other handlers. One that is this close to its own timeout does not
-count as affected by the kill."""
+"""Killing a child also ends the handlers that are not overdue. If such a handler is this close to
+its own timeout, it was about to fail anyway, and does not count as harmed by the kill."""
 _ISOLATED_IDLE_TIMEOUT_MS: Final = 1000
-"""An isolated child runs jobs that might crash it, one at a time. It is retired after this long
-without work."""
+"""A job that is suspected of crashing its process runs alone, in an *isolated* child. Such a child
+is retired after this long without work."""
 
 
 class ChildHealthChecker:
@@ -55,7 +55,8 @@ class ChildHealthChecker:
     def check(self, child: ChildHandle, now: int) -> None:
         """Checks a child, and ends it if necessary. The caller holds the pool's lock.
 
-        The checks only retire the child or schedule a kill. The last call acts on those decisions.
+        The individual checks only retire the child or schedule a kill. `_exit_or_kill_if_due` then
+        ends the process when its time has come.
         """
         # The assignments are in the order in which they were sent, so the old ones come first.
         old_assignments = [
@@ -65,8 +66,8 @@ class ChildHealthChecker:
             )
         ]
         self._sync_starts_and_leases(child, old_assignments, now)
-        # Skip the handler checks if all assignments are young, unless the child has stopped taking
-        # new work.
+        # To save time, look at the running handlers only if an assignment is old enough, or if the
+        # child has stopped taking new work.
         needs_handler_checks = old_assignments or not child.available
         running = child.running_assignments() if needs_handler_checks else []
         self._check_overdue_handlers(child, running, now)
@@ -80,9 +81,9 @@ class ChildHealthChecker:
     def _sync_starts_and_leases(
         self, child: ChildHandle, assignments: list[Assignment], now: int
     ) -> None:
-        """Exchanges news with the child through shared memory: which handlers have started, and
-        until when their leases last. If a job was canceled or its lease has expired, this also
-        starts the grace period in which its handler must stop."""
+        """Reads from shared memory which handlers have started, and writes there when their leases
+        end. If a job was canceled or its lease has expired, this also starts the grace period in
+        which its handler must stop."""
         for assignment in assignments:
             batch = assignment.batch
             self._pool.record_start_if_started(assignment)
@@ -94,8 +95,8 @@ class ChildHealthChecker:
     def _check_overdue_handlers(
         self, child: ChildHandle, running: list[Assignment], now: int
     ) -> None:
-        """Schedules the end of a child that has overdue handlers. If they stop after all, the kill
-        is called off."""
+        """Retires a child that has overdue handlers, and schedules its kill. If those handlers stop
+        before then, the kill is canceled."""
         overdue = [assignment for assignment in running if assignment.is_overdue(now)]
         if overdue:
             other_running = [assignment for assignment in running if assignment not in overdue]
@@ -109,8 +110,9 @@ class ChildHealthChecker:
         other_running: list[Assignment],
         now: int,
     ) -> None:
-        """Retires a child that has overdue handlers, and sets the time of its kill. Its other
-        running jobs first get the same time to finish as at a shutdown (`drain_ms`)."""
+        """Retires a child that has overdue handlers, and sets the time of its kill. The child's
+        other running jobs first get time to finish. That time is `drain_ms`, the setting that also
+        limits the wait at a shutdown."""
         reason = describe_overdue(child, overdue, now)
         has_unstarted = len(child.assignments) > len(overdue) + len(other_running)
         if not child.retired or has_unstarted:
@@ -120,7 +122,7 @@ class ChildHealthChecker:
         )
         newly_overdue = not child.has_overdue_handler
         if other_running and newly_overdue:
-            # This can take seconds, so it runs on another thread than these checks.
+            # Testing the database lock can take seconds, so another thread does it.
             self._pool.dispatcher.loop.call_soon(
                 partial(self._kill_if_database_locked, child, reason)
             )
@@ -130,8 +132,8 @@ class ChildHealthChecker:
         # There are three cases:
         # - Other jobs are running. Kill the child after `drain_ms`.
         # - The child has only overdue handlers. `drain_ms` is 0, so the kill is immediate.
-        # - Its other assignments run no handler, such as a request to decide the outcome of a
-        #   failed attempt. Leave the kill to a later check.
+        # - No other job is running, but the child still has other assignments. Schedule nothing
+        #   yet; a later check decides.
         has_only_overdue = len(child.assignments) == len(overdue)
         if other_running or has_only_overdue:
             child.schedule_kill(now + drain_ms, reason)
@@ -192,7 +194,7 @@ class ChildHealthChecker:
         self, child: ChildHandle, now: int, *, is_running_handler: bool
     ) -> None:
         """Tells the child to exit, or kills it, if the time for either has come."""
-        # A child may also have to stay alive to write log records for the supervisor.
+        # A child may write the supervisor's log records, and must stay alive until it has done so.
         log_relay = self._pool.shared.log_relay
         has_pending_work = bool(child.assignments) or log_relay.needs_child(
             child, now, is_last_child=self._monitor.stopped

@@ -1,12 +1,12 @@
 """Lists the attempts of a job or message: the failed ones, followed by the running or final one.
 
-No table has this list, so it is pieced together. Earlier attempts come from the message's history
-in `mqlite_failures`, and the last one from the job's row or the message's state. A job and its
-message share one sequence number, `seq`.
+A job is a message whose status is also tracked in `mqlite_jobs`. Both have the same sequence
+number, `seq`. No single table lists the attempts. The earlier ones come from `mqlite_failures`,
+which is called the *history*. The latest one comes from the job's row or the message's state.
 
-Each attempt is labeled with a number and a maximum, as in "attempt 2 of 5". These come from the
-*report* that a worker may have stored with the attempt. Without a report, the number is derived
-from the message's counts of deliveries and failures.
+Each attempt is labeled with a number and a maximum, as in "attempt 2 of 5". A worker may store a
+*report* with an attempt, which gives both values. Without a report, the number is derived from how
+often the message was delivered or has failed.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -81,8 +81,9 @@ class _HistoryRow(NamedTuple):
     """A row of `SELECT_FAILURES`."""
 
     outcome_code: int
-    """0 for a failure, and 1 for a rejection, which dead-letters the message. Higher codes are for
-    runs that did not count as attempts, such as a snooze."""
+    """0 for a failure, and 1 for a rejection, which makes the message a dead letter. Higher codes
+    are for runs that do not count as attempts. An example is a snooze, in which the handler asks to
+    run again later."""
     delivery_count: int
     failure_count: int
     ended_at: int
@@ -147,16 +148,17 @@ def _require_job(job_id: str) -> OperationSteps[_JobRow]:
 def _initial_max_attempts(
     queue: Queue | None, job: _JobRow | None, history: list[_HistoryRow]
 ) -> int:
-    """Returns the first maximum that a worker reported, or else the queue's delivery limit. Returns
-    0 if the maximum is unknown."""
+    """Returns the maximum number of attempts to show, or 0 if it is unknown. It comes from the
+    earliest report that has one, or else from the queue's delivery limit."""
     reports = [failure_history.report_from_json(row.report_json) for row in history]
     if job is not None:
         reports.append(failure_history.report_from_json(job.report_json))
     for report in reports:
         if report.max_attempts:
             return report.max_attempts
-    # The queue's limit is wrong for a task, which has its own maximum that only workers know. A job
-    # with a subject probably runs a task, because a task puts its name in the subject.
+    # A task (a function that workers run as a job) can set its own maximum, which only the workers
+    # know. So until a worker has reported on the job, the queue's limit might be the wrong number
+    # to show. A task stores its name in the job's subject.
     may_run_task = job is not None and bool(job.subject)
     if queue is None or (may_run_task and not any(report.worker for report in reports)):
         return 0
@@ -182,12 +184,13 @@ class _Timeline:
         ended_at: int,
         error: str = "",
     ) -> JobAttempt:
-        """Adds an attempt. The counts give its number if the worker's report does not."""
+        """Adds an attempt. If `report` has no attempt number, the number is derived from
+        `delivery_count` or `earlier_failures`."""
         self._max_attempts = report.max_attempts or self._max_attempts
         number_by_queue = earlier_failures + 1 if self._only_failures_count else delivery_count
         number = report.number or number_by_queue
-        # When a task has used up its attempts, its worker rejects the job. So if the report has a
-        # maximum, the outcome "failed" means that another attempt follows.
+        # A worker that enforces a maximum records the last allowed failure as "rejected". So with
+        # such a worker, "failed" means that another attempt follows.
         has_next_attempt = bool(report.max_attempts) and outcome == "failed"
         attempt = JobAttempt(
             number=number,
@@ -204,8 +207,9 @@ class _Timeline:
         return attempt
 
     def _displayed_max_attempts(self, highest_number: int) -> int:
-        """Returns 0, meaning no maximum, if there is none or the job has gone past it. A job can
-        get extra attempts after a crash, and "attempt 4 of 3" would be confusing."""
+        """Returns the maximum to show, or 0 to show none. It is 0 if attempts are unlimited,
+        or if `highest_number` exceeds the maximum. A job can get extra attempts after a crash, and
+        "attempt 4 of 3" would be confusing."""
         if self._max_attempts >= UNLIMITED_DELIVERIES or highest_number > self._max_attempts:
             return 0
         return self._max_attempts
@@ -307,7 +311,7 @@ def _report_from_heartbeats(
     seq: int, delivery_count: int, now: int
 ) -> OperationSteps[AttemptReport]:
     """Returns what a worker last reported about this delivery, or an empty report."""
-    # `create_steps` runs that operation as part of the current transaction.
+    # `list_workers` normally has a transaction of its own. `create_steps` runs it in ours.
     for worker in (yield from list_workers().create_steps()):
         for job in worker.running:
             if (job.seq_number, job.delivery_count) == (seq, delivery_count):

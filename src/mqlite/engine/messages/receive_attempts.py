@@ -1,9 +1,9 @@
 """Lets a client safely retry a receive whose response was lost.
 
-The client gives its receive an *attempt id* of its own choice. The batch of messages that the
-receive takes (*claims*) is recorded under that id. A retry with the same id *replays* the batch: it
-returns the same messages, instead of claiming others. The record is a `ReceiveAttempt`, encoded in
-the column `answer`.
+The client chooses an *attempt id* for its receive. The receive takes (*claims*) a batch of
+messages, and records that batch under the id. A retry with the same id *replays* the batch: it
+returns the same messages, instead of claiming others. Each record is a `ReceiveAttempt`, stored in
+the column `answer` of `mqlite_attempts`.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -64,8 +64,9 @@ class ReceiveAttempt(msgspec.Struct, array_like=True):
     repeated: bool = False
     """Whether a retry has replayed the batch.
 
-    If a response cannot be delivered, mqlite normally returns its messages to the queue. It does
-    not do so after a replay, because the other response may have reached the receiver.
+    If a response cannot be delivered, mqlite normally returns its messages to the queue. After a
+    replay, however, two responses carry the same messages. One of them may have reached the
+    receiver, so the messages are not returned.
     """
     locked: list[Lease] = []
     """The sequence number and lock token of each leased message."""

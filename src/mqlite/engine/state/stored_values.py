@@ -32,7 +32,8 @@ EXPIRED_KEYS_PER_CHUNK: Final = 200
 _NEVER: Final = MAX_INT64
 """The stored `expires_at` of a key that does not expire."""
 _ANY_CHANGE: Final = WakeWaiters.for_name("values")
-"""The wake-up that every set or append sends to waiting readers, after its commit."""
+"""A reader can wait for a key to change. Every set or append sends this wake-up after its commit,
+for the readers that wait for several keys."""
 _KEY_IN_LIST: Final = "key IN (SELECT value FROM json_each(?))"
 _LOCK_EACH_KEY: Final = LockKeySpec(parameter_indexes=(), json_list_index=0)
 """On PostgreSQL, takes one lock for each key in the first parameter, a JSON list."""
@@ -231,8 +232,8 @@ def _first_page(entries_with_sizes: Iterable[tuple[T, int]]) -> list[T]:
     return page
 
 
-# `is_settlement` gives this operation the privileges of one that completes a message: the backend
-# may retry it, and it may use the write capacity that is reserved for completions.
+# `is_settlement` makes the backend treat this like the completion of a message. The backend may
+# then retry the deletion, and lets it use the write capacity that is reserved for completions.
 @operation(is_settlement=True)
 def delete_values(keys: Sequence[str]) -> OperationSteps[None]:
     """Deletes keys with their lists. Raises InvalidArgument."""

@@ -6,7 +6,8 @@ can tell the worker to drain, which means to shut down gracefully.
 The statistics are sent as *samples*, which sum up the recent handler calls of each task. A set of
 samples stays *unconfirmed*, and is sent again, until a heartbeat that carries it succeeds.
 
-A `Claim` is one leased message, and a `Batch` holds the claims for one handler call.
+The *dispatcher* receives the worker's messages and starts their handlers. A `Claim` is one leased
+message, and a `Batch` holds the claims for one handler call.
 """
 
 from __future__ import annotations
@@ -114,11 +115,13 @@ class Heartbeats:
             id=self._new_worker_id(), epoch_ms=clock.now() - clock.elapsed()
         )
         """The worker's id and clock offset. Adding the offset, `epoch_ms`, to `clock.elapsed()`
-        gives the database's time. All queues share this object, and so see later changes to it."""
+        gives the database's time. Each queue's state (its `lane`) refers to this same object, and
+        so sees later changes to it."""
         for group in dispatcher.groups:
             for lane in group.lanes.values():
                 lane.worker_stamp = self._worker_stamp
-        # The receiver of `mq.call` replies is not a worker, and sends no heartbeats.
+        # A dispatcher that receives only the replies to `mq.call` is not a worker, and sends no
+        # heartbeats.
         self._enabled = not all(queue.startswith(REPLY_QUEUE_PREFIX) for queue in dispatcher.lanes)
         self._process_mark = ""
         """Lets other processes on this machine detect that this one has ended."""

@@ -1,16 +1,21 @@
 """Takes a transaction's locks, and sets its lock timeout, so that deadlocks are rare and short.
 
-Before some statements, the transaction must lock a *key*: the name of something that may have no
-row to lock, such as a FIFO group. `key_locks.py` defines what is locked in its place. Two of those
-locks matter here: a *row lock* is on a row of `mqlite_locks`, and an *engine lock* is an exclusive
-advisory lock.
+Before some statements, the transaction must lock a *key*: a name, such as that of a FIFO group. A
+key may have no row of its own to lock. So the transaction takes other locks, such as these two:
+
+- A *row lock*, on a row of the table `mqlite_locks` that stands for the key.
+- An *engine lock*, which is an exclusive PostgreSQL advisory lock on the key's hash.
+
+A transaction either runs one of mqlite's *operations*, such as a send, or belongs to the
+application. mqlite can restart an operation, but not an application's transaction.
 
 There are two rules against deadlocks:
 
 1. A transaction that holds an engine lock never waits for another key. Suppose that an operation
    holds the key A, and finds that B is taken. It restarts in a new transaction, which first locks
    both A and B, in a fixed order. These are that transaction's *initial locks*.
-2. A statement whose wait for a row could be a deadlock gets a short timeout.
+2. If a statement might deadlock while it waits for a row, it gets a short lock timeout. The
+   operation is then retried.
 """
 
 from __future__ import annotations
@@ -26,8 +31,8 @@ from mqlite.errors import Unavailable
 from mqlite.stores.postgres.locking.key_locks import NO_LOCKS, TRY_ENGINE_LOCKS, KeyLocks
 
 _DEADLOCK_RISK_TIMEOUT_MS: Final = 150
-"""The timeout for a wait that may be a deadlock. The server would take much longer to detect one,
-so this lets the store retry the operation sooner."""
+"""The lock timeout of a statement that might deadlock. PostgreSQL takes much longer to detect a
+deadlock, so this timeout lets the operation be retried sooner."""
 _SET_TIMEOUT: Final = "SELECT set_config('lock_timeout', $1, true)"
 _SET_TIMEOUT_AND_PLANNER: Final = f"{_SET_TIMEOUT}, " + ", ".join(
     f"set_config('{setting}', '0', true)"
@@ -41,9 +46,9 @@ _SET_TIMEOUT_AND_PLANNER: Final = f"{_SET_TIMEOUT}, " + ", ".join(
 )
 """Sets the lock timeout to `$1`, and forces index scans for statements on jobs.
 
-The server might plan a full scan while the table is small. It would keep that plan even while one
-request adds thousands of rows. JIT and parallel workers never pay off here, so they are turned off
-too.
+PostgreSQL might choose a full scan while the jobs table is small. It would then keep using that
+plan, even after a request has added thousands of rows. JIT compilation and parallel workers only
+slow these statements down, so they are turned off too.
 """
 
 
@@ -108,11 +113,12 @@ class TransactionLocker:
     def set_timeout_for_statement(self, *, uses_jobs_table: bool) -> None:
         """Sets the lock timeout for the next statement.
 
-        The timeout is short if a wait for a row might be a deadlock. That is so in two cases:
+        The timeout is short in the two cases where waiting for a row might deadlock:
 
-        - The transaction began with initial locks.
-        - The operation writes, and has used the jobs table, whose rows are locked in no fixed
-          order.
+        - The transaction began with initial locks. Another transaction may hold the row, and be
+          waiting for one of those locks.
+        - The operation writes, and has used the jobs table. Transactions lock the rows of that
+          table in no fixed order.
         """
         is_first_use_of_jobs = (
             uses_jobs_table and self._is_writing_operation and not self._may_hold_job_rows
@@ -132,8 +138,8 @@ class TransactionLocker:
     def gives_up_after_timeout(self) -> bool:
         """Whether the operation fails after a statement's lock timeout, instead of being retried.
 
-        An operation that may hold rows of jobs is always retried, because its timeout might come
-        from a deadlock.
+        An operation that may have locked rows of the jobs table is always retried. Its timeout
+        might come from a deadlock, which a retry resolves.
         """
         return self._fails_fast and not self._may_hold_job_rows
 
@@ -156,7 +162,8 @@ class TransactionLocker:
             refusals = self._execute(TRY_ENGINE_LOCKS, ([*wanted.engine_lock_keys],))
             return not refusals
         previous_timeout_ms = self._current_timeout_ms
-        # Rows are locked by an INSERT, which has no NOWAIT option. So use the shortest timeout.
+        # A row lock is taken with an INSERT into `mqlite_locks`, and INSERT has no NOWAIT option.
+        # The shortest possible timeout has nearly the same effect.
         self._set_timeout(timeout_ms=1)
         try:
             self._execute(*wanted.build_statement())

@@ -14,8 +14,9 @@ from typing import Final
 
 from mqlite.engine import columns
 
-# A message with `standby = 1` belongs to a job that must first compete with jobs in other queues
-# for a concurrency limit. Version 0.2 would claim it like any other message, and exceed the limit.
+# Jobs in several queues can share a concurrency limit. A message with `standby = 1` may be claimed
+# only after a check of that shared limit. Version 0.2 would claim the message without the check,
+# and exceed the limit.
 _REFUSE_STANDBY_CLAIM: Final = """
 CREATE FUNCTION mqlite_refuse_standby() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -52,12 +53,14 @@ CREATE TRIGGER keep_step AFTER UPDATE OF forget_at ON mqlite_jobs FOR EACH ROW
     EXECUTE FUNCTION mqlite_keep_step();
 """
 
-# Version 0.2 does not know that a job can wait for its child jobs. So when a job ends in one of
-# these two cases, this trigger adds a row to `mqlite_follow_ups`, the to-do list of maintenance:
+# A job can wait for its child jobs, but version 0.2 does not know that. When it ends a job, it
+# leaves some work undone. This trigger adds that work to `mqlite_follow_ups`, the to-do list of
+# background maintenance. There are two cases:
 #
-# - A parent waits for this job (`awaited > 0`). The update left `awaited` unchanged, which shows
-#   that the process has not woken the parent. Maintenance wakes the parent.
-# - This job was canceled while it was waiting (`parked_in > 0`). Maintenance cancels its children.
+# - A parent waits for the ended job (`awaited > 0`). A newer version would have woken the parent
+#   and changed `awaited`. If `awaited` is unchanged, maintenance must wake the parent.
+# - The ended job was canceled while it waited for its children (`parked_in > 0`). Maintenance must
+#   cancel the children.
 _FOLLOW_UP_ON_WAITING_JOBS: Final = """
 CREATE FUNCTION mqlite_follow_up_waits() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN

@@ -2,15 +2,18 @@
 
 A process takes three locks:
 
-- It locks `<database>.lock` in shared or exclusive mode, as the caller requests. Earlier versions
-  of mqlite always lock it exclusively, so this version never migrates a database that they use.
-- It joins the process registry (`registry.py`). That tells it whether it is the first process to
-  open the database, and later whether it is the last to close it.
+- It locks the file `<database>.lock`, in shared or exclusive mode as the caller requests. Earlier
+  versions of mqlite always lock that file exclusively. So this version cannot open, and migrate, a
+  database that an earlier version is using.
+- It locks its place in the *process registry*, which tracks the processes that have the database
+  open. The registry shows whether a process is the first to open the database, or the last to close
+  it.
 - It locks the database's inode, so that nobody opens the file under another name, such as a hard
   link.
 
-In addition, the *owner file* next to the database describes a process that has it open. Earlier
-versions and other machines read that file.
+In addition, the *owner file* next to the database describes a process that has the database open.
+Error messages use that description. The file also shows when the database is open on another
+machine.
 """
 
 from __future__ import annotations
@@ -141,15 +144,15 @@ class FileAccess:
                 old_lock_file = self._lock_file
                 self._lock_file = _acquire_lock_file(self._database, share=self._share)
                 old_lock_file.close()
-            # Another process "challenges" the owner file by changing it, to test whether the owner
-            # is alive. Rewriting the file is the answer.
+            # To test whether the owner is alive, another process may change ("challenge") the owner
+            # file. This process shows that it is alive by rewriting the file.
             owner_file.rewrite_if_missing_or_challenged(self._database, share=self._share)
             return self.registry.reregister_if_files_replaced(now_ms)
         return False
 
     def begin_close_and_check_last(self) -> bool:
-        """Starts closing, and returns whether no other process has the file open. If so, processes
-        that open it now wait until this one is done."""
+        """Starts closing, and returns whether this is the last process that has the database open.
+        If it is, any process that tries to open the database waits until the close has finished."""
         if self._is_last is None:
             self._is_last = False
             with suppress(OSError):
@@ -164,8 +167,8 @@ class FileAccess:
     def _unregister(self) -> None:
         if self._is_last:
             remove_companion(self._database, owner_file.OWNER_FILE_SUFFIX)
-        # `_is_last` is still None if this is the cleanup after a failed open. A process that was
-        # the first to open the database is then also the last.
+        # After a failed open, `_is_last` is still None. If this process was the first to open the
+        # database, no other process has been admitted since, so it is also the last.
         is_last = self.registry.is_first_process if self._is_last is None else self._is_last
         self.registry.unregister(is_last_process=is_last)
 
@@ -191,7 +194,8 @@ def _acquire_lock_file(database: Path, *, share: bool) -> CompanionFile:
         try:
             lock_file = CompanionFile(database, _LOCK_FILE_SUFFIX)
         except PermissionError:
-            # Earlier versions created this file for their own user only.
+            # Another user may have created the lock file with an earlier version of mqlite, which
+            # gave other users no access to it.
             if timed_out and not _remove_unreadable_lock_file(database):
                 raise
         else:
@@ -218,16 +222,15 @@ def _remove_unreadable_lock_file(database: Path) -> bool:
 def _raise_unless_worth_waiting(
     database: Path, lock_file: CompanionFile, *, share: bool, timed_out: bool
 ) -> None:
-    """Decides whether to retry after a failed attempt to lock `lock_file`. Returns if so, and
-    otherwise raises DatabaseLocked.
+    """Raises DatabaseLocked if the caller should stop trying to lock `lock_file`.
 
-    The caller retries until it has `timed_out`, with one exception. If it wants exclusive access
-    and the holder runs this version of mqlite, it fails at once.
+    The caller normally keeps trying until it has `timed_out`. But a request for exclusive access
+    fails immediately if the process that holds the lock runs this version of mqlite.
     """
     wants_exclusive = not share
-    # Two signs show that the holder runs this version: it holds the lock in shared mode, or it is
-    # in the process registry. To test for the first, try a shared lock after the exclusive one has
-    # failed.
+    # Earlier versions never take a shared lock, and never join the process registry. So either fact
+    # shows that the holder runs this version. If our exclusive lock has failed but a shared lock
+    # succeeds, the holder must have a shared lock too.
     is_held_shared = wants_exclusive and lock_file.try_lock(shared=True)
     held_by_this_version = is_held_shared or _has_registered_process(database)
     must_fail_at_once = held_by_this_version and wants_exclusive
@@ -261,8 +264,8 @@ def _in_use_error(database: Path, *, share: bool) -> DatabaseLocked:
 
 def _older_version_error(database: Path) -> DatabaseLocked:
     owner = owner_file.read(database)
-    # Name the process in the owner file only if an older version has certainly written that file.
-    # This version always sets the flag `alone` there, so a file without the flag is an older one.
+    # The owner file may be left over from this version, and would then name the wrong process. Only
+    # this version writes the field `alone`, so trust the file only if that field is not set.
     where = f", in {owner}" if owner and not owner.alone else ""
     return DatabaseLocked(
         f"an older version of mqlite has {database} open{where}: stop all of its processes before "
