@@ -1,4 +1,4 @@
-"""Notifies a worker's loop of new messages and canceled jobs, without a thread that waits for them.
+"""Wakes a worker's loop when a message arrives or a job is canceled, without using an extra thread.
 
 A receiver that wants to be notified registers a *waiter* object with the store (the database
 layer). For each new message, the store wakes only one of the queue's waiters. If that receiver
@@ -9,6 +9,9 @@ either used or passed on:
 2. The loop collects the woken queues with `take_woken_queues`.
 3. The loop uses each wake-up by claiming (leasing) messages from that queue. If it cannot claim, it
    calls `pass_on_wakeups`, and the store wakes the next waiter instead.
+
+A waiter needs its queue's numeric id. The worker starts with only the queue's name, so the queue
+has no waiter until the first claim has returned the id.
 """
 
 from __future__ import annotations
@@ -52,8 +55,8 @@ class StoreWakeups:
         self._cancellation_waiter: ThreadWaiter | None = None
 
     def receives_commit_notifications(self) -> bool:
-        """Whether the store is notified of other processes' commits. It has to poll instead if it
-        cannot start a listener thread, as in a pre-fork server's master process."""
+        """Whether the store is notified when another process commits. Otherwise the store polls,
+        because it cannot start a thread that listens for commits."""
         return self._store.waiters.poll_other_processes is None
 
     def take_woken_queues(self) -> list[str]:
@@ -73,18 +76,18 @@ class StoreWakeups:
             self._store.waiters.unregister(waiter)  # The store then wakes the next waiter.
 
     def before_claim(self, queue: str) -> None:
-        """Call this before claiming messages from the queue. It registers a new waiter, so that a
-        message that arrives right after the claim is not missed. Does nothing if the queue's id is
-        not known yet."""
+        """Call this before claiming messages from the queue. Replaces the queue's waiter, if any,
+        so that a message that arrives right after the claim causes a new wake-up."""
         waiter = self._waiter_by_queue.get(queue)
         if waiter is not None:
             self._replace_waiter(queue, waiter.queue_id)
 
     def after_claim(self, queue: str, queue_id: int) -> None:
-        """Registers a waiter if the queue has none, or if its id has changed.
+        """Call this after claiming messages. Registers a waiter after the queue's first claim, and
+        again whenever the queue's id has changed.
 
-        A waiter needs the queue's id, which the worker learns only from a claim. A message may have
-        arrived between that claim and this registration, so the queue is also marked as woken.
+        A message may have arrived between the claim and this registration. The queue is therefore
+        marked as woken, which makes the loop claim again.
         """
         waiter = self._waiter_by_queue.get(queue)
         if waiter is None or waiter.queue_id != queue_id:
@@ -101,9 +104,9 @@ class StoreWakeups:
         states = self._store.run(readiness.queue_states([*queues]))
         for state in states:
             self.after_claim(state.name, state.id)
-            if state.next_delivery:
-                # Treat the claimable message as a wake-up, so that it is passed on if the worker
-                # does not claim it.
+            if state.next_delivery:  # the queue has a claimable message
+                # Record an unused wake-up. If the worker does not claim the message,
+                # `pass_on_wakeups` then wakes another receiver.
                 waiter = self._waiter_by_queue[state.name]
                 self._unused_wakeups[state.name] = waiter
                 waiter.woken = True  # `unregister` passes on only a woken waiter's wake-up.
@@ -135,8 +138,8 @@ class StoreWakeups:
             self._store.waiters.unregister(self._cancellation_waiter)
 
     def _replace_waiter(self, queue: str, queue_id: int) -> None:
-        """Replaces the queue's waiter with a new one at the end of the store's list, so that a
-        process's receivers are woken round-robin."""
+        """Unregisters the queue's old waiter, and registers a new waiter. The new waiter goes to
+        the end of the store's list, so the receivers of this process are woken in turn."""
         waiters = self._store.waiters
         self._unused_wakeups.pop(queue, None)
         old_waiter = self._waiter_by_queue.get(queue)

@@ -78,17 +78,19 @@ _KEY_ID_ARGUMENT: Final = {"id": "Public id of the key: 32 lowercase hexadecimal
 TOOLS: Final = (
     define_tool(
         reports.Observe,
-        "Observe the whole broker: message counts of every queue, and since the broker started"
-        " what was done, how long storage took, maintenance, filter failures and HTTP requests."
-        " Look at collection.state first: unless it is available, counts are missing, not zero."
+        "Return the metrics of the whole broker. They include the message counts of every queue."
+        " They also cover activity since the broker started: message events, storage timings,"
+        " maintenance, filter failures and HTTP requests. Check the field collection.state first:"
+        " if it is not `available`, the message counts are unknown rather than zero."
         " Needs a monitor or manage credential.",
         display_arguments=("section", "offset", "full"),
     ),
     define_tool(
         reports.ListStats,
-        "Count the messages of every queue by state, with those that have failed and will "
-        "be retried (retrying), the age of the oldest, and what is paused. Start here; "
-        "observe returns far more. Needs a monitor or manage credential.",
+        "Count the messages of every queue by state. Also reports how many failed messages wait "
+        "for a retry (the field retrying), the age of the oldest message, and what is paused. "
+        "Use this tool first, because `observe` returns far more data. Needs a monitor or manage "
+        "credential.",
         display_arguments=PAGING_ARGUMENTS,
     ),
     define_tool(
@@ -149,12 +151,12 @@ TOOLS: Final = (
     ),
     define_tool(
         settling.Abandon,
-        "Give a received message back, to be delivered again. The delivery counts: after too"
-        " many the message becomes a dead letter.",
+        "Give a received message back, to be delivered again. This delivery still counts as an"
+        " attempt. After too many attempts, the message becomes a dead letter.",
         required=LEASE_ARGUMENTS,
         optional={
             "delay_ms": "Milliseconds before it is delivered again.",
-            "error": "The error, which failures reports.",
+            "error": "The error text to record. The `failures` tool shows it.",
         },
         hints=IDEMPOTENT,
     ),
@@ -177,7 +179,7 @@ TOOLS: Final = (
     define_tool(
         settling.Defer,
         "Set a received message aside: it is not delivered until receive_deferred requests "
-        "its seq_number. Keep the number; peek with state deferred finds it again.",
+        "its seq_number. If you lose the number, call `peek` with state=deferred to find it.",
         required=LEASE_ARGUMENTS,
         hints=IDEMPOTENT,
     ),
@@ -186,15 +188,15 @@ TOOLS: Final = (
         "Receive and lock deferred messages by their numbers, with new lock tokens. Settle them"
         " like received ones. Numbers that are not deferred are skipped, and so are jobs that are"
         " blocked or limited.",
-        required={**QUEUE_ARGUMENT, "seq_numbers": "The seq_numbers."},
+        required={**QUEUE_ARGUMENT, "seq_numbers": "The seq_numbers of the deferred messages."},
         display_arguments=FULL_OUTPUT_ARGUMENT,
     ),
     define_tool(
         receiving.Peek,
-        "List messages without locking or changing them. They cannot be settled: receive "
-        "them for that. A dead letter has dead_letter_reason and dead_letter_description; "
-        "failures has more. If the response has next_from_seq, there may be more, even if "
-        "it has no messages: call again with that as from_seq.",
+        "List messages without locking or changing them. To settle a message, you must receive "
+        "it first. A dead letter has the fields dead_letter_reason and dead_letter_description; "
+        "the `failures` tool gives more detail. If the response has next_from_seq, more messages "
+        "may follow, even if this page is empty. Call again with that value as from_seq.",
         required=QUEUE_ARGUMENT,
         optional={
             "state": "Only messages in this state.",
@@ -205,9 +207,9 @@ TOOLS: Final = (
                 "Only messages that match this filter, an expression such as subject == "
                 '"order.paid" && body_json.total > 100.'
             ),
-            "explain": "true: add hold, which says why a message is not being delivered, and"
-            " last_error.",
-            "failure_group": "Only the messages of this group of list_failure_groups.",
+            "explain": "If true, each message also has the fields hold (why it is not being"
+            " delivered) and last_error.",
+            "failure_group": "Only messages in this group; `list_failure_groups` gives the ids.",
         },
         argument_types={
             "state": one_of(MESSAGE_STATES),
@@ -247,8 +249,8 @@ TOOLS: Final = (
     ),
     define_tool(
         deadletters.Purge,
-        "Delete dead letters of a queue permanently, oldest first. Give max, or all: true. "
-        "Inspect them first, with peek and state dead_lettered. If the response has "
+        "Delete dead letters of a queue permanently, oldest first. Pass either max or all=true. "
+        "Inspect them first by calling `peek` with state=dead_lettered. If the response has "
         "complete: false, call again to continue.",
         required=QUEUE_ARGUMENT,
         optional={
@@ -276,7 +278,8 @@ TOOLS: Final = (
     define_tool(
         activity.ListAttempts,
         "List the attempts of a job or message, oldest first: worker, waiting and running time, "
-        "error and traceback. Starts that did not count, such as released ones, are included. "
+        "error and traceback. Includes attempts that did not count toward the retry limit, such "
+        "as those in which the worker released the message. "
         "Give either id, or queue and seq_number.",
         optional={
             **JOB_ID_ARGUMENT,
@@ -288,10 +291,10 @@ TOOLS: Final = (
     ),
     define_tool(
         activity.ListFailureGroups,
-        "Group failed and retrying jobs and messages by task, exception type and location, the "
-        "largest group first; the field dead counts the failed ones. Start here to find out what "
-        "is failing: list_attempts shows the traceback of a group's seq_number, and bulk_step "
-        "acts on its id.",
+        "Group failed and retrying jobs and messages by task, exception type and location. The "
+        "largest group comes first, and the field `dead` counts a group's failed members. Start "
+        "here to find out what is failing. To see a traceback, pass a group's seq_number to "
+        "`list_attempts`. To act on a whole group, pass its id to `bulk_step`.",
         optional={"queue": "Only in this queue.", "task": "Only this task."},
         display_arguments=PAGING_ARGUMENTS,
     ),
@@ -312,8 +315,8 @@ TOOLS: Final = (
         "has a cursor, call it again with the same arguments and that cursor. Count with dry_run "
         "first. Needs a manage credential.",
         required={
-            "action": "retry: failed ones and those that wait for a retry. cancel: unfinished ones."
-            " delete: all, permanently."
+            "action": "`retry` applies to matches that have failed or are waiting for a retry."
+            " `cancel` applies to unfinished matches. `delete` removes all matches permanently."
         },
         optional={
             "group": "The id of a group of list_failure_groups.",
@@ -343,7 +346,7 @@ TOOLS: Final = (
         required={
             **_KEY_ID_ARGUMENT,
             "name": "A label of 1 to 128 bytes; need not be unique.",
-            "permissions": "send, listen, both, or manage, which includes both.",
+            "permissions": "A list of `send`, `listen` or `manage`. `manage` includes the others.",
         },
         optional={
             "expires_at_ms": "When it expires, in milliseconds since 1970 in UTC; 0 (the default)"

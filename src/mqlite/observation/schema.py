@@ -1,12 +1,13 @@
-"""The structure of an observation (a metrics snapshot), which is the same in process, over HTTP and
-on the command line.
+"""The structure of a metrics snapshot, which the API calls an *observation*. The Python API, the
+HTTP API and the command line all use this structure.
 
-Field names match the JSON, and end in their unit. Points in time are epoch milliseconds. Counters
-start at zero when the database is opened. An unavailable value is None, never zero.
+The field names are also the JSON keys. A name ends in its unit, such as `_ms` or `_bytes`. Points
+in time are epoch milliseconds. Counters start at zero when the database is opened. An unavailable
+value is None, never zero.
 
-`vocabulary` lists the label values. They are typed as `str`, because a newer broker may send
-others. Only the two `state` fields are closed sets, since they determine which other fields must be
-present.
+Label fields, such as `outcome`, take the values that `vocabulary.py` lists. Their type is still
+`str`, because a newer broker may send other values. The two fields named `state` are stricter: they
+accept only known values, because a state determines which other fields must be present.
 """
 
 from __future__ import annotations
@@ -35,8 +36,8 @@ class Bucket(ObservationPart):
 
 
 class Histogram(ObservationPart):
-    """Durations in ascending cumulative buckets. `count` includes those above the last bound, and
-    `sum` is in seconds."""
+    """A histogram of durations, with its buckets in ascending order. `count` is the number of all
+    durations, including those too long for any bucket. `sum` is their total in seconds."""
 
     buckets: list[Bucket]
     count: Count
@@ -69,7 +70,8 @@ class QueueGauges(ObservationPart):
     retained: Count
     """The total of all states."""
     oldest_message_age_seconds: Seconds
-    """The time since the oldest active or locked message was first enqueued, or 0 without one."""
+    """The time since the oldest active or locked message was first enqueued. 0 if there is no such
+    message."""
 
 
 class Runtime(ObservationPart):
@@ -100,7 +102,7 @@ class MessageEvents(ObservationPart):
 
 
 class ErrorDetail(ObservationPart):
-    """A description of a failure, without any of the error's own text."""
+    """A description of a failure. It never quotes the exception's message."""
 
     at_ms: Millis
     step: str
@@ -116,8 +118,8 @@ class ErrorDetail(ObservationPart):
 
 
 class StorageOperation(ObservationPart):
-    """The statistics of engine operations with the same kind and outcome. `last_error` describes
-    the latest one, if they failed."""
+    """The statistics of all database operations that had the same kind and outcome. If that outcome
+    is a failure, `last_error` describes the latest failure."""
 
     operation: str
     outcome: str
@@ -191,7 +193,7 @@ class FilterFailures(ObservationPart):
 
 class Requests(ObservationPart):
     """The requests to one operation that had the same response code (`ok`, or an error code). The
-    duration is their total, including authentication."""
+    duration is the sum over these requests, and includes the time for authentication."""
 
     rpc: str
     code: str
@@ -200,7 +202,8 @@ class Requests(ObservationPart):
 
 
 class HandlerDuration(ObservationPart):
-    """An operation's durations from authentication to the response, including long polls."""
+    """How long the requests to one operation took, from authentication to the response. This
+    includes the time that a long poll spends waiting."""
 
     rpc: str
     duration_seconds: Histogram
@@ -224,9 +227,11 @@ class Http(ObservationPart):
 
 
 class Observation(ObservationPart):
-    """A metrics snapshot. The queue gauges share one read and one time, `sampled_at_ms`; `queues`
-    is None if that read failed. A read that takes over a second continues in a new database
-    snapshot."""
+    """A metrics snapshot.
+
+    `queues` holds each queue's message counts at the time `sampled_at_ms`, or None if counting
+    failed. If counting takes over a second, the later counts may reflect newer data.
+    """
 
     sampled_at_ms: Millis
     started_at_ms: Millis
@@ -247,15 +252,15 @@ class Observation(ObservationPart):
 
 
 class Samples(ObservationPart):
-    """A history of statistics in columns, oldest first, with one sample per `interval_ms` at the
-    times in `at_ms`.
+    """A history of statistics, with one sample every `interval_ms`. Each list has one entry per
+    sample, oldest first, and `at_ms` holds the times of the samples.
 
-    The columns from `enqueued` to `dead_lettered` count events in all processes since the previous
-    sample. `failed` counts abandoned and rejected messages and expired leases.
+    The lists from `enqueued` to `dead_lettered` count events in all processes since the previous
+    sample. `failed` counts abandoned messages, rejected messages and expired leases.
 
-    The remaining columns are None where the value is unknown. They hold the number of messages in
-    each state, the age of the oldest active or locked message, and the average duration of a write
-    since the previous sample.
+    The lists from `active` to `dead_letters` hold the number of messages in each state.
+    `oldest_message_age_ms` is the age of the oldest active or locked message. `write_ms` is the
+    average duration of a write since the previous sample. An entry is None if it is unknown.
     """
 
     interval_ms: Millis

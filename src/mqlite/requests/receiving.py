@@ -1,7 +1,7 @@
 """Requests that receive messages, or only inspect them.
 
-To *claim* a message is to receive it. In peek-lock mode, that locks it for a limited time, the
-*lease*.
+To *claim* a message is to receive it. In peek-lock mode, a claim locks the message for a limited
+time, and that lock is called a *lease*. In receive-and-delete mode, a claim deletes the message.
 
 The functions validate their arguments and build the requests. `requests/base.py` makes them methods
 of `MQ` and `AsyncMQ`. A generator function yields each request, and is sent that request's result.
@@ -42,7 +42,8 @@ class Receive(Request[Received]):
     worker: bool = False
     """Whether the client will renew the leases for as long as it works on the messages."""
     max_last_deliveries: Int64 | None = None
-    """The batch may contain at most this many messages that are on their last allowed delivery."""
+    """A queue limits how often a message is delivered. This is how many messages of the batch may
+    be on their last allowed delivery."""
     served_queues: list[str] = []
     """All queues that the worker receives from. When jobs in several queues share a concurrency
     limit, the engine uses this and `strict_order` to decide which job runs next."""
@@ -54,7 +55,8 @@ class Readiness(msgspec.Struct, omit_defaults=True):
     """The result of `WaitForMessages`."""
 
     ready: dict[str, str] = {}
-    """Maps each queue that has a claimable message to an opaque marker of its next delivery."""
+    """Maps each queue that has a claimable message to an opaque marker. The marker identifies the
+    queue's next delivery, so that a client can tell when the next delivery has changed."""
     missing: list[str] = []
     """The queues that do not exist."""
     single_attempt: list[str] = []
@@ -77,9 +79,9 @@ class CancelReceive(Request[None]):
     queue: str = ""
     receive_attempt_id: str = ""
     repeated: bool = False
-    """Whether to undo the receive even if it was retried. By default a retried receive is left
-    alone, because the sender of the retry may be working on the messages. Set this only if no other
-    client uses the attempt id."""
+    """Whether to undo the receive even if it was retried with the same attempt id. By default, such
+    a receive is not undone, because the client that retried may be working on the messages. Set
+    this only if no other client uses the attempt id."""
 
 
 class ReceiveDeferred(Request[Received]):
@@ -90,8 +92,10 @@ class ReceiveDeferred(Request[Received]):
 class Peek(Request[PeekedMessages]):
     """Lists messages without locking them.
 
-    With `explain`, each message includes why it is not being delivered and its latest failure, and
-    an unknown queue is an error. A `body_bytes` above 0 truncates each body to that size.
+    If `explain` is set, each message includes its latest failure, and the reason why it is not
+    being delivered. `explain` also makes an unknown queue an error.
+
+    If `body_bytes` is above 0, each body is truncated to that size.
     """
 
     queue: str = ""
@@ -130,9 +134,11 @@ def receive(
 ) -> Request[Received]:
     """Claim up to 256 messages, waiting up to 20 s for the first.
 
-    The `mode` is at-least-once delivery under a lease (`peek_lock`) or at-most-once delivery
-    (`receive_and_delete`). A retry with the same `attempt_id` returns the same batch instead of
-    claiming another. Raises NotFound.
+    The mode `peek_lock` leases the messages, which gives at-least-once delivery. The mode
+    `receive_and_delete` deletes them immediately, which gives at-most-once delivery.
+
+    A retry with the same `attempt_id` returns the same batch instead of claiming another. Raises
+    NotFound.
     """
     return Receive(
         queue=queue,
@@ -146,9 +152,12 @@ def receive(
 
 
 def wait_for_messages(queues: Iterable[str], *, wait: Duration = 0) -> RequestGenerator[list[str]]:
-    """Return the names of the queues that have a message to receive, waiting up to 20 s for the
-    first. It takes up to 10,000 queues. Nothing is claimed, so another receiver may get the message
-    first. Raises NotFound."""
+    """Return the names of the queues that have a message to receive. If no queue has a message,
+    wait for up to `wait`, which can be at most 20 s.
+
+    You can pass up to 10,000 queues. Nothing is claimed, so another receiver may get the message
+    before you do. Raises NotFound.
+    """
     names = [
         checks.validate_text(name, "queue") for name in checks.validate_collection(queues, "queues")
     ]
@@ -159,8 +168,12 @@ def wait_for_messages(queues: Iterable[str], *, wait: Duration = 0) -> RequestGe
 
 
 def receive_deferred(queue: str, seq_numbers: Iterable[int]) -> Request[Received]:
-    """Lock deferred messages, up to 10,000 numbers, in the order given; other numbers are skipped.
-    Stops early at 32 MiB: call again with the numbers that were not returned. Raises NotFound."""
+    """Receive and lock messages that were set aside with `defer`, in the order of `seq_numbers`.
+
+    You can pass up to 10,000 sequence numbers. A number that does not belong to a deferred message
+    is skipped. One call returns at most 32 MiB; to get the rest, call again with the numbers that
+    were not returned. Raises NotFound.
+    """
     return ReceiveDeferred(queue=queue, seq_numbers=checks.validate_seq_numbers(seq_numbers))
 
 
@@ -180,14 +193,18 @@ def peek(
     error: str = "",
     failure_group: str = "",
 ) -> RequestGenerator[PeekedMessages]:
-    """List up to 1000 messages in sequence order, or `newest_first`, without locking them. Each has
-    its last error, and the reason why it is not being delivered. The result's `next_from_seq`
-    starts the next page. `body_bytes` truncates bodies; `body_size` is then the full size.
+    """List up to 1000 messages without locking them, oldest first unless `newest_first` is set.
 
-    The other arguments select by state, id, group, subject, properties, the filter `expr`, text in
-    the latest `error`, or `failure_group` id. A search examines about 10,000 messages per call, so
-    an empty page may still have a `next_from_seq`. Raises NotFound, and InvalidArgument for an
-    invalid filter.
+    Each message includes its last error, and the reason why it is not being delivered. If you pass
+    `body_bytes`, each body is truncated to that size, and `body_size` holds the full size.
+
+    The other arguments are filters. `expr` is a filter expression, `error` is text to find in the
+    latest error, and `failure_group` is the id of a group of similar failures.
+
+    To get the next page, pass the result's `next_from_seq` as `from_seq`. A call examines only
+    about 10,000 messages, so even an empty page may have a `next_from_seq`.
+
+    Raises NotFound, and InvalidArgument for an invalid filter.
     """
     states = [state] if isinstance(state, str) else [*(state or ())]
     request = Peek(
@@ -212,7 +229,7 @@ def peek(
     try:
         messages: PeekedMessages = yield request
     except Unsupported:
-        # An older broker may lack only `explain`, so try again without it.
+        # An older broker may not support `explain`, so try again without that option.
         request.explain = False
         messages = yield request
     return messages

@@ -99,18 +99,18 @@ class Driver(ABC):
         self.is_outside_transaction = False
         """Whether the operation is running outside a transaction, without the write lock."""
         self.in_application_transaction = False
-        """Whether the operation runs inside the application's transaction, on a store with
-        concurrent writers. That transaction may stay open for long, so the operation must not lock
-        rows that other writers need. Instead it records a *follow-up*: a row that asks maintenance
-        to do the work after the commit."""
+        """Whether the operation runs inside the application's transaction, on a database that
+        allows concurrent writers. That transaction may stay open for a long time, so the operation
+        must not lock rows that other writers need. The operation postpones such work by recording
+        a *follow-up*: a row that asks background maintenance to do the work after the commit."""
         self.expects_follow_ups: Callable[[], bool] = lambda: False
         """Returns whether a follow-up was recorded recently, and so may still have to be run."""
         self.lease_holder_id = ""
         """The text that identifies this process in its lease tokens, or "" if the store cannot
         detect that a process has died."""
         self.get_expiry_postponed_until: Callable[[], int] = lambda: 0
-        """Returns the time before which no worker's lease may expire. The store sets such a time
-        when a locked database has prevented renewals."""
+        """Returns the time before which no worker's lease may expire. Workers cannot renew their
+        leases while the database is locked, so the store gives them extra time afterwards."""
         self._clock = clock
         self._name_cache = names
         self._get_due_time = get_due_time
@@ -195,8 +195,8 @@ class Driver(ABC):
         )
 
     def _delete_with_receipts(self, step: DeleteWithReceipts) -> int:
-        """Writes a receipt for each of the messages, deletes them, and returns their number. A
-        receipt is a row by which a repeated request can tell that it has already succeeded."""
+        """Deletes messages, and returns how many it deleted. First writes a *receipt* for each
+        message: a row that lets a retried request see that the deletion has already succeeded."""
         self._execute_statement(Statement(step.receipt_sql, step.params))
         return self._execute_and_count(ExecuteAndCount(step.sql, step.params))
 

@@ -1,9 +1,10 @@
 """The objects that a `ChildPool` works with.
 
-A worker's supervisor process receives messages, and has child processes run the handlers. With
-`--processes 4`, the supervisor has four pools. Each pool sends new work to one main child, and may
-also have others, such as a replaced child that is finishing its jobs. All pools use one
-`SharedByPools`, and each has its own `ChildControl`.
+A worker's supervisor process receives messages, and has child processes run the handlers. A *pool*
+manages some of these children: it sends new work to one *main child*, and may also have older
+children that are finishing their last jobs. With `--processes 4`, the supervisor has four pools.
+
+All pools use the same `SharedByPools`, and each pool has its own `ChildControl`.
 """
 
 from __future__ import annotations
@@ -25,16 +26,17 @@ class SharedByPools(NamedTuple):
     """The objects that all pools of a supervisor share."""
 
     messages_to_isolate: OrderedMessageSet
-    """The messages that have crashed a child or got it killed. Each now runs in a process of its
-    own."""
+    """The messages that are suspected of crashing a child, or of forcing the supervisor to kill a
+    child. Each such message now runs in a process of its own, where it cannot harm other jobs."""
     stop_worker: Callable[[bool], object]
-    """Called when a handler calls `workers.stop()` (with False) or `workers.abandon()` (True)."""
+    """Stops the worker at a handler's request. The argument is False if the handler called
+    `workers.stop()`, and True if it called `workers.abandon()`."""
     selector: ChildSelector
     """Lets one thread wait for all children to report the outcomes of their jobs."""
     log_relay: LogRelay
     """Passes the supervisor's log records to a child, which writes them."""
     login_refusals: LoginRefusalTracker
-    """Tracks since when the database has refused the supervisor's credentials."""
+    """Tracks how long the database has been refusing the supervisor's credentials."""
     adopt_connection_settings: Callable[[Any], bool]
     """Makes the supervisor use a new child's database credentials. Returns False if that child uses
     another database."""
@@ -43,8 +45,8 @@ class SharedByPools(NamedTuple):
 
 
 class ChildControl(Protocol):
-    """Starts, checks and stops the child processes of one pool. The pool's *monitor*, an instance
-    of `Monitor`, implements this protocol."""
+    """Starts, checks and stops the child processes of one pool. The class `Monitor` implements
+    this protocol."""
 
     children: list[ChildHandle]
     main_child: ChildHandle | None
@@ -52,15 +54,17 @@ class ChildControl(Protocol):
     killing_all: bool
     """Whether `kill_busy_children` has been called."""
     stopped: bool
-    """Whether the pool has shut down. All children are then told to exit, and none is started."""
+    """Whether the pool has shut down. Its children are then told to exit, and no new child
+    is started."""
 
     @property
     def is_waiting_for_exit(self) -> bool:
-        """Whether a stop or kill is still waiting for a child to exit."""
+        """Whether a child that should exit is still alive. After a shutdown, every child should
+        exit. After `kill_busy_children`, every child with work should exit."""
 
     @property
     def wake(self) -> Callable[[], None]:
-        """A function that makes the monitor check the children now."""
+        """A function that triggers a check of the child processes immediately."""
 
     def send(self, child: ChildHandle, frame: ToChild) -> None:
         """Sends a frame (one message of the supervisor's protocol) to the child, without
@@ -71,7 +75,7 @@ class ChildControl(Protocol):
         `keep_work` is set, the jobs that it has not started go to another child."""
 
     def update_receive_pause(self) -> None:
-        """Pauses the receiving of messages while the main child cannot take work, or resumes it."""
+        """Stops receiving messages if the main child cannot take work, and resumes once it can."""
 
     def update_polling(self) -> None:
         """Chooses how the supervisor learns of the main child's finished jobs. While the child has

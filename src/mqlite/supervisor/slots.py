@@ -1,9 +1,11 @@
 """Memory that a worker's supervisor process shares with one child process, which runs handlers.
 
-Unlike the socket between them, this memory stays usable while the child is in a long C call, and
-after the child was killed. It holds a slot of a few integers for each batch (the messages of one
-handler call) that was sent to the child. Times are milliseconds of the monotonic clock, which all
-processes share.
+The two processes also have a socket, but the child cannot answer on it during a long C call, or
+after being killed. The supervisor can read the shared memory at any time.
+
+A *batch* is the messages of one handler call. Each batch that is sent to the child gets a *slot*: a
+few integers that describe its state. The memory also holds a ring buffer, in which the child
+reports finished batches. Times are milliseconds of the monotonic clock, which all processes share.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ _TIMEOUT_MS: Final = 1
 _AT_MOST_ONCE: Final = 2
 """1 if the job must never be started twice."""
 _REVOKED: Final = 3
-"""1 if the supervisor has withdrawn the batch."""
+"""1 if the supervisor has taken the batch back, so that the child must not start it."""
 _LEASE_DEADLINE_MS: Final = 4
 _MAX_ATTEMPTS: Final = 5
 _MEMORY_BYTES_AT_START: Final = 6
@@ -105,7 +107,8 @@ class SharedBatchSlots:
         self._freed_slots.append(slot_index)
 
     def revoke(self, slot_indexes: list[int]) -> list[int]:
-        """Revokes batches, and returns the slots of those that have not started and now never will.
+        """Forbids the child to start these batches. Returns the slots for which that has succeeded,
+        which are those whose handler had not started yet.
 
         The child may be in `try_record_start` at the same moment. This method writes `_REVOKED` and
         then reads `_STARTED_AT_MS`, while the child does the reverse, so at least one side sees the

@@ -52,7 +52,8 @@ def start_child(options: ChildOptions, relay: LogRelay, *, worker_is_running: bo
     """Starts a child and waits until it is ready. Retries while the database is locked. Raises
     StartFailed.
 
-    `relay` holds the supervisor's log records until a child can write them.
+    The children write the supervisor's log records for it. `relay` holds these records until a
+    child is ready, and writes them to stderr if that takes too long.
 
     `worker_is_running` is false at the first start, and true when a running worker restarts to read
     new credentials. After such a restart, the child does not write the application's schedules to
@@ -144,8 +145,9 @@ class Supervisor:
         """Runs until a signal or a permanent error. Returns whether every handler finished, or
         raises the error.
 
-        `first_child` comes from `start_child`. If a later child has another configuration, this
-        raises `monitor.ChildConfigurationChanged`, and can be called again with a new child.
+        `first_child` comes from `start_child`. If a child that starts later reports a different
+        configuration, this method raises `monitor.ChildConfigurationChanged`. The caller can then
+        start a new first child, and call `run` again.
 
         `adopt_connection_settings` makes `mq` use a new child's database credentials. It returns
         False if that child uses another database.
@@ -190,8 +192,8 @@ class Supervisor:
     ) -> SharedByPools:
         assert first_child.ready_at is not None
         start_duration_ms = first_child.ready_at - first_child.started_at
-        # If the database refuses the login, only a new child can read new credentials. So before
-        # giving up, allow enough time for a few children to start.
+        # If the database refuses the login, the password may have changed. The supervisor learns
+        # new credentials only from a newly started child, so allow time for a few starts.
         login_refusals = LoginRefusalTracker(LOGIN_RETRY_MS + 3 * start_duration_ms)
         return SharedByPools(
             messages_to_isolate=self._messages_to_isolate,
@@ -231,8 +233,8 @@ class Supervisor:
 
 
 def _collect_garbage_less_often() -> None:
-    """Makes the garbage collector run rarely. With the default settings, it would take a sixth of
-    the time needed to empty a queue. The change is safe, because the supervisor holds only mqlite's
-    own objects, which form few cycles."""
+    """Makes the garbage collector run rarely. With the default settings, garbage collection takes
+    about a sixth of a busy supervisor's time. The change is safe, because the supervisor holds only
+    mqlite's own objects, which form few reference cycles."""
     gc.freeze()
     gc.set_threshold(_GC_THRESHOLD)

@@ -157,8 +157,8 @@ class TaskContext:
         return step_calls.decode_step_result(name, fn, request.value)
 
     def checkpoint(self, name: str, value: Any, *, on: Any = None) -> None:
-        """Store a value for `restore`, replacing the previous value of this name. With `on`, the
-        value is stored in that transaction.
+        """Store a value for `restore`, replacing the previous value of this name. To store the
+        value inside a database transaction of your own, pass that transaction as `on`.
 
         If the worker is shutting down, the job stops after the checkpoint and runs again later.
 
@@ -224,7 +224,7 @@ class TaskContext:
 
         Raises TimeoutError if `timeout` expires first. The expiry is stored, so the same call also
         raises in later runs of the job, even if the signal has arrived since. If the timeout made
-        the job fail, `job.retry()` clears it.
+        the job fail, `job.retry()` clears the stored timeout.
 
         To keep waiting after a timeout, call `wait_signal` again.
         """
@@ -308,15 +308,15 @@ class TaskContext:
 
     @property
     def _park_outcome(self) -> ParkOutcome | None:
-        """The outcome that parks the job, if this run has reached a point at which it must stop."""
+        """The request to park the job, if this run has made one; otherwise None."""
         return self._cached_job_run.park_outcome if self._cached_job_run else None
 
     def _mark_records_that_caused(self, error: BaseException) -> None:
-        """Marks the stored record, if any, that caused the attempt's error.
+        """Marks the stored record that caused the attempt's error, if there is such a record.
 
-        Such a record is a wait that timed out, a signal with an unusable value, or a failed gather.
-        Every later run would read the same record, and fail again. The mark allows a manual retry
-        of the job, or a new signal, to replace the record.
+        Like steps, waits store their outcomes as records, which later runs read back. A stored
+        timeout, an unusable signal value or a failed gather would therefore fail every later run.
+        The mark allows a manual retry of the job, or a new signal, to replace the record.
         """
         if self._cached_job_run:
             self._execute(self._cached_job_run.mark_fatal_records(error))

@@ -1,6 +1,7 @@
 """Creates, updates, pauses, deletes and lists queues.
 
-A queue of the kind "subscription" is a backing queue: it holds the messages of a subscription.
+A topic copies each published message to its subscriptions. Each subscription keeps its copies in a
+*backing queue*, which is a queue of the kind "subscription".
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. After a change, they yield `CatalogChanged`, which invalidates the store's cached
@@ -78,7 +79,7 @@ _HOW_TO_REMOVE_BY_STATE: Final = {
     "scheduled": "cancel",
     "dead_lettered": "purge or redrive",
 }
-"""Advice for the error that a queue is not empty."""
+"""How a user can remove the messages in each state. The QueueNotEmpty error includes this."""
 
 
 def merge_settings(settings: Mapping[str, Any], current: QueueConfig | None) -> QueueConfig:
@@ -94,7 +95,7 @@ def merge_settings(settings: Mapping[str, Any], current: QueueConfig | None) -> 
             merged[name] = getattr(current, name)
     config = QueueConfig(**merged)
     defaults = QueueConfig()
-    # The HTTP API accepts any negative value, so normalize those.
+    # Clients may send zero or any negative number as a special value, so normalize these values.
     config = msgspec.structs.replace(
         config,
         # Zero or less means the default.
@@ -234,7 +235,8 @@ def _check_empty(queue: Queue) -> OperationSteps[None]:
     """Raises QueueNotEmpty if the queue has messages. The error says how to get rid of them."""
     rows = yield Statement(COUNT_UP_TO_LIMIT, (queue.id,) * len(INDEX_RANGE_CONDITIONS))
     count_by_state = dict(rows)
-    # Active messages are spread over two indexes, and the second is counted as "aside".
+    # The query counts active messages in two rows, "active" and "aside", because two different
+    # indexes cover them.
     count_by_state["active"] += count_by_state.pop("aside")
     descriptions = [
         _describe_count(state, count) for state, count in count_by_state.items() if count

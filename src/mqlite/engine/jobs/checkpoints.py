@@ -4,8 +4,10 @@ Progress is stored as named checkpoints, which are rows of `mqlite_checkpoints`.
 several kinds, which `_SAVED_STATE_BY_KIND` lists; the plainest kind is itself called "checkpoint".
 Only the worker that holds the lease (the time-limited lock) on the job's message may save one.
 
-A checkpoint is marked `fatal` if it made the attempt fail, as a wait that timed out can. A retry of
-the job then starts that wait afresh.
+A checkpoint can itself make a job fail. Suppose that the job waits for a signal (a value sent to
+the job), and the wait times out. The timeout is stored, so every later run would fail in the same
+way. The worker therefore saves the checkpoint again with the flag `fatal`, which allows a manual
+retry of the job to start the wait afresh.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -38,7 +40,7 @@ from mqlite.errors import InvalidArgument, Unavailable
 _SAVED_STATE_BY_KIND: Final = {
     "step": "completed",  # the result of a part of the job, which a later run skips
     "checkpoint": "completed",  # any value that a later run restores; each save replaces it
-    "signal": "completed",  # a value that was sent to the job; saved only to change `fatal`
+    "signal": "completed",  # a signal that the job has received; `save` keeps its value
     "wait": "timed_out",  # a wait for a signal; saved only when it times out
     "gather": "failed",  # a wait for child jobs; saved only when it fails
 }
@@ -47,8 +49,8 @@ _SAVED_STATE_BY_KIND: Final = {
 _SELECT_LEASED_TEMPLATE: Final = (
     f"SELECT job_id, expires_at, {{}} FROM mqlite_messages WHERE {settle.HOLDS_LIVE_LEASE}"
 )
-"""Selects a message's job id and expiry time, if the worker still holds its lease. Callers ignore
-the third column, `{}`. It exists so that `CHECK_LEASED` can call `set_config` there."""
+"""Selects a message's job id and expiry time, if the worker still holds its lease. The placeholder
+for a third column lets `CHECK_LEASED` add a function call. The other queries fill in a dummy 0."""
 LOCK_LEASED: Final = Sql.for_key_share(_SELECT_LEASED_TEMPLATE.format("0"))
 """Checks the lease and locks the message's row. Until the commit, the lease can still be renewed,
 but no other worker can receive the message."""
@@ -58,9 +60,12 @@ CHECK_LEASED: Final = Sql.no_lock(
         "set_config('mqlite.lease', seq || ' ' || lock_token, true)"
     ),
 )
-"""Checks the lease without a lock, for use in an application's own PostgreSQL transaction. That may
-stay open for long, so it must not lock the message. `set_config` records the lease for a trigger,
-which checks it again at the commit; see `stores/postgres/schema/triggers.py`."""
+"""Checks the lease without locking the message, for use inside an application's own transaction.
+Such a transaction may stay open for a long time, so it must not hold that lock.
+
+Without the lock, the worker could lose the lease before the commit. So `set_config` stores the
+lease in a PostgreSQL session variable, and a trigger checks the lease again at the commit.
+"""
 _SAVE_TEMPLATE: Final = """
     INSERT INTO mqlite_checkpoints (kind, name, state, saved_at, fatal, value, job_id) {}
     ON CONFLICT (job_id, name, kind) DO UPDATE
@@ -101,7 +106,7 @@ def save(
     queue_name: str, seq: int, token: str, kind: str, name: str, value: bytes | None, fatal: bool
 ) -> OperationSteps[bool]:
     """Saves a checkpoint for the job of the message `seq`, which is leased with `token`. Also
-    clears the job's time to live.
+    clears the job's time to live, so that a job with saved progress does not expire.
 
     Returns False if the checkpoint is a step that was already stored. Raises InvalidArgument,
     NotFound, LockLost.

@@ -70,8 +70,8 @@ from mqlite.types.messages import ReceiveMode
 UNLIMITED_DELIVERIES: Final = 1_000_000
 """A delivery limit this high, such as that of a task queue, is practically never reached."""
 _MAX_TRIES: Final = 100
-"""The most tries of one claim. It bounds the transaction if the claim keeps meeting jobs that their
-concurrency or rate limit holds back."""
+"""How often one claim tries to take messages. Without this bound, a claim that keeps finding jobs
+blocked by a concurrency or rate limit could hold its transaction open for a long time."""
 
 ClaimCallback = Callable[[ClaimedMessages], object]
 """A callback that gets the claimed messages before the commit, so that the receiver can undo the
@@ -99,12 +99,12 @@ def claim(
 
     - `attempt_id`: a retry with the same id returns the first batch again.
     - `lease_ms`: overrides the queue's lock duration.
-    - `reserve_memory`: gets the size of the messages in bytes, and raises if memory is short.
+    - `reserve_memory`: is called with the batch's size in bytes, and raises if memory is short.
     - `remote`: the receiver is an HTTP client, so its leases outlive this process.
     - `for_worker`: the receiver is a job worker. Its leases stay valid after their deadline, until
       maintenance reclaims them.
-    - `max_last_deliveries`: a queue limits how often a message is delivered. At most this many
-      messages of the batch may be on their last allowed delivery.
+    - `max_last_deliveries`: how many messages of the batch may be on their *last delivery*, that
+      is, the final attempt that the queue's `max_delivery_count` allows.
     - `served_queues`: all queues of the receiver, if it has several. This helps to choose which job
       may run when jobs in different queues share a concurrency or rate limit.
     - `strict_order`: the receiver always tries `served_queues` in the given order.
@@ -116,8 +116,9 @@ def claim(
     attempt_key = index_key_of(attempt_id) if attempt_id else ""
     claimed = ClaimedMessages(queue_id=queue.id, attempt_id=attempt_key)
     if mode == "peek_lock" or attempt_id:
-        # The store may rerun this claim if the outcome of its commit is unknown. That loses no
-        # message: either the first batch is replayed, or its leases expire.
+        # If the store cannot tell whether the commit succeeded, it may rerun this claim. No message
+        # is lost: with an `attempt_id`, the rerun returns the same batch. Otherwise the first
+        # batch's leases expire, and its messages are delivered again.
         yield MARK_SAFE_TO_RETRY
 
     # If this is a retry, return the earlier batch.
@@ -126,7 +127,8 @@ def claim(
         if is_retry:
             if reserve_memory is not None:
                 reserve_memory(sum(map(size_of, claimed)))
-            # A new message may have woken this receiver, which does not take it. Wake another.
+            # A new message may have woken this receiver, but the receiver gets only its earlier
+            # batch. Wake another receiver for the new message.
             yield MessagesReady(queue.id, count=1)
             return claimed
 
@@ -150,8 +152,8 @@ def claim(
         if not has_ready_message:
             return claimed
     if (yield FOLLOW_UPS_EXPECTED):
-        # An application's transaction has postponed some work ("follow-ups") until after its
-        # commit. Run it now, because a program that commits and then claims must see the effects.
+        # When mqlite runs inside an application's transaction, it postpones some work until after
+        # the commit. These *follow-ups* can make messages ready, so run them before claiming.
         yield from follow_up_runner.run_due(wait_for_lock=True).create_steps()
 
     # A local receiver's lock token includes a mark that identifies this process, so that its leases
@@ -165,8 +167,8 @@ def claim(
     # `FinalStatement`, which lets the store commit in the same round trip.
     lease_is_last_statement = not attempt_id and max_last_deliveries is None
 
-    # Take the messages. A try can get none although the queue is not empty, for the reasons that
-    # `_remove_obstacles` lists. In that case, remove the obstacle and try again.
+    # Take the messages. An obstacle can make a try return no messages although the queue is not
+    # empty; see `_remove_obstacles`. In that case, remove the obstacle and try again.
     for try_number in range(_MAX_TRIES):
         if mode == "receive_and_delete":
             yield from delete_ready_messages(
@@ -217,8 +219,8 @@ def _lease_one(
     reserve_memory: ReserveMemory | None,
     lease_is_last_statement: bool,
 ) -> OperationSteps[None]:
-    """Leases the next message until `deadline`, and adds it to `claimed`. One body is small enough
-    to be read before its memory is reserved."""
+    """Leases the next message until `deadline`, and adds it to `claimed`. A single message is
+    small enough that its memory can be reserved after it is read."""
     statement = Statement(LEASE_ONE, (deadline, token, queue.id, now))
     # If `reserve_memory` raises, the lease must be rolled back, so it must not be committed yet.
     can_commit = lease_is_last_statement and reserve_memory is None
@@ -253,7 +255,7 @@ def _lease_several(
     if reserve_memory is not None:
         [(batch_bytes,)] = yield Statement(SELECT_BATCH_BYTES, batch_parameters)
         reserve_memory(int(batch_bytes))
-    # The statement completes each message's token with a suffix from its sequence number.
+    # Each message needs its own token, so the SQL appends a suffix made from the sequence number.
     token_prefix = token[:-TOKEN_SUFFIX_CHARS]
     statement = Statement(LEASE_BATCH, (deadline, token_prefix, *batch_parameters))
     rows: list[Row] = yield (FinalStatement(statement) if lease_is_last_statement else statement)
@@ -280,9 +282,10 @@ def _remove_obstacles(
 
     Apart from an empty queue, there are two possible reasons:
 
-    - One of the next messages is a *standby*: a job that shares a concurrency or rate limit with
-      jobs in other queues. A claim takes nothing until it is decided which of these jobs may run.
-    - A follow-up is due: postponed work of an earlier transaction, which can make messages ready.
+    - One of the next messages is a *standby*. Jobs in several queues can share a concurrency or
+      rate limit, and a standby is a job that competes with another queue's job for a free slot of
+      that limit. The claim's SQL takes nothing until `reassign_slots` has chosen between the jobs.
+    - A follow-up (postponed work of an earlier transaction) is due, and may make messages ready.
     """
     check = Statement(SELECT_OBSTACLES, (queue.id, now, limit, now))
     can_commit = lease_is_last_statement and is_first_try
@@ -297,7 +300,7 @@ def _remove_obstacles(
             # Decide which of the jobs that share the limit may run.
             yield from standbys.reassign_slots(queue, standby_seqs, limit, claimant)
             return True
-    # Only a standby justifies more than one retry.
+    # No standby was in the way. For any other obstacle, the claim is retried only once.
     if not is_first_try:
         return False
     if follow_up_id:

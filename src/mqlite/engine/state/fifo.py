@@ -3,10 +3,11 @@
 Only a group's *head* can be claimed by a receiver. The head is the message with the smallest
 sequence number (`seq`), and is marked with `head = 1`, so that a claim never has to read the
 messages behind it. When the head is removed, the next message is *promoted* to head. A message
-without a group counts as a head.
+without a group always has `head = 1`.
 
-The column `line` names a message's group. It normally equals the `group_id` that the sender gave.
-In a strict FIFO queue, all messages form the one group "".
+In the table `mqlite_messages`, the column `line` holds the name of a message's group. That is
+normally the `group_id` that the sender gave. A *strict* FIFO queue instead delivers all its
+messages one at a time, so they form a single group, whose name is the empty string.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
@@ -26,9 +27,8 @@ from mqlite.engine.state.state_ranges import (
 from mqlite.engine.statements import LockKeySpec, Sql
 from mqlite.engine.steps import IN_APP_TRANSACTION, ExecuteMany, OperationSteps, Statement
 
-# On PostgreSQL, most of these statements first take an advisory lock on each group that they touch.
-# Their `LockKeySpec` gives the indexes of the parameters with the queue id and the group, or with a
-# JSON list of groups.
+# On PostgreSQL, transactions run concurrently, so `Sql.with_advisory_lock` first locks each group
+# that a statement touches. `LockKeySpec` says which parameters hold the queue id and the groups.
 _PG_PROMOTE: Final = """
     WITH first AS MATERIALIZED (
         SELECT found.seq AS place, left_by.name FROM {groups} AS left_by (name)
@@ -44,15 +44,18 @@ _PG_PROMOTE: Final = """
         RETURNING seq AS place, state)
     SELECT state, name FROM first LEFT JOIN promoted USING (place)
 """
-"""The PostgreSQL text of `PROMOTE` and `PROMOTE_SEVERAL`, in three parts:
+"""The PostgreSQL version of `PROMOTE` and `PROMOTE_SEVERAL` below. It promotes the first message of
+each of the given groups. The alias `left_by` is the list of groups, and `place` is a message's
+sequence number. The statement has three parts:
 
-- `first` finds each group's first message, if that is not yet the head.
-- `next` locks these messages. It skips any that another transaction has locked, because that
-  transaction might be waiting for this one's lock on the group, or stay open for long.
+- `first` finds each group's first message, if that message is not yet the head.
+- `next` locks these messages, but skips any that another transaction has locked. Waiting could
+  deadlock, because the other transaction might need our lock on the group. The other transaction
+  might also stay open for a long time.
 - `promoted` makes the locked messages heads.
 
-The result has one row for each message in `first`: the message's state (NULL if it was skipped),
-and its group. In the SQL, `place` is a sequence number, and `left_by` is the list of groups.
+The result has a row (state, group) for each message in `first`. The state is NULL if the message
+was skipped.
 """
 PROMOTE: Final = Sql.with_advisory_lock(
     """
@@ -79,7 +82,7 @@ PROMOTE_SEVERAL: Final = Sql.with_advisory_lock(
     key=LockKeySpec(parameter_indexes=(0,), json_list_index=1, kind="engine"),
     postgres=_PG_PROMOTE.format(groups="jsonb_array_elements_text($2::text::jsonb)"),
 )
-"""The same for a JSON list of groups."""
+"""Like `PROMOTE`, for a JSON list of groups."""
 DEMOTE: Final = Sql.with_advisory_lock(
     """
     UPDATE mqlite_messages SET head = 0
@@ -124,8 +127,8 @@ SELECT_NONEMPTY_GROUPS: Final = Sql.with_advisory_lock(
         SELECT 1 FROM mqlite_messages WHERE queue_id = $2 AND line = place.name LIMIT 1) AS taken
     """,
 )
-"""The same for a JSON list of groups. The PostgreSQL text uses a lateral join, because with EXISTS
-the planner scans all messages if it expects many matches."""
+"""Like `SELECT_NONEMPTY_GROUP`, for a JSON list of groups. The PostgreSQL version avoids EXISTS,
+because EXISTS can make the query planner scan all messages."""
 COUNT_CLAIMABLE: Final = Sql.no_lock("""
     SELECT count(*) FROM (
         SELECT 1 FROM mqlite_messages
@@ -170,9 +173,9 @@ def make_group_heads_claimable(queue_id: int, groups: Iterable[str | None]) -> O
     """
     group_names = {group for group in groups if group is not None}
     if group_names and (yield IN_APP_TRANSACTION):
-        # The application's transaction can stay open for long, and so must not lock the next
-        # messages. Instead, record a follow-up: a to-do row that has these messages promoted after
-        # the commit. Until then, the groups can lack a head.
+        # This call runs inside a transaction that the application owns. Promoting the next messages
+        # would lock them until the application commits, which can take long. So record a follow-up
+        # instead: a row that asks mqlite to promote them after the commit.
         yield from follow_ups.record(follow_ups.PROMOTE_GROUP_HEAD, group_names, queue_id)
         return
     claimable_count = 0
@@ -204,9 +207,9 @@ def compute_head_flags(queue_id: int, groups: Sequence[str | None]) -> Operation
         else:
             rows = yield Statement(SELECT_NONEMPTY_GROUPS, (json.dumps(batch), queue_id))
         nonempty_groups.update(group for (group,) in rows)
-    # While an application's transaction is open, other transactions might remove the older
-    # messages. They cannot see the new messages, and so cannot promote them. The heads are
-    # therefore checked again after the commit.
+    # The new messages stay invisible until the application commits. If another transaction removes
+    # a group's older messages meanwhile, it finds nothing to promote, and the group has no head.
+    # So record a follow-up that checks the heads after the commit.
     if nonempty_groups and (yield IN_APP_TRANSACTION):
         yield from follow_ups.record(follow_ups.PROMOTE_GROUP_HEAD, nonempty_groups, queue_id)
     head_flags: list[int] = []
@@ -218,8 +221,8 @@ def compute_head_flags(queue_id: int, groups: Sequence[str | None]) -> Operation
 
 
 def correct_heads(queue_id: int, groups: Collection[str]) -> OperationSteps[None]:
-    """Corrects the heads of these groups, after messages were put back into them with `head = 0`.
-    Such a message may be older than the current head."""
+    """Corrects the heads of these groups, after messages have rejoined the groups with `head = 0`.
+    A message that rejoins may be older than the current head, and must then replace it."""
     if groups:
         yield ExecuteMany(DEMOTE, [(queue_id, group) for group in groups])
         yield from make_group_heads_claimable(queue_id, groups)

@@ -40,7 +40,8 @@ _databases: Final[dict[object, SharedDatabase]] = {}
 
 
 class _Service(Protocol):
-    """A helper of which each `SharedDatabase` has one instance, such as the `LeaseKeeper`."""
+    """A helper object, such as the one that renews leases. Each `SharedDatabase` has at most one
+    instance of each service class."""
 
     def close(self) -> None: ...
 
@@ -50,8 +51,12 @@ S = TypeVar("S", bound=_Service)
 
 @contextmanager
 def transaction(connection: Any) -> Generator[None]:
-    """Send the tasks of this block in the transaction that `connection` has open on the broker's
-    database: they exist if it commits. It takes the sync connections that `mqlite.outbox` takes."""
+    """Send the tasks of this `with` block inside the open transaction of `connection`. The tasks
+    are enqueued only if that transaction commits.
+
+    `connection` must be connected to the database that Celery uses as its broker. It can be any
+    synchronous connection that `mqlite.outbox` accepts.
+    """
     if connection is None or hasattr(connection, "__aenter__"):
         raise InvalidArgument("connection must be a sync database connection or session")
     token = _transaction_connection.set(connection)
@@ -71,7 +76,8 @@ class SharedDatabase:
     def __init__(self, address: DatabaseAddress, options: Mapping[str, Any]) -> None:
         self.address = address
         self.random_process_tag = secrets.token_hex(4)
-        """Makes the name of this process's remote-control queue unique."""
+        """A random part for the name of the queue on which this process receives Celery's remote
+        control commands. It makes that name unique."""
         self._options = options
         self._mq: MQ | None = None
         self._open_lock = new_lock()
@@ -101,8 +107,11 @@ class SharedDatabase:
         return django_site.find_connection_with_write_lock(self.address.location)
 
     def app_transaction_connection(self) -> Any:
-        """Returns the application's connection whose transaction a send must join, or None. That is
-        the one passed to `transaction`, or else a Django connection that holds the write lock."""
+        """Returns the connection whose transaction a send must join, or None.
+
+        Inside a `transaction` block, that is the block's connection. Otherwise it is a Django
+        connection that holds SQLite's write lock, since a separate write would wait for that lock.
+        """
         connection = _transaction_connection.get()
         return self.django_connection_holding_lock() if connection is None else connection
 
@@ -110,8 +119,8 @@ class SharedDatabase:
         return self.app_transaction_connection() is not None
 
     def outbox_or_handle(self, connection: Any = None) -> MQ | Outbox:
-        """Returns what to send with: an `Outbox` in the application's transaction if there is one,
-        otherwise the handle. `connection` defaults to `app_transaction_connection()`."""
+        """Returns an `Outbox` if the application has an open transaction, and the handle otherwise.
+        `connection` defaults to `app_transaction_connection()`."""
         connection = self.app_transaction_connection() if connection is None else connection
         if connection is None:
             return self.mq
@@ -163,7 +172,7 @@ def _forget_inherited_databases() -> None:
     forks.reset_if_forked_and_get_pid()
 
 
-# A forked child must not renew, settle or delete what its parent holds.
+# A forked child opens its own databases, so that it cannot touch its parent's leases and queues.
 forks.on_fork(_databases.clear)
 # Close the databases before gevent patches the standard library.
 forks.before_gevent_patch(close_databases)

@@ -63,10 +63,9 @@ class HeldTransaction(ABC):
     release_resources: Callable[[], None]
     """Releases the transaction's lock or connection unconditionally.
 
-    Ctrl-C must not be able to skip the release. On the main thread, a signal handler can raise on
-    entry to any Python function, before its first line. That cannot happen to a C function that is
-    the first call in a `finally` block. So this is an attribute, which can hold a C function,
-    instead of a method.
+    This is an attribute instead of a method, so that Ctrl-C cannot prevent the release. Python can
+    raise KeyboardInterrupt on entering any function written in Python, even in a `finally` block.
+    It does not do so on entering a function written in C, so a backend can store one here.
     """
 
     @property
@@ -88,8 +87,8 @@ class HeldTransaction(ABC):
 
     @abstractmethod
     def execute(self, sql: str, parameters: Parameters = ()) -> Any:
-        """Runs the caller's SQL; the cursor lives until the transaction ends. Raises the driver's
-        errors, and InvalidArgument for a statement that would end the transaction."""
+        """Runs the caller's SQL; the cursor lives until the transaction ends. Raises the database
+        library's errors, and InvalidArgument for a statement that would end the transaction."""
 
     @abstractmethod
     def executemany(self, sql: str, rows: Iterable[Parameters]) -> Any:
@@ -115,9 +114,9 @@ class BackendTransaction(HeldTransaction):
         self.store = store
         self._meter = meter
         self._savepoints = SavepointTracker()
-        """Watches the caller's SQL for savepoints. A rollback to a savepoint must also discard the
-        effects since that savepoint. So once the caller has created a savepoint, effects are kept
-        in a table, where the rollback undoes them too."""
+        """Detects savepoints in the caller's SQL. If the caller rolls back to a savepoint, the
+        effects collected since that savepoint must be discarded. So from the first savepoint on,
+        effects are stored in a database table, where a rollback removes them automatically."""
         self._began_at = perf_counter()
 
     def run(self, operation: Operation[T]) -> T:
@@ -161,7 +160,8 @@ class BackendTransaction(HeldTransaction):
             )
 
     def _check_open(self) -> None:
-        """Raises TransactionClosed if the transaction has ended, here or in the database."""
+        """Raises TransactionClosed if the transaction has ended. The database may have ended it
+        without a call of `commit` or `rollback`."""
         if not self.is_open:
             raise TransactionClosed(TRANSACTION_ENDED_MESSAGE)
         if cause := self._external_end_cause():
@@ -225,8 +225,8 @@ class HeldAsyncTransaction:
             raise
 
     async def call(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Calls a function on the transaction's thread. It runs even if the task is canceled: a
-        skipped commit or rollback would block all writers forever."""
+        """Calls a function on the transaction's thread. The function runs even if the asyncio task
+        is canceled, because a skipped commit or rollback would block all writers forever."""
         check_same_process(self._pid)
         running = self._executor.submit(function, *arguments)
         return await asyncio.shield(asyncio.wrap_future(running))

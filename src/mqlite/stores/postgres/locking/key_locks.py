@@ -1,16 +1,20 @@
 """The SQL that locks a *key*: a text such as the name of a FIFO group or a deduplication id.
 
-A key may have no row of its own to lock, so this module locks something in its place, until the
-transaction ends. There are three types of lock, and one key can need all of them:
+A key may have no row of its own to lock, so this module locks a substitute until the transaction
+ends. The right substitute depends on who owns the transaction. mqlite's own transactions are short.
+But an application can also call mqlite inside its own transaction, which may stay open for a long
+time, and so must not block unrelated keys.
 
-- An *engine lock* is an exclusive advisory lock, chosen by the key's hash. There are only 1,024, so
-  unrelated keys can share one. That is acceptable in mqlite's own transactions, which are short. An
-  application's transaction can stay open for long, so it never takes one.
-- A *row lock* is on a row of the table `mqlite_locks` that stands for the key. It blocks no other
-  key and needs no shared memory, so an application's transaction may hold it.
-- A *legacy lock* is the advisory lock that mqlite 0.2 takes exclusively. That version may still run
-  during an upgrade. We take the lock in shared mode, which excludes 0.2 without making our own
-  transactions wait for each other.
+There are three types of lock, and one key can need all three:
+
+- An *engine lock* is an exclusive PostgreSQL advisory lock, chosen by the key's hash. There are
+  only 1,024 engine locks, so unrelated keys can share a lock. For that reason, only mqlite's own
+  transactions take engine locks.
+- A *row lock* locks a row that stands for the key, in the table `mqlite_locks`. It blocks no other
+  key, so an application's transaction may hold it.
+- A *legacy lock* keeps out processes of mqlite 0.2, which may still run during an upgrade. Version
+  0.2 takes this advisory lock in exclusive mode. The current version takes it in shared mode, so
+  its transactions block version 0.2, but do not block each other.
 """
 
 from __future__ import annotations
@@ -33,7 +37,7 @@ class KeyLocks(NamedTuple):
         """Returns the locks that these keys need. `kind` says what the keys name, such as FIFO
         groups; see `LockKind`."""
         key_set: frozenset[str] = frozenset(keys)
-        # No application's transaction locks keys of these two kinds, so they need no row lock.
+        # Only mqlite's own transactions lock these two kinds of key, so an engine lock will do.
         if kind in ("engine", "named"):
             return cls(legacy_lock_keys=key_set, engine_lock_keys=key_set)
         row_keys = frozenset(row_lock_key(kind, key) for key in key_set)
@@ -72,8 +76,8 @@ def row_lock_key(kind: LockKind, key: str) -> str:
 
 
 _LOCK_NAMESPACE: Final = "'mqlite_messages'::regclass::oid::int4"
-"""The first of the two integers that identify an advisory lock. It is the OID of a table, so that
-each schema has its own locks."""
+"""PostgreSQL identifies an advisory lock by two integers, and this is the first. It is the object
+id of one of mqlite's tables, so that installations in different schemas have separate locks."""
 _BUCKET_COUNT: Final = 1024
 """The second integer is a bucket, computed from the key's hash. The first 1,024 buckets are the
 legacy locks, and the next 1,024 are the engine locks."""
@@ -108,9 +112,11 @@ LOCK_ROWS: Final = """
 LOCK_ROWS_THEN_ADVISORY: Final = f"""
     WITH locked AS ({LOCK_ROWS} RETURNING 1) {LOCK_ADVISORY} WHERE (SELECT count(*) FROM locked) >= 0
 """
-"""Takes the locks of `LOCK_ROWS`, and then those of `LOCK_ADVISORY`. A transaction must not wait
-for a row lock while it holds an engine lock. The WHERE clause is always true, and only forces this
-order."""
+"""Takes the locks of `LOCK_ROWS`, and then those of `LOCK_ADVISORY`.
+
+The order matters: the wait for a row lock can be long, and holding an engine lock meanwhile would
+block unrelated keys. The WHERE clause is always true, and only forces this order.
+"""
 TRY_ENGINE_LOCKS: Final = (
     f"SELECT 1 FROM unnest($1::text[]) AS name WHERE NOT {try_engine_lock_sql('name')}"
 )

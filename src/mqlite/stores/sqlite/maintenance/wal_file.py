@@ -1,8 +1,11 @@
 """Reads and syncs SQLite's write-ahead log (WAL) as a plain file, without a connection.
 
-The WAL is a header followed by *frames*, each of which holds one changed page. After a complete
-checkpoint, SQLite *resets* the WAL: it writes again from the beginning. It is safe to open and
-close this file, unlike the database, because SQLite holds no locks on it.
+The WAL is a header followed by *frames*, each of which holds one changed page. A *checkpoint*
+copies these pages into the database file. SQLite then *resets* the WAL, which means that it writes
+the next frames at the start of the file, over the old frames.
+
+Closing a file drops all of the process's POSIX locks on that file. SQLite holds no locks on the
+WAL, so this module can safely open and close it.
 """
 
 from __future__ import annotations
@@ -34,39 +37,40 @@ def wal_has_reached(wal: Path, size_bytes: int) -> bool:
     """Whether about `size_bytes` bytes were written to the WAL since its last reset.
 
     The file's size does not show this, because SQLite overwrites old frames instead of truncating
-    the file. So this reads the frame at that offset. The frame was written since the reset if it
-    has the same salt as the WAL's header.
+    the file. So this function reads the frame that lies `size_bytes` into the WAL. If that frame
+    has the same salt as the WAL's header, it was written after the last reset.
     """
     try:
-        # After `file = FileIO(wal)`, Python could raise KeyboardInterrupt before the `with`,
-        # which would leave the file open. It runs no signal handler after unpacking a `map`.
+        # This line means `file = FileIO(wal)`, but is safe from Ctrl-C. Python checks for signals
+        # after an ordinary call, so KeyboardInterrupt could strike before the `with` and leave the
+        # file open. Python makes no such check after it unpacks a `map`.
         (file,) = map(FileIO, (wal,))
         with file:
             page_size, salt = _HEADER.unpack(file.read(_HEADER.size))
             frame_size = _FRAME_HEADER.size + page_size
             file.seek(size_bytes - size_bytes % frame_size, os.SEEK_CUR)
             return _FRAME_HEADER.unpack(file.read(_FRAME_HEADER.size)) == (salt,)
-    except struct.error:  # the file is shorter
+    except struct.error:  # the file ends before that frame
         return False
     except OSError as error:
         reraise_if_interrupt(error)
-        # A missing WAL is empty. After any other error, say yes, so that the caller checkpoints.
+        # A missing WAL is empty. After any other error, return True to cause a checkpoint.
         return not isinstance(error, FileNotFoundError)
 
 
 def sync_wal(wal: Path) -> None:
-    """Waits until the WAL is on disk, while other connections can keep writing. Ignores errors."""
+    """Waits until the WAL is on disk. Does not block other writers, and ignores errors."""
     sync = getattr(os, "fdatasync", os.fsync)
     with suppress(OSError), FileIO(wal) as file:
         sync(file.fileno())
-        sync(file.fileno())  # again, for the little that was written meanwhile
+        sync(file.fileno())  # again, for the frames that were written during the first sync
 
 
 def start_background_wal_sync(wal: Path) -> None:
     """Asks the kernel to start writing the WAL to disk, if the system supports that."""
     if (sync_file_range := _load_sync_file_range()) is not None:
         with suppress(OSError):
-            (file,) = map(FileIO, (wal,))  # safe from signal handlers, as in `wal_has_reached`
+            (file,) = map(FileIO, (wal,))  # safe from Ctrl-C, as in `wal_has_reached`
             with file:
                 sync_file_range(file.fileno(), 0, 0, _SYNC_FILE_RANGE_WRITE)  # 0, 0: the whole file
 
