@@ -50,11 +50,11 @@ class ClientCall(Generic[T]):
         rules."""
         self.request = request
         self.wait_ms = 0
-        """How long the broker may wait before it responds. If it is above 0, the call is a long
-        poll."""
+        """How long the broker may delay its response while it has nothing to return. A call with a
+        value above 0 is a *long poll*."""
         self.undo_call: ClientCall[None] | None = None
-        """For a receive: the call that releases its messages, if the caller is interrupted before
-        it gets them."""
+        """Set only if this call receives messages. If the caller is interrupted before it gets the
+        messages, the client sends `undo_call` to return them to their queue."""
         if isinstance(request, WatchRequest):
             self.wait_ms = request.wait_time_ms
         elif isinstance(request, Enqueue | SignalJob):
@@ -67,8 +67,8 @@ class ClientCall(Generic[T]):
 
     @property
     def is_aborted_by_close(self) -> bool:
-        """Whether closing the client aborts this call. That applies to long polls and lease
-        renewals, whose results a closed client has no use for."""
+        """Whether closing the client aborts this call. Long polls and lease renewals are aborted,
+        because a closed client has no use for their results."""
         return self.wait_ms > 0 or type(self.request) in (Renew, RenewBatch)
 
     @property
@@ -87,10 +87,12 @@ class ClientCall(Generic[T]):
         return True
 
     def encode_request(self, waited_ms: int) -> bytes:
-        """Returns the request body. `waited_ms` is the time since the call began; a retried long
-        poll subtracts it from the time that it asks the broker to wait.
+        """Returns the request body.
 
-        Raises InvalidArgument for a string that is not valid Unicode, and MessageTooLarge.
+        `waited_ms` is the time since the call began. If a long poll of 20 s is retried after 5 s,
+        the retry asks the broker to wait only for the remaining 15 s.
+
+        Raises MessageTooLarge, or InvalidArgument for a string that is not valid Unicode.
         """
         request: Any = self.request
         if self.wait_ms and waited_ms:
@@ -127,10 +129,10 @@ class ClientCall(Generic[T]):
 
 
 def _make_undoable(receive: Receive) -> ClientCall[None]:
-    """Returns the call that undoes a receive, by releasing its messages.
+    """Returns the call that undoes a receive request, by returning its messages to their queue.
 
-    Gives the receive an attempt id if it has none. The broker needs that id to recognize the
-    receive when the client retries or undoes it.
+    Also generates a `receive_attempt_id` if the request has none. The broker needs that id to
+    recognize the request when the client retries or undoes it.
     """
     is_id_generated = not receive.receive_attempt_id
     if is_id_generated:
@@ -139,9 +141,9 @@ def _make_undoable(receive: Receive) -> ClientCall[None]:
         CancelReceive(
             queue=receive.queue,
             receive_attempt_id=receive.receive_attempt_id,
-            # `repeated` undoes the receive even if it was retried. That is safe with a generated
-            # id, which only this client knows. If the application chose the id, another client may
-            # have sent the retry, and may be working on the messages.
+            # By default, the broker does not undo a receive that it has seen more than once.
+            # Another client may have sent the same id, and may be working on the messages. No other
+            # client knows a generated id, so `repeated` then turns this protection off.
             repeated=is_id_generated,
         )
     )

@@ -1,9 +1,11 @@
-"""The buffer behind `publish(wait=False)`.
+"""Buffers the messages of `publish(wait=False)`, so that the call need not wait for the database.
 
-It accepts messages in memory, so that the call returns before they are stored. A *request* is one
-call of `publish`. The buffer keeps its messages in a `BufferEntry`, which several requests to the
-same topic can share. A background thread collects entries into a *batch*, and writes each batch in
-one transaction.
+Messages are grouped at three levels:
+
+- A *request* is one call of `publish`.
+- An *entry* is one item in the buffer. It holds the messages of one request, or of several
+  single-message requests to the same topic.
+- A *batch* is a list of entries that a background thread writes in one transaction.
 """
 
 from __future__ import annotations
@@ -64,7 +66,8 @@ class BufferEntry(msgspec.Struct, eq=False):
     """Messages that were accepted but are not written yet."""
 
     topic: Topic
-    """The topic as it was on acceptance. Another with the same name may have replaced it since."""
+    """The topic at the time when the messages were accepted. The topic may since have been deleted
+    and created again under the same name."""
     messages: Sequence[Publication]
     routes: Routes | None
     """Which subscriptions accept each message, or None if the topic has no filters."""
@@ -91,20 +94,19 @@ class BufferEntry(msgspec.Struct, eq=False):
 
 
 def _combine_key(entry: BufferEntry) -> tuple[str, int | None]:
-    """Returns a key that is equal for entries that one publish operation can write together.
+    """Returns a key for grouping entries. Entries with equal keys can be published together.
 
-    Such entries have the same topic. Entries with different `routes` stay apart, because routes are
-    valid only for the messages that they were computed for.
+    Only entries for the same topic can be combined. They must also share their `routes` object,
+    because routes are valid only for the messages that they were computed for.
     """
     return entry.topic.uuid, (None if entry.routes is None else id(entry.routes))
 
 
 class BackgroundPublisher:
-    """Writes buffered messages in order, and never twice, on a thread that starts with the first
-    message.
+    """Holds the buffer, and writes its messages in order and without duplicates. Thread-safe.
 
-    While the database is unavailable, writes are retried until `flush_and_close` gives up.
-    Thread-safe.
+    The background thread starts when the first message arrives. While the database is unavailable,
+    the thread keeps retrying. It gives up only during `flush_and_close`.
     """
 
     exiting: ClassVar[bool] = False
@@ -141,11 +143,12 @@ class BackgroundPublisher:
         message: Publication,
         result_sink: ResultSink,
     ) -> None:
-        """Like `buffer_messages`, but for a caller on the running `loop`. `result_sink` gets the
-        result, as a future would.
+        """Buffers one message for a caller that runs on the event loop `loop`. The result or the
+        error is set on `result_sink`, which works like a future.
 
-        All requests of one loop iteration are accepted together. Responding to them one by one
-        would wake the client for each response, which costs about 20% more.
+        The requests of one loop iteration are collected and then buffered together, so that their
+        results are ready at the same time. A broker can then respond to them together, which is
+        cheaper than waking its client for each response.
         """
         key = loop, topic.uuid
         if key not in self._loop_requests:
@@ -191,7 +194,8 @@ class BackgroundPublisher:
         )
         limits = self._limits
         size_bytes = estimate_bytes(messages)
-        # A pre-fork server's master process must not run threads, so it writes immediately.
+        # The master process of a pre-fork server, such as Gunicorn, must not run threads. In that
+        # process, this call writes the messages itself.
         write_inline = forks.is_prefork_master()
         with self._lock:
             if self._closing:
@@ -267,8 +271,11 @@ class BackgroundPublisher:
                 entry = self._entries.get()
 
     def _write(self, batch: Sequence[BufferEntry]) -> None:
-        """Writes a batch. A permanent error might concern only one request, so each request is then
-        written separately, and only those that fail again are dropped."""
+        """Writes a batch, and drops the requests that cannot be written.
+
+        One bad request can make the whole batch fail. After a permanent error, this method
+        therefore writes each request separately, and drops only the requests that fail again.
+        """
         permanent_error = self._write_with_retries(batch)
         if permanent_error is None:
             return
@@ -315,12 +322,12 @@ class BackgroundPublisher:
             self.meter.record_flush(result, message_count, began)
 
     def _is_written(self, batch: Sequence[BufferEntry]) -> bool:
-        """Returns whether the batch is in the database, after a commit with an unknown outcome. A
-        batch is one transaction, so it is enough to find one of its messages.
+        """Returns whether the batch is in the database, after a commit with an unknown outcome.
 
-        Messages with an idempotency key are skipped, because they might have existed before. If all
-        messages have keys, the result is False. The batch is then written again, which the keys
-        make harmless.
+        A batch is one transaction, so finding one of its messages is enough. However, a message
+        with an idempotency key proves nothing, because an earlier request may have stored the same
+        message. If every message has such a key, the result is False. Writing the batch again is
+        then harmless, because the keys prevent duplicates.
         """
         for each in batch:
             for message in each.messages:

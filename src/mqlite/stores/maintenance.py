@@ -1,15 +1,19 @@
-"""Schedules a store's maintenance passes, such as expiring leases or deleting old rows.
+"""Schedules the background work that a database needs, such as deleting old rows.
 
-A pass is a series of database operations, each of which is one transaction. Every pass runs at a
-fixed interval. Some work also has a known due time, such as the expiry of the next lease. A pass
-for such work is *timed*, and has a `due_kind`. It runs as soon as its work is due, and its interval
-is only a fallback.
+Each kind of work is done by a *pass*: a series of database operations, each in its own transaction.
+Every pass runs at a fixed interval.
 
-All passes share one thread. So that a slow pass does not hold up the timed and the frequent ones,
-these *urgent* passes may run between its operations.
+Some work should not wait for the interval. For example, a lease should expire as soon as its
+deadline arrives. The pass for such work is *timed*: it also runs whenever its work becomes due. A
+timed pass has a `due_kind`, the key under which the next due time is recorded.
 
-If several processes use a database, one of them may have priority for maintenance. The others then
-have *low priority*: they run their passes later, and so rarely find work.
+All passes share one thread, so a slow pass could delay the others. A pass that is timed or has a
+short interval therefore counts as *urgent*. Urgent passes may run between the operations of a slow
+pass.
+
+Several processes can use the same database, and they need not all do the same work. If one process
+has priority for maintenance, the other processes have *low priority*: they delay their passes, and
+usually find the work already done.
 """
 
 from __future__ import annotations
@@ -39,10 +43,10 @@ _MIN_GAP_S: Final = 0.005
 """The minimum pause between two runs of a pass. Without it, a pass that leaves due work undone
 would run in a tight loop."""
 _EARLY_FRACTION: Final = 0.95
-"""A pass may run after this fraction of its interval, so that passes with equal intervals share one
-wake-up of the thread."""
+"""A pass may run slightly early, after this fraction of its interval. The thread can then run
+passes with equal intervals together, instead of waking up for each."""
 _CALLER_LIMIT_S: Final = 1.0
-"""How long `run_due` may keep starting operations on an application's thread."""
+"""`run_due` blocks an application's thread, so it starts no operation after this many seconds."""
 _LONG_PASS_S: Final = 0.05
 """Once a pass has run for this long, it lets urgent passes run between its operations."""
 _RETRY_MS: Final = 1000
@@ -50,7 +54,8 @@ _RETRY_MS: Final = 1000
 _LOW_PRIORITY_DELAY_MS: Final = 100
 """A process with low priority starts due work this much later."""
 _LOW_PRIORITY_INTERVAL_FACTOR: Final = 5
-"""A process with low priority multiplies intervals above `_URGENT_INTERVAL_MS` by this."""
+"""A process with low priority makes long intervals this many times longer. An interval is long if
+it exceeds `_URGENT_INTERVAL_MS`."""
 _URGENT_INTERVAL_MS: Final = 1000
 """A pass is urgent if it runs at least this often, or is timed."""
 
@@ -80,8 +85,8 @@ class Maintenance:
         self._last_ended_at = {
             pass_.name: -inf if pass_.due_kind else monotonic() for pass_ in passes
         }
-        """When (monotonic) each pass last ended. Timed passes start at minus infinity, which makes
-        them run immediately: they must run once to find out when their work is due."""
+        """The monotonic time at which each pass last ended. For a timed pass, the initial value is
+        minus infinity, so that the pass runs immediately and finds out when its work is due."""
         self._requested_passes: set[str] = set()
         self.runs_at_intervals = True
         """If false, a pass runs only when its work is known to be due."""
@@ -211,7 +216,8 @@ class Maintenance:
         refreshing_due_time = (
             nullcontext() if pass_.due_kind is None else self._due_times.refreshing(pass_.due_kind)
         )
-        # The meter times the pass. It also logs and suppresses the pass's error.
+        # The meter measures the duration of the pass. If the pass raises an error, the meter logs
+        # and suppresses the error.
         with self._run_lock, self._meter.measure_pass(pass_.name) as measurement:
             try:
                 with refreshing_due_time:

@@ -1,15 +1,17 @@
-"""Works out which jobs caused a worker's child process to die or to be killed.
+"""Decides which jobs to blame when a worker's child process dies or is killed.
 
-The child can no longer report, so its parent, the supervisor, relies on its own records and on the
-memory that it shared with the child. This module only classifies the jobs that were running, and
-`crash_recovery` acts on the result. A "job" here is one handler call. A `Batch` has the messages of
-that call, and an `Assignment` is the supervisor's record that the child runs it.
+A child can run several jobs at a time, and one bad job can end them all. Only the bad job should
+fail. The dead child cannot say what happened, so its parent, the supervisor, relies on its own
+records and on the memory that it shared with the child.
+
+In this module, a *job* is one call of a handler. Two objects describe each job: a `Batch` holds the
+messages of the call, and an `Assignment` records that the batch was given to the child.
 
 A job is blamed in two cases:
 
-- It timed out by its own fault. The fault may be another job's if that job blocked the event loop
-  or held the GIL.
-- It was the only running job, and the child ended in a way that a job can cause, such as a crash.
+- The job timed out, and no other job was blocking it. A job can block other jobs by occupying the
+  event loop or by holding the GIL.
+- The job was running alone, and the child ended in a way that a job can cause, such as a crash.
 """
 
 from __future__ import annotations
@@ -31,24 +33,25 @@ class BatchWithError(NamedTuple):
 
 
 class CrashAnalysis(NamedTuple):
-    """The batches that were running when a child ended."""
+    """The jobs that were running when a child ended, sorted by whether they are blamed."""
 
     failed: list[BatchWithError]
-    """The batches that timed out by their own fault, or caused the child's end."""
+    """The jobs that are blamed, each with its error."""
     canceled: list[Batch]
-    """The batches whose job was canceled or whose lease has expired."""
+    """The jobs that were canceled or whose leases have expired."""
     interrupted: list[BatchWithError]
-    """All other batches, which are not blamed. They can normally run again. A batch that must not
-    be started twice fails instead, with the error given here."""
+    """All other jobs. They are not blamed, and can normally run again. The error is used only for a
+    job that must not be started twice, and that therefore fails."""
     job_may_be_cause: bool
-    """Whether one of the interrupted batches might have caused the child's end."""
+    """Whether one of the interrupted jobs might have caused the child's end."""
     exit_description: str
 
 
 def analyze_crash(child: ChildHandle, exit_code: int, now: int) -> CrashAnalysis:
-    """Classifies the batches that were running in a child that has ended. If one job may have
-    blocked another, it also sets `child.overdue_handler_affected_others`."""
-    # A handler with a `deferred_report` had already returned, so its outcome is known.
+    """Classifies the jobs that were running in a child that has ended. Also sets
+    `child.overdue_handler_affected_others` if one job may have blocked another."""
+    # Leave out the jobs whose outcome the child has already reported. The supervisor keeps such a
+    # report in `deferred_report`.
     running = [
         assignment
         for assignment in child.running_assignments()
@@ -105,8 +108,10 @@ def _find_blocked_by_event_loop(
 def _find_blocked_by_gil(running: Sequence[Assignment], now: int) -> list[Assignment]:
     """Returns the jobs that timed out while another job might have held the GIL.
 
-    While a job holds the GIL, the child cannot acknowledge any timeout. If only one timeout is
-    unacknowledged, that job is assumed to be the holder. If there are several, it could be any.
+    When a job times out, the child must acknowledge the timeout to the supervisor. The child cannot
+    do so while any job holds the GIL. If only one job has an unacknowledged timeout, that job is
+    assumed to hold the GIL. If several jobs have one, the holder is unknown, so all of them count
+    as blocked.
     """
     unacknowledged = [
         assignment for assignment in running if assignment.timeout_ack_deadline_ms <= now
@@ -115,8 +120,8 @@ def _find_blocked_by_gil(running: Sequence[Assignment], now: int) -> list[Assign
 
 
 def _another_job_may_have_used_the_memory(child: ChildHandle, batch: Batch) -> bool:
-    """Returns whether the child exceeded its memory limit, and another batch ended after this one
-    began. That other batch may have allocated the memory."""
+    """Returns whether the child exceeded its memory limit, and another job ended after this job
+    began. The other job may have allocated the memory."""
     return child.exceeded_memory_limit and child.last_batch_ended_at_ms > (batch.began_at or 0)
 
 
@@ -144,8 +149,9 @@ def describe_overdue(child: ChildHandle, overdue: Sequence[Assignment], now: int
 def is_canceled_or_expired(batch: Batch) -> bool:
     """Returns whether each message of the batch was canceled or has an expired lease.
 
-    A lost lease does not count as expired if the database refused to renew it. The database also
-    refuses when the handler has already completed the message in its own transaction.
+    A lease can be lost because its time ran out, or because the database refused to renew it. Only
+    the first case counts as expired. A refusal can be harmless: the handler may have completed the
+    message in its own transaction, which leaves no lease to renew.
     """
     auto_renew = batch.lane.settings.auto_renew
     return all(

@@ -1,9 +1,12 @@
 """Stores a task's steps in the task's own database transaction.
 
-A step is a function call whose result the job stores, so that later runs can skip the call. If the
-task passes a transaction as `on=`, the step commits together with the task's own writes. The task
-can pass a driver's connection, an ORM's session, or one of mqlite's own handles or transactions;
-this module calls all of them a `connection`.
+A task can run more than once, for example after a failure. A *step* is a function call whose result
+is stored, so that later runs can skip the call. If the task passes a transaction as `on=`, the
+result commits together with the task's own writes.
+
+In this module, `connection` is whatever the task passed as `on=`. That can be a driver's
+connection, an ORM's session, an mqlite transaction, or an mqlite *handle*: an object such as `MQ`
+that runs queue operations.
 """
 
 from __future__ import annotations
@@ -71,8 +74,8 @@ def check_transaction(worker_mq: Any, connection: Any, *, allow_async: bool) -> 
 
 
 def save_step(worker_mq: Any, connection: Any, request: SaveCheckpoint) -> None:
-    """Stores a step in the connection's open transaction. A task's checkpoints are stored in the
-    same way."""
+    """Stores a step in the connection's open transaction. `SaveCheckpoint` is the request that
+    stores a step's result."""
     _refuse_async(connection)
     if holder := _test_holder_for(connection):
         was_stored = holder.hold_request(connection, request)
@@ -174,8 +177,8 @@ class StepTransaction:
             )
             return sync_connection.get_transaction()
         if "sqlite3" in libraries or "aiosqlite" in libraries:
-            # SQLite has no transaction ids, so the connection's count of changed rows stands in for
-            # one. Any later write changes the count, and so counts as a different transaction.
+            # SQLite has no transaction ids, so use the connection's count of changed rows instead.
+            # After any further write, the count differs and `is_open` returns False.
             with suppress(sqlite3.ProgrammingError, ValueError):  # the connection is closed
                 return connection.total_changes if connection.in_transaction else None
         return None

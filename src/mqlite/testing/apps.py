@@ -33,12 +33,16 @@ from mqlite.types.limits import MAX_PEEK_MESSAGES
 from mqlite.types.times import Duration
 
 _RATE_LIMIT_STEP_MS: Final = 1000
-"""How far the clock advances for a job without a due time, such as one that waits for a rate
-limit."""
+"""How far to advance the clock when a job is delayed but has no known due time. A job that waits
+for a rate limit is an example."""
 _MAX_CLOCK_ADVANCES: Final = 100_000
 _WAITING_STATES: Final[tuple[JobState, ...]] = ("scheduled", "limited", "blocked")
-"""The states of a job that waits for a time, for a concurrency or rate limit, and for other jobs or
-a signal."""
+"""The states in which a job cannot run yet.
+
+- "scheduled": the job waits for its due time.
+- "limited": the job waits because of a concurrency or rate limit.
+- "blocked": the job waits for other jobs or for a signal.
+"""
 _inside_async_hooks: Final = ContextVar("mqlite_in_hooks", default=False)
 """True between the app's async start hooks and its stop hooks."""
 
@@ -79,8 +83,8 @@ def clear_app_queues(app: App, mq: Embedded) -> None:
 
 
 def _list_workflow_jobs(mq: Embedded, job_id: str, state: JobState) -> Generator[Job]:
-    """Yields the jobs in this state from the job's workflow, which is all jobs that are connected
-    to it by dependencies."""
+    """Yields the jobs of a workflow that are in `state`. The workflow consists of the job `job_id`
+    and all jobs that are connected to it by dependencies."""
     before_seq = 0
     while page := mq.list_jobs(
         workflow=job_id, state=state, before_seq=before_seq, limit=MAX_JOBS_PER_PAGE
@@ -90,11 +94,11 @@ def _list_workflow_jobs(mq: Embedded, job_id: str, state: JobState) -> Generator
 
 
 def _find_delayed_jobs(mq: Embedded, job_id: str) -> Generator[Job]:
-    """Yields the delayed jobs that this job might be waiting for. A job counts as delayed if it is
-    scheduled or limited, so that advancing the clock may let it run.
+    """Yields the scheduled and limited jobs that the job `job_id` might be waiting for. Advancing
+    the clock may let these jobs run.
 
-    The search covers the job's workflow. If a job there waits for child jobs, it covers their
-    workflows too.
+    The search covers the job's workflow. A job can also start child jobs and wait for them, so the
+    search covers the workflows of such children too.
     """
     seen_ids = set()
     pending_ids = [job_id]
@@ -113,7 +117,7 @@ def _find_delayed_jobs(mq: Embedded, job_id: str) -> Generator[Job]:
 
 def _awaited_child_ids(mq: Embedded, blocked_job: Job) -> list[str]:
     """Returns the ids of the unfinished child jobs for which this job waits."""
-    if blocked_job.waiting_for:  # it is blocked by its dependencies instead
+    if blocked_job.waiting_for:  # the job waits for its dependencies, not for children
         return []
     waiting_step = mq.do(ListSteps(id=blocked_job.id, limit=1)).waiting
     if not waiting_step:
@@ -138,8 +142,8 @@ def _refuse_running_loop() -> None:
 class InlineConnection(AppConnection):
     """An app's connection in a test. Waiting for a job runs the due jobs in the caller's thread.
 
-    An application can enqueue or signal inside its own transaction, by passing it as `on=`. The
-    methods here get that transaction as `on`, or None.
+    An application can enqueue a job or send a signal inside its own database transaction. The
+    methods of this class receive that transaction as the parameter `on`, which is otherwise None.
     """
 
     def __init__(self, app: App, mq: Embedded, *, raise_errors: bool, run_hooks: bool) -> None:
@@ -264,15 +268,16 @@ class InlineConnection(AppConnection):
 
     @contextmanager
     def _raising_failures(self, runner: InlineRunner) -> Iterator[None]:
-        """If `raise_errors` is set, raises the failure of the attempt that runs in the block.
+        """Wraps one attempt to run a job. If the attempt fails and `raise_errors` is set, raises
+        the error to the test.
 
-        The attempt's outcome is already stored when this raises, so a test that expects the error
-        can continue.
+        The attempt's outcome is stored first, so a test that expects the error can continue.
         """
         rejected_before = runner.counts.rejected
         yield
         errors, self._attempt_errors = self._attempt_errors, []
-        # An `Outcome`, such as `Reject`, is the task's decision and is not raised again.
+        # A task can choose its outcome by raising an `Outcome`, such as `Reject`. That exception is
+        # not passed on to the test, but a rejected job raises JobFailed below.
         if errors and not isinstance(errors[0], Outcome):
             raise errors[0]
         was_rejected = runner.counts.rejected > rejected_before
@@ -334,11 +339,13 @@ class InlineConnection(AppConnection):
         # The test may have declared more tasks, and so more queues, since it opened the app.
         self.run(create_missing_queues(self._app.queues))
         self._warn_of_uncommitted()
-        # Pass on only the `around_job` hooks, because this module runs the start and stop hooks.
+        # This module runs the app's start and stop hooks itself. The workers therefore get only the
+        # `around_job` hooks, which wrap each job.
         workers.hooks = Hooks()
         workers.hooks.around = [self._record_job, *self._app._hooks.around]
         if self._raise_errors:
-            # Set `on_error` for all queues. Given no queue names, `limit` excludes no queue.
+            # Collect the errors of every handler. Called without queue names, `limit` only
+            # overrides the handlers' options.
             workers.limit(on_error=lambda error, _: self._attempt_errors.append(error))
         handlers = workers.prepare() if self._app.queues else []
         return [InlineRunner(mq, handler, AsyncEmbedded(mq.opened)) for handler in handlers]
@@ -351,8 +358,8 @@ class InlineConnection(AppConnection):
             message.body,
             {**message.properties},
         )
-        # A task can record its progress (a step) inside its own transaction. `held_jobs` then holds
-        # that request back until the commit, as it does with enqueued jobs.
+        # A task can save its progress inside its own SQLAlchemy transaction. Let `held_jobs` delay
+        # that write until the transaction commits, as it does for enqueued jobs.
         token = test_request_holder.set(self.held_jobs)
         try:
             yield

@@ -1,11 +1,14 @@
 """Manages topics and their subscriptions.
 
-Each subscription stores its messages in a queue of its own, the backing queue. A topic is permanent
-if it was created explicitly or was given a schedule. Any other topic was created by its first
-subscription, and is deleted with its last.
+A topic copies each published message to its subscriptions. Each subscription stores its copies in a
+queue of its own, the *backing queue*.
 
-There are two sets of operations on subscriptions. mqlite's own API identifies a subscription by the
-name of its backing queue. The `/v1` HTTP API identifies it by its name within the topic.
+A topic is *permanent* if it was created explicitly or if a schedule publishes to it. Otherwise, the
+topic is created with its first subscription, and deleted with its last subscription.
+
+This module has two sets of operations on subscriptions, because two APIs identify them differently.
+mqlite's own API uses the name of the backing queue, such as "orders/billing". The `/v1` HTTP API
+uses the subscription's name within its topic, such as "billing".
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. After a change, they yield `CatalogChanged`, which invalidates the store's cached
@@ -169,7 +172,7 @@ def subscribe(topic: str, queue_name: str, expr: str = "") -> OperationSteps[Non
     if topic == queue_name:
         raise NameConflict("a subscription cannot have the name of its topic")
     compile_or_raise(expr)
-    check_text(expr, "expr")  # Compiling does not check the length of a blank filter.
+    check_text(expr, "expr")  # `compile_or_raise` accepts a blank filter of any length.
     yield MARK_SAFE_TO_RETRY
     yield from ensure_topic(topic, permanent=False)
     queue: Queue | Topic | None = yield ResolveName(queue_name)
@@ -186,7 +189,8 @@ def subscribe(topic: str, queue_name: str, expr: str = "") -> OperationSteps[Non
 
 
 def _subscribe_or_update_filter(queue: Queue, topic: str, expr: str) -> OperationSteps[None]:
-    """Raises NameConflict if the backing queue belongs to another topic."""
+    """Subscribes the queue to the topic, or updates its filter if it is already subscribed. Raises
+    NameConflict if the queue belongs to another topic."""
     now: int = yield GET_TIME
     current_topic = yield from _find_topic_of_queue(queue)
     if current_topic is None:

@@ -1,15 +1,18 @@
 """Lists and searches jobs, newest first.
 
-The filters by workflow, state and queue each have an index, but no index combines them. So a search
-repeats these steps until its page is full:
+Each job has a sequence number, `seq`, which is higher for newer jobs. The filters by workflow,
+state and queue each have an index, but no index combines them. To find the best index, a search
+repeats these steps until its page of results is full:
 
-1. From each usable index, read a window: the sequence numbers (`seq`) of its next few jobs.
-2. Keep the window that reaches furthest back. Of [99, 98, 97] and [90, 50, 10] that is the second,
-   whose index skips more jobs that cannot match.
-3. Check the jobs of that window against the whole filter, and continue below its last number.
+1. From each usable index, read the sequence numbers of the next few jobs. Such a list is a
+   *window*.
+2. Keep the window that ends at the lowest number. For example, [90, 50, 10] is better than [99, 98,
+   97], because its index skips more jobs that cannot match.
+3. Check the jobs of that window against the whole filter. The next round starts below the window's
+   last number.
 
-The cost therefore depends on the most selective filter. The generators here yield SQL to the store,
-which runs it and sends back the rows; see `engine/steps.py`.
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -42,8 +45,11 @@ _MESSAGE_STATE_BY_JOB_STATE: Final = {
     "running": "locked",
     "deferred": "deferred",
 }
-"""The job states that are derived from the state of the job's message. The job's `phase` column is
-then 'open'. Every other job state is stored in that column."""
+"""Maps a job's state to the state of the message that carries the job.
+
+For these four states, the job's `phase` column only says 'open', and the message has the exact
+state. Every other job state is stored directly in `phase`.
+"""
 
 SELECT_NEWEST_JOBS_BY_INDEX: Final = {
     index_name: Sql.no_lock(
@@ -70,8 +76,8 @@ SELECT_CANDIDATES: Final = Sql.no_lock(f"""
     SELECT {job_arguments.READ_SIZE_SQL}, {JOB_COLUMNS} FROM {JOBS_WITH_MESSAGES}
      WHERE j.seq IN (SELECT value FROM json_each(?)) AND ? IN ('', j.queue_name) AND ? IN ('', j.subject)
 """)
-"""Selects the given jobs, each preceded by the bytes that reading its arguments would cost. The
-last two parameters filter by queue and by task; '' matches all."""
+"""Selects the given jobs. The first column is the number of bytes needed to read the job's
+arguments. The last two parameters filter by queue and by task; '' matches all."""
 
 _WindowQuery = tuple[Statement, ...]
 """Statements that select sequence numbers, and whose combined rows form one window."""
@@ -92,7 +98,8 @@ class JobFilter(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _ArgumentLoader:
-    """Loads the arguments of jobs, within the byte budget of one search."""
+    """Loads the arguments of jobs. Arguments can be large, so each search has a budget of bytes
+    that it may read."""
 
     def __init__(self) -> None:
         self.remaining_bytes = job_arguments.MAX_BYTES_PER_LISTING
@@ -177,8 +184,8 @@ def _extend_page(
     page: JobPage, job_filter: JobFilter, window_size: int, loader: _ArgumentLoader
 ) -> OperationSteps[None]:
     """Examines the next window, adds its matches to the page, and advances the page's cursor."""
-    # The indexes of `mqlite_messages` can find jobs by state, but need statements for each queue.
-    # So use them only if the first window has not filled the page.
+    # The indexes of `mqlite_messages` can find jobs by state, but reading them takes separate
+    # statements for each queue. So use them only if the first window has not filled the page.
     window = yield from _read_best_window(
         job_filter, page.next_before_seq, window_size, use_message_indexes=page.examined > 0
     )
@@ -195,7 +202,7 @@ def _extend_page(
             if job_arguments.arguments_contain(job, job_filter.arguments)
         ]
     page.jobs += matches
-    # Count only the part of the window that the cursor has passed.
+    # Jobs below `next_before_seq` are left for the next page, so they do not count as examined.
     page.examined += sum(seq >= page.next_before_seq for seq in window)
 
 

@@ -1,8 +1,11 @@
 """Filters the duplicates out of a batch of jobs that is being enqueued.
 
-A job is a duplicate if an earlier, unfinished job has the same unique key. It is then not inserted,
-and the application gets that earlier job, the original. A job can also be debounced, which turns a
-burst of calls into one run. Its duplicates are then merged into the original; see `debouncing`.
+An application can give a job a *unique key*, so that the same work is not queued twice. If an
+earlier, unfinished job has the same key, the new job is a *duplicate* and the earlier job is its
+*original*. A duplicate is not inserted. The application gets the original instead.
+
+A job with a unique key can also be *debounced*, so that a burst of enqueues leads to one run. A
+debounced duplicate is merged into its original instead of being ignored.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -26,14 +29,18 @@ from mqlite.types.jobs import OutJob
 
 class DeduplicatedJobs(NamedTuple):
     new_jobs: list[OutJob]
-    """The jobs to insert. Each job's `unique` field now holds the exact key text to store. In
-    `after`, the list of jobs that it waits for, the id of a duplicate is replaced by that of its
-    original."""
+    """The jobs to insert. Two of their fields may differ from what the application sent.
+
+    - `unique` holds the key in the form in which it must be stored.
+    - `after` lists the jobs to wait for. If it named a duplicate, it now names the original.
+    """
     original_id_by_duplicate_id: dict[str, str]
     supersedable_ids: set[str]
-    """The ids of the stored jobs that new debounced jobs replace. That happens when the new job has
-    the same key, but comes too late to be merged into the stored one. A replaced job must not be
-    retried; see `state/superseded.py`."""
+    """The ids of the stored jobs that must no longer be retried, because a new job replaces them.
+
+    For example, job A is already running when the debounced job B arrives with the same key. B
+    cannot be merged into A, so B is inserted. A retry of A could then overwrite B's work.
+    """
 
 
 def deduplicate_jobs(
@@ -70,9 +77,10 @@ def deduplicate_jobs(
             if job.debounce_ms:
                 last_debounced_duplicates[original] = job
         else:
-            # The job is new, but a stored job may still have its key: for example, a job that has
-            # started, and so cannot be debounced. The database's unique index would then refuse the
-            # key, so the new job's id is appended to it.
+            # The job is not a duplicate, but a stored job may still have the same key. For example,
+            # the stored job may have started, so that nothing can be merged into it. The database's
+            # unique index would refuse the same key twice, so append the new job's id to the key in
+            # that case.
             new_id_by_key[key] = job.id
             _, key_text = key
             if key in holders.taken_keys:

@@ -1,11 +1,12 @@
-"""The routing table, which says which queues get a message that Celery publishes to an exchange.
+"""The routing table, which decides which queues get a Celery message.
 
-The table holds bindings, each of which links an exchange to a queue for some routing keys. It also
-lists the temporary queues. All processes share the table, which is one versioned entry in mqlite's
-key-value store.
+Celery publishes each message to a named *exchange*, with a label called the *routing key*. A
+*binding* sends an exchange's messages to one queue if their routing key matches. The table holds
+all bindings, and the names of the temporary queues.
 
-If the application has a transaction open, the table is read and written in that transaction;
-`SharedDatabase.outbox_or_handle` makes that choice.
+All processes share the table, which is one versioned entry in mqlite's key-value store. If the
+application has a transaction open, `SharedDatabase.outbox_or_handle` returns an object that reads
+and writes the entry in that transaction.
 """
 
 from __future__ import annotations
@@ -74,7 +75,8 @@ class RoutingTable:
         self._update(without)
 
     def close(self) -> None:
-        """Does nothing; `SharedDatabase` calls it on each of its services."""
+        """Does nothing. The method exists because `SharedDatabase` closes every object that it
+        manages."""
 
     def _read(self, *, use_cache: bool = True) -> _VersionedRoutes:
         known = self._cached if use_cache else _NO_ROUTES

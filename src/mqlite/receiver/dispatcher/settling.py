@@ -1,13 +1,17 @@
 """Settles messages: sends the outcomes of their handlers to the database or broker.
 
-A `Claim` is one leased message, and carries the outcome to send. It passes through these stages:
+A worker holds a lease on each message that it handles. A `Claim` represents one leased message, and
+carries the outcome to send. Two common outcomes are a *completion*, which marks the message as
+done, and a *release*, which returns the message to its queue.
 
-1. `schedule_settlement` adds it to the new claims.
-2. If more messages are about to finish, it waits for them for a few milliseconds, the *batch
-   window*.
-3. It becomes part of a request. Completions and releases (which return a message to its queue) are
-   sent in batches, and other outcomes one at a time.
-4. After a transient error, it is retried until the message's lease ends.
+The `Settler` processes a claim in these stages:
+
+1. `schedule_settlement` queues the claim.
+2. If more handlers are about to finish, the settler waits a few milliseconds so that it can send
+   their outcomes together. This wait is the *batch window*.
+3. The settler sends the outcome. Completions and releases without a delay are sent in batches, and
+   other outcomes one at a time.
+4. After a transient error, the settler retries until the message's lease ends.
 """
 
 from __future__ import annotations
@@ -47,12 +51,13 @@ if TYPE_CHECKING:
 
 
 _BATCH_WINDOW_S: Final = 0.005
-"""How long a finished message waits to be batched with others, if more are about to run."""
+"""The length of the batch window."""
 _FLUSH_SIZE: Final = 3 * MAX_RECEIVE_BATCH // 4
-"""Once this many messages have finished, they are settled without further waiting, because too many
-unsettled messages stop the dispatcher from receiving."""
+"""The batch window closes early once this many claims are queued. Waiting longer would slow the
+worker down, because it stops receiving while it has too many unsettled messages."""
 _TIME_SLICE_S: Final = 0.005
-"""After settling for this long, the thread runs its other timers before it continues."""
+"""The settler shares its thread with other timers. After sending for this long, it lets those
+timers run."""
 
 
 class Settler:
@@ -67,8 +72,8 @@ class Settler:
     ) -> None:
         self._mq = mq
         self._inflight = inflight
-        """Tracks the claims that still need work. Each claim must be removed from it with
-        `forget_claims`, even if it could not be settled."""
+        """Tracks the worker's unfinished claims. The settler must remove each claim with
+        `forget_claims`, even if the claim could not be settled."""
         self._clock = mq.clock
         self._stop_with_error = stop_with_error
         self._timer = scheduler.add(self._settle_for_time_slice)
@@ -80,8 +85,8 @@ class Settler:
         """The `monotonic` time at which the batch window ends, or 0 if no window is open."""
         self._stopped = False
         self.ignores_failures = False
-        """Whether failed settlements are ignored. The shutdown sets this once it has reported the
-        unsettled messages."""
+        """Whether to ignore failed settlements. This is set during shutdown, after the worker has
+        reported its unsettled messages."""
 
     def stop(self) -> None:
         """Tries the remaining settlements once more, without further retries."""
@@ -117,8 +122,11 @@ class Settler:
         self._inflight.forget_claims([claim])
 
     def _settle_for_time_slice(self, now: int) -> int:
-        """Sends settlements for one time slice. This is the timer's callback, so it returns when to
-        run again: a time of `mq.clock`, 0 for immediately, or `NEVER`."""
+        """Sends settlements for about `_TIME_SLICE_S`.
+
+        This is the timer's callback. It returns when the timer should fire next: a time on
+        `mq.clock`, 0 for immediately, or `NEVER`.
+        """
         began_s = monotonic()
         if not self._pending_requests:
             self._update_batch_window(began_s)
@@ -133,7 +141,8 @@ class Settler:
         if self._pending_requests:
             return 0
         if self._batch_window_end_s:
-            # The window is in real time, so it cannot be returned as a time of `mq.clock`.
+            # The window is measured in real time, and `mq.clock` may be a test clock. So set the
+            # timer directly instead of returning a time.
             self._timer.schedule_within_seconds(self._batch_window_end_s - monotonic())
             return NEVER
         if self._new_claims:
@@ -148,8 +157,8 @@ class Settler:
         enough claims have been collected, or the worker is stopping."""
         end_s = self._batch_window_end_s
         new_claims = self._new_claims
-        # More messages will finish soon if some were prefetched, and are waiting for a handler. A
-        # claim's `lane` is the receiver's state for its queue.
+        # A claim's `lane` is the worker's state for that queue. If the lane has received messages
+        # that still wait for a handler, more outcomes will follow soon.
         if not end_s and new_claims and has_prefetched(new_claims[0].lane):
             end_s = now_s + _BATCH_WINDOW_S
         is_open = now_s < end_s and len(new_claims) < _FLUSH_SIZE and not self._stopped
@@ -202,8 +211,8 @@ class Settler:
         )
 
     def _send_releases(self, claims: Sequence[Claim]) -> list[SettleResult]:
-        """Returns the messages to their queue. The attempt reports, which go into each job's
-        history, say why."""
+        """Returns the messages to their queue. The request includes a report on each attempt, so
+        that the job's history shows why the message was released."""
         request = release_batch(claims[0].queue, [claim.lease for claim in claims])
         for claim in claims:
             if claim.attempt_report is not None and isinstance(claim.outcome, Release):
@@ -217,7 +226,8 @@ class Settler:
     def _settle_batch(
         self, claims: Sequence[Claim], send_batch: Callable[[Sequence[Claim]], list[SettleResult]]
     ) -> None:
-        """Sends the handlers' replies, if any, and then settles the claims in one request."""
+        """Settles the claims in one request. If the senders of the messages wait for replies, sends
+        the replies first."""
         try:
             send_replies(self._mq, claims)
             results = send_batch(claims)
@@ -228,7 +238,7 @@ class Settler:
         except Exception as error:
             is_locked = isinstance(error, Unavailable) and error.reason == "open_transaction"
             # An application's open transaction can lock one of the messages, for example to cancel
-            # its job. Then settle them singly, so that only the locked message has to wait.
+            # its job. Settle each claim separately, so that only the locked message has to wait.
             if is_locked and len(claims) > 1:
                 for claim in claims:
                     self._settle_batch([claim], send_batch)
@@ -245,7 +255,7 @@ class Settler:
 
     def _settle_one(self, claim: Claim) -> None:
         try:
-            if claim.is_dead_lettered:  # by its handler, so there is nothing left to send
+            if claim.is_dead_lettered:  # the handler has already dead-lettered the message
                 is_dead_letter = True
             else:
                 is_dead_letter = settle(
@@ -292,8 +302,8 @@ class Settler:
         claim.give_up_settlement()
         claim.lane.reporter.increment_count("lost")
         claim.lane.reporter.report_message_error("lease lost", error, claim.message)
-        # The cause might be a cancellation that this worker has not noticed yet. So treat every job
-        # as canceled here.
+        # A job also loses its lease when it is canceled, and this worker may not know of the
+        # cancellation yet. So if the message is a job, send the release that a canceled job needs.
         if claim.message.job_id:
             self._release_canceled_job(claim)
         else:

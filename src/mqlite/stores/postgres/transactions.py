@@ -1,7 +1,10 @@
 """The transaction that an application opens with `mq.transaction()`.
 
-It keeps a pooled connection until it ends, and runs both queue operations and the application's own
-SQL there. The operations' effects, such as wake-ups for receivers, are published after the commit.
+The transaction keeps one pooled connection until it ends. Both queue operations and the
+application's own SQL run on that connection.
+
+A queue operation can have *effects* outside the database, such as waking a receiver. The
+transaction collects these effects, and publishes them only after the commit.
 """
 
 from __future__ import annotations
@@ -134,9 +137,12 @@ class PostgresTransaction(BackendTransaction):
             self.store.publish_effects(effects)
 
     def _run_follow_ups(self) -> None:
-        """Runs the follow-ups: work that the transaction left for after its commit, to avoid
-        holding locks. Running them now lets the application see their results as soon as its commit
-        returns. If this fails, a maintenance pass does the work later."""
+        """Runs the *follow-ups*: work that was postponed until after the commit, so that the
+        transaction would hold fewer locks.
+
+        Running the follow-ups now lets the application see their results as soon as its commit
+        returns. If they fail here, background maintenance runs them later.
+        """
         with suppress(MqliteError):
             while True:
                 run_count = self.store.run(follow_up_runner.run_due(wait_for_lock=True))
