@@ -1,8 +1,11 @@
-"""Decodes JSON payloads and results to the types that programs declare.
+"""Decodes JSON, such as a message's body or a job's result, to the type that a program declares.
 
-msgspec decodes most types. Its term for a class that it cannot decode, such as a path or a pydantic
-model, is *custom*. A type that contains custom classes is decoded either by pydantic, or by msgspec
-with the hook `_decode_custom`.
+The msgspec library decodes most types. A class that msgspec cannot decode, such as `Path` or a
+pydantic model, is called a *custom class*. There are two ways to decode a type that contains a
+custom class, such as `list[Path]`:
+
+- pydantic decodes the whole type.
+- msgspec decodes the type, and calls our *hook* `_decode_custom` for each value of a custom class.
 """
 
 from __future__ import annotations
@@ -24,8 +27,8 @@ _MAX_ERROR_CHARS: Final = 500
 _QUOTED_VALUE_ERROR: Final = re.compile(
     r"(Invalid (?:enum )?value|Input tag) .*?( - at `[^`]*`| found using '\w+' does.*)?", re.DOTALL
 )
-"""Matches the messages in which msgspec and pydantic quote a value that is not among the allowed
-ones. The two groups are the parts before and after that value."""
+"""Matches the error messages in which msgspec or pydantic quotes an invalid value, such as "Invalid
+enum value 'x' - at `$.color`". The two groups are the text before and after the value."""
 
 
 class _MsgspecSupport(NamedTuple):
@@ -34,7 +37,8 @@ class _MsgspecSupport(NamedTuple):
     is_complete: bool
     """Whether msgspec can decode the whole type without help."""
     custom_classes: Sequence[Any] = ()
-    """The classes that msgspec needs help with. Empty if msgspec cannot inspect the type."""
+    """The custom classes that were found inside the type. This can be empty even if `is_complete`
+    is False: the type may itself be a pydantic class, or msgspec may refuse to inspect the type."""
 
 
 def describe_mismatch(error: Exception) -> str:
@@ -90,9 +94,12 @@ def make_decoder(annotation: Any) -> Callable[[bytes], Any]:
 
 
 def make_annotation_decoder(annotation: Any) -> Callable[[bytes], Any]:
-    """Like `make_decoder`, but for the annotations of tasks and job steps, which can be looser.
+    """Returns a decoder for a type annotation of a task or job step.
 
-    It also accepts `object`, `Iterable`, and unions that msgspec rejects. Raises InvalidArgument.
+    These annotations are written for type checkers, so this function accepts more types than
+    `make_decoder`. It treats `object` as `Any`, and `Iterable` as `list`. If msgspec rejects a
+    union, the decoder tries each member of the union in turn. Raises InvalidArgument for an
+    unsupported type.
     """
     origin, type_args = get_origin(annotation), get_args(annotation)
     is_union = origin in _UNION_ORIGINS
@@ -106,14 +113,14 @@ def make_annotation_decoder(annotation: Any) -> Callable[[bytes], Any]:
         if not is_union:
             raise
         support = _MsgspecSupport(is_complete=False)
-    # Unlike `make_decoder`, try msgspec with the hook before pydantic, so that the result does not
-    # depend on whether this process has imported pydantic.
+    # Use the hook if it can decode all of the custom classes. `make_decoder` would prefer pydantic
+    # if pydantic is imported, so two processes could decode the same value differently.
     classes = support.custom_classes
     if classes and all(_is_path(each) or _is_pydantic_model(each) for each in classes):
         return msgspec.json.Decoder(annotation, dec_hook=_decode_custom).decode
     if is_union and not support.is_complete and not any(map(_is_pydantic_class, type_args)):
-        # Try the union's members one by one, and paths last. A path accepts any string and
-        # normalizes it, so it would change a string that was meant for another member.
+        # Try the path types last, because they accept any string. For `Path | str`, the string
+        # "a//b" would otherwise become `Path("a/b")`.
         members = sorted(type_args, key=_is_path)
         return partial(_decode_with_first_match, [*map(make_annotation_decoder, members)])
     return make_decoder(annotation)

@@ -80,12 +80,12 @@ class Store(ABC):
 
     schema_version: Final = SCHEMA_VERSION
     supports_visit: ClassVar[bool] = False
-    """Whether a short-lived process, such as a CLI command, can open the store with the `visit`
-    option. That process runs no maintenance, so it writes nothing unless its own requests do."""
+    """Whether the store supports the `visit` option, which is for short-lived processes such as CLI
+    commands. With that option, the process runs no maintenance."""
     keeps_leases_on_close = False
     """Whether `close` must let this process's leases expire normally, instead of ending them."""
     merges_operations: ClassVar[bool] = False
-    """Whether the store combines concurrent operations into one: see `Operation.merge_spec`."""
+    """Whether the store can combine the requests of concurrent callers into one operation."""
     name_cache: NameCache
     applied_migrations: Sequence[Migration]
     """The migrations that were applied when the store was opened."""
@@ -143,8 +143,8 @@ class Store(ABC):
     def can_postpone_expiry(self) -> bool:
         """Whether this backend implements `postpone_expiry`.
 
-        On some backends, one long transaction can block all lease renewals. Unless the store
-        postpones their expiry, the leases would expire during that transaction.
+        A worker must regularly renew its leases on messages. On some backends, one long transaction
+        can block all renewals, so the store must keep the leases from expiring meanwhile.
         """
         return False
 
@@ -186,12 +186,12 @@ class Store(ABC):
         self, operation: Operation[Any], waiter: ResultSink, *, is_only_request: bool = False
     ) -> None:
         """Like `run_async`, but needs no asyncio task. The store passes the result or error to
-        `waiter`, on the running event loop. LockContended arrives as a result instead of an error,
-        because it only asks for a retry.
+        `waiter`, on the running event loop. LockContended is passed as a result and not as an
+        error, because the caller is expected to retry.
 
         The store normally waits for other requests that could share the commit. Set
-        `is_only_request` if none is expected in this iteration of the loop. The store may then run
-        the operation at once, and call `waiter` before this method returns.
+        `is_only_request` if no other request is expected in this iteration of the event loop. The
+        store may then run the operation immediately, and call `waiter` before this method returns.
         """
 
     async def run_small_read_async(self, operation: Operation[T]) -> T:

@@ -1,10 +1,12 @@
 """Records the heartbeats of workers, lists workers, and passes drain requests on to them.
 
-To *drain* is to stop taking jobs and finish the running ones. The `drain` column is an operator's
-request to do so, and `draining` is what the worker reports of itself.
+A *heartbeat* is a request that a worker sends regularly. It contains a report on the worker's
+state, and *samples*: measurements that are added to the statistics of the worker's tasks.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
+To *drain* is to stop taking jobs and finish the running jobs. An operator sets the `drain` column
+to request this. The `draining` column says whether the worker has reported that it is draining.
+
+The generators here yield SQL to the store (the database backend), which sends back the rows.
 """
 
 from __future__ import annotations
@@ -100,7 +102,7 @@ def heartbeat(
     """Stores a worker's report, and adds its `samples` to the statistics of their tasks.
 
     The worker numbers each batch of samples, so that a retried heartbeat does not add them twice.
-    For the same reason, a stopped worker's row is kept for a while.
+    The worker's row holds the last number, so the row is kept for a while after the worker stops.
 
     A worker belongs to the access key that registered it, until that key is revoked or expires.
     Callers without an access key share the empty `key_id`. Raises InvalidArgument, MessageTooLarge,
@@ -156,8 +158,9 @@ def list_workers() -> OperationSteps[list[WorkerInfo]]:
     """Returns the workers that have not stopped, sorted by host and process id."""
     now: int = yield GET_TIME
     rows = yield Statement(SELECT_WORKERS, (now - WORKER_REMOVED_AFTER_MS, MAX_LISTED_WORKERS))
-    # The store postpones the expiry of leases after the database has been locked. Workers could not
-    # write heartbeats then either, so their silence means nothing.
+    # A long lock on the database keeps workers from writing heartbeats, so a missing heartbeat does
+    # not prove that a worker is dead. Recognize such a lock by its side effect: the store postpones
+    # the expiry of leases.
     was_recently_locked = (yield GET_EXPIRY_POSTPONED_UNTIL) > now
     workers = []
     for started_at, seen_at, is_draining, report_json in rows:
@@ -167,8 +170,8 @@ def list_workers() -> OperationSteps[list[WorkerInfo]]:
             state = "dead"
             report.problem = ""  # Its last report is out of date.
         elif report.problem:
-            # The worker is alive but cannot run jobs. This has no state of its own, because clients
-            # of earlier releases could not decode a new one.
+            # The worker is alive but cannot run jobs. Report it as "dead" too, because older
+            # clients could not decode a new state name.
             state = "dead"
         else:
             state = "draining" if is_draining else "running"

@@ -1,11 +1,19 @@
 """Defines how the unique key of a job is stored and locked.
 
-The application gives a job a unique key to prevent duplicates of it. The job *holds* that key until
-it ends, in the column `mqlite_jobs.unique_key`, which is unique within a queue.
+An application gives a job a unique key, such as `report`, to prevent duplicates of the job. The job
+*holds* the key until the job ends. The key is stored in the column `mqlite_jobs.unique_key`, whose
+values must be unique within a queue.
 
-Sometimes two unfinished jobs have the same key without being duplicates. The stored key then gets a
-suffix, as in `report<tab><job id>` or `report<newline><digest>`. The application's key cannot
-contain control characters, so these separators are unambiguous.
+In two cases, several unfinished jobs may have the same key. A suffix keeps the stored values apart:
+
+- `report<newline><digest>` is for a job with *predecessors*, which are jobs that must end first.
+  The digest is a hash of their ids. So a report that runs after job A is not a duplicate of a
+  report that runs after job B.
+- `report<tab><job id>` is for a job that must exist alongside the job that holds the key. For
+  example, a *debounced* job is normally merged into the job that holds its key. If that job has
+  already started, the new job is stored separately.
+
+An application's key cannot contain control characters, so a tab or newline always starts a suffix.
 """
 
 from __future__ import annotations
@@ -25,15 +33,12 @@ UniqueKey = tuple[int, str]
 """A queue's id, and the text of a key in that queue."""
 
 ID_SEPARATOR: Final = "\t"
-"""Separates the key from the job's own id. A new job gets this suffix if it must exist alongside
-the job that holds its key. For example, a debounced job is normally merged into the job that holds
-its key, but not if that job has already started."""
+"""Separates the key from the job's own id."""
 DIGEST_SEPARATOR: Final = "\n"
-"""Separates the key from a digest of the job's predecessors, the jobs that it runs after. Jobs with
-different predecessors therefore do not count as duplicates."""
+"""Separates the key from the digest of the job's predecessors."""
 CHAR_AFTER_SEPARATORS: Final = "\v"
-"""The character that sorts directly after the tab and the newline. It is the upper bound of an
-index range that covers a key's suffixes."""
+"""The character that sorts directly after the newline. A query uses it as an upper bound: every
+`report<newline><digest>` sorts between `report<newline>` and `report<this character>`."""
 
 LOCK_KEYS: Final = Sql.with_advisory_lock(
     "SELECT length(CAST(? AS TEXT))", key=LockKeySpec((), json_list_index=0, kind="unique")
@@ -50,7 +55,8 @@ class KeyHolder(NamedTuple):
     unique_key: str
     enqueued_at: int
     is_ready_and_current: bool
-    """True if the job waits for no other job, and no later debounced job has taken its place."""
+    """True if the job waits for no predecessor (*ready*), and no later debounced job has replaced
+    it (*current*)."""
 
 
 def key_with_job_id(key_text: str, job_id: str) -> str:
@@ -62,8 +68,11 @@ def key_without_job_id(key_text: str) -> str:
 
 
 def key_with_predecessor_digest(job: OutJob, predecessor_ids: Sequence[str]) -> str:
-    """Returns the key text of a job that runs after other jobs. The digest also covers `if_failed`,
-    so a job that runs if they fail is no duplicate of one that runs if they succeed."""
+    """Returns the key to store for a job that has predecessors.
+
+    The digest also covers `job.if_failed`. So a job that runs if its predecessors fail is not a
+    duplicate of a job that runs if they succeed.
+    """
     predecessors_json = json.dumps([job.if_failed, *sorted({*predecessor_ids})])
     digest = hashlib.sha256(predecessors_json.encode()).hexdigest()[:32]
     return f"{job.unique}{DIGEST_SEPARATOR}{digest}"

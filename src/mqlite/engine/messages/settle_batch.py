@@ -1,17 +1,21 @@
-"""Completes or releases a batch of leased messages in one transaction, with a result for each.
+"""Completes or releases a batch of messages in one transaction.
 
-Completing a message removes it from its queue, and releasing it makes it available again. Either
-way the message gets a *receipt*, a row by which a retry of the request is recognized and succeeds
-again. A lease that is not valid and has no receipt is *lost*, and is reported as not `ok`.
+A consumer that receives a message gets a *lease* on it, which is identified by the message's
+sequence number (`seq`) and a lock token. Completing the message removes it from its queue.
+Releasing the message makes it available again.
+
+Both actions end the lease, so a retry of the request would fail. To prevent that, both store a
+*receipt*: a row that shows that the first request succeeded. A lease that is not valid and has no
+receipt is *lost*, and is reported with `ok=False`.
 
 A message is completed in one of three ways:
 
-1. A fast path for jobs that need no cleanup of other rows, in `plain_jobs`.
+1. A fast path for messages that carry a job and need no cleanup of other rows (`plain_jobs`).
 2. A fast path for *simple* messages, which have no FIFO group, separately stored body, failure
    history or job. One DELETE completes them.
-3. The general path, for all the rest.
+3. The general path, for all other messages.
 
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+The generators here yield SQL statements to the store (the database backend), which runs them.
 """
 
 from __future__ import annotations
@@ -75,9 +79,9 @@ DELETE_SIMPLE_MESSAGES: Final = Sql.write(
 )
 """Completes simple messages by deleting their rows.
 
-The PostgreSQL version also writes the receipts. A separate statement would be unsafe there, because
-another transaction could change the messages between the two. `state || ''` stops the planner from
-scanning the index of all locked messages.
+On PostgreSQL, the same statement also inserts the receipts, because another transaction could
+change the messages between two separate statements. `state || ''` has the same value as `state`,
+but stops PostgreSQL from choosing a slow scan of the index of all locked messages.
 """
 INSERT_COMPLETION_RECEIPTS: Final = Sql.write(
     f"""
@@ -86,7 +90,8 @@ INSERT_COMPLETION_RECEIPTS: Final = Sql.write(
     """,
     postgres="SELECT 1",
 )
-"""Writes the receipts just before `DELETE_SIMPLE_MESSAGES` runs. PostgreSQL does not need this."""
+"""Writes the receipts on SQLite, just before `DELETE_SIMPLE_MESSAGES` runs. The PostgreSQL version
+does nothing."""
 SELECT_LEASED: Final = Sql.for_update(f"""
     SELECT lock_token, {MESSAGE_REF_COLUMNS} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'
@@ -106,8 +111,8 @@ def complete_batch(
     """Completes any number of messages. A lease is reported as `ok` if it was valid, or if an
     earlier request with its token completed the message.
 
-    `results` has the return values of the messages' jobs, and `reports` has the workers' reports by
-    sequence number. Both are stored with the jobs.
+    If a message carries a job, two more values are stored with the job. `results` has the job's
+    return value, by lease. `reports` has the worker's report on the attempt, by sequence number.
     """
     check_nonempty_text(queue_name)
     queue = yield from resolve_queue(queue_name)
@@ -116,7 +121,8 @@ def complete_batch(
     now: int = yield GET_TIME
     job_return_values = results or {}
     reports = reports or {}
-    # A token with a NUL is never valid, and SQLite would truncate it in a JSON parameter.
+    # An empty token is never valid, and neither is a token with a NUL character. Reject these
+    # tokens here, because SQLite would cut a token off at the NUL when it reads the JSON.
     lost_leases = {(seq, token) for seq, token in leases if not token or "\0" in token}
     unique_leases = [lease for lease in dict.fromkeys(leases) if lease not in lost_leases]
     use_fast_paths = (
@@ -133,16 +139,17 @@ def complete_batch(
             )
         if fast_path_count >= len(chunk):
             continue
-        # `remaining` still includes any simple messages that were just deleted, because their fast
-        # path returns only a count. That is harmless: the general path does not find them, and
-        # `_find_lost_leases` sees their receipts.
-        remaining = [lease for lease in chunk if lease not in completed_jobs]
+        # The fast path for simple messages returns only a count, so we cannot tell which messages
+        # it deleted. Pass all leases on, except those of the completed jobs. The general path
+        # ignores a message that is already deleted, and the message's receipt keeps its lease from
+        # counting as lost.
+        leases_to_check = [lease for lease in chunk if lease not in completed_jobs]
         completed = yield from _complete_by_general_path(
-            queue, remaining, job_return_values, reports, now
+            queue, leases_to_check, job_return_values, reports, now
         )
         completed_by_general_path += completed
         if fast_path_count + len(completed) < len(chunk):
-            lost_leases |= yield from _find_lost_leases(queue, remaining, completed, now)
+            lost_leases |= yield from _find_lost_leases(queue, leases_to_check, completed, now)
 
     # Only the general path still needs receipts. The fast paths have written their own.
     if completed_by_general_path:
@@ -173,8 +180,8 @@ def _complete_by_fast_paths(
     )
     completed_count = len(completed_jobs)
     if len(job_leases) < len(leases):
-        # A message may be listed with several tokens. This keeps the last, and leaves the others to
-        # the general path.
+        # If the request lists one message with several tokens, the dict keeps only the last token.
+        # The general path checks the other tokens.
         token_by_seq = dict(leases)
         completed_count += yield DeleteWithReceipts(
             DELETE_SIMPLE_MESSAGES,
@@ -207,8 +214,8 @@ def _complete_by_general_path(
         for lease, ref in refs.items()
         if job_return_values.get(lease)
     ]
-    # This stores only the long return values. It returns the short ones, which `finish_messages`
-    # stores with the statement that ends the jobs.
+    # Long return values are stored now, separately. The short values come back from this call, so
+    # that `finish_messages` can store them when it marks the jobs as completed.
     short_values = yield from job_results.store_long_results(values_and_refs)
     if refs:
         yield from removal.finish_messages(
@@ -250,8 +257,9 @@ def release_batch(queue_name: str, leases: Sequence[Lease]) -> OperationSteps[li
     stored_receipts: set[Row] = set()
     if len(valid_leases) < len(digest_by_lease):
         stored_receipts = yield from receipts.load(seqs, now)
-        # An invalid lease may belong to a job that was canceled while it ran. The release shows
-        # that the worker has stopped the job, so stop counting it toward its concurrency limit.
+        # Canceling a running job makes its lease invalid. The job still occupies a slot of its
+        # concurrency limit, because the worker might still be running it. This request shows that
+        # the worker has stopped the job, so free the slot.
         yield from job_limits.vacate_slots_on_hold(
             [seq for seq, token in digest_by_lease if is_worker_token(token)]
         )

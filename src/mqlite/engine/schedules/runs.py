@@ -1,12 +1,18 @@
 """Starts the runs of cron schedules, when they are due or on request.
 
-A run is one firing of a schedule. One transaction sends its message, records it in `run_history`
-and advances the schedule, so no run is lost or repeated. If the previous run's message is not
-finished yet, the schedule's overlap policy decides whether the new run starts, is skipped, or is
-queued. A queued run has sent nothing yet, and starts once the earlier runs have finished.
+A schedule sends a message at the times of its cron rule. Each of these occasions is a *regular
+run*, and a user can also request an *extra run*. One transaction sends the message, records the run
+and advances the schedule to its next time, so no run is lost or repeated.
 
-A generator of type `TransactionPlan` yields operations, each of which is one transaction. The
-operations yield SQL to the store, which runs it and sends back the rows; see `engine/steps.py`.
+The previous run's message might not be finished yet. The schedule's *overlap policy* then decides
+whether the new run starts, is skipped, or is *queued*. A queued run is only recorded. It sends its
+message once the earlier runs have finished.
+
+There are two kinds of generator here:
+
+- An `@operation` is one transaction. It yields SQL to the store (the database backend), which sends
+  back the rows. `logged_as` is only the operation's name in logs.
+- A `TransactionPlan` needs several transactions. It yields operations, and gets back their results.
 """
 
 from __future__ import annotations
@@ -78,8 +84,8 @@ SELECT_NEXT_DUE_SCHEDULES: Final = Sql.no_lock("""
     SELECT id, next_run_at FROM mqlite_schedules
      WHERE paused = 0 AND next_run_at > 0 ORDER BY next_run_at LIMIT ?
 """)
-"""Selects the schedules that are due first. A `next_run_at` of 0 means that a schedule has no
-further run."""
+"""Selects the schedules with the earliest next runs. A `next_run_at` of 0 means that a schedule has
+no further run."""
 SET_NEXT_RUN: Final = Sql.write("UPDATE mqlite_schedules SET next_run_at = ? WHERE id = ?")
 SELECT_QUEUED: Final = Sql.no_lock("""
     SELECT scheduled_for FROM mqlite_runs WHERE schedule_id = ? AND status = 'queued'
@@ -115,8 +121,9 @@ def run_due_schedules() -> TransactionPlan[None]:
             run_operation = _with_message_size(
                 start_regular_run(schedule.id, scheduled_for, routes), schedule
             )
-            # An application's open transaction might hold a lock that this run needs. The run must
-            # then give up quickly, so that it does not hold up the other schedules.
+            # An application's open transaction might hold a lock that this run needs. Waiting would
+            # delay the other schedules, so fail quickly. The loop then skips this schedule as
+            # *blocked*.
             yield msgspec.structs.replace(run_operation, fail_fast_if_locked=True)
         except _PERMANENT_ERRORS as error:
             yield record_failed_run(schedule.id, scheduled_for, str(error))
@@ -146,8 +153,8 @@ def run_now(ref: ScheduleRef, *, force: bool = False) -> TransactionPlan[Schedul
 
 
 def _with_message_size(run_operation: Operation[Any], schedule: Schedule) -> Operation[Any]:
-    """Returns the operation with the size of its message, so that the store treats it as a send. On
-    a full disk, a send may not use the space that is reserved for consumers."""
+    """Returns the operation with the size of its message, which the store needs on a full disk.
+    The store then refuses the run like any other send, to keep the last space for consumers."""
     message_bytes = send.estimate_bytes([schedule.message])
     return msgspec.structs.replace(run_operation, estimated_bytes=message_bytes)
 
@@ -227,15 +234,17 @@ def start_regular_run(
         "within": schedule.misfire_grace_ms,
     }
     earliest_allowed = now - allowed_lateness_ms[schedule.misfire_policy]
+    # Queuing a run advances the schedule, so a queued run is no longer the schedule's next run.
     was_queued = scheduled_for != schedule.next_run_at_ms
-    if was_queued:  # queuing the run has already advanced the schedule
+    if was_queued:
         yield from _start_run(schedule, scheduled_for, now, routes)
     elif scheduled_for >= earliest_allowed:
         yield from _advance_schedule(schedule, after=now)
         yield from _start_run(schedule, scheduled_for, now, routes)
     else:
-        # The run is too late, so skip it. A later run might also be due and still be allowed, so
-        # advance to the first allowed time instead of past `now`.
+        # The run is too late, so skip it. Advance only to `earliest_allowed`, because a later run
+        # might also be due. For example, at 10:05 with 10 minutes of allowed lateness, the run of
+        # 9:00 is skipped, but the run of 10:00 must still start.
         yield from _advance_schedule(schedule, after=earliest_allowed - 1)
         yield from run_history.record_run(
             schedule, scheduled_for, now, "skipped", error="missed: it could not run in time"
@@ -295,8 +304,11 @@ def fail_extra(schedule_id: str, error: str) -> OperationSteps[None]:
 
 
 def _unused_run_time(schedule: Schedule, now: int) -> OperationSteps[int]:
-    """Returns a time to identify an extra run: the first millisecond from `now` for which the
-    schedule has no run. Whole minutes are skipped, because regular runs use them."""
+    """Returns the `scheduled_for` time for an extra run.
+
+    A run is identified by its schedule and this time, so the time must be unused. The result is the
+    first unused millisecond from `now` on. Whole minutes are left for the regular runs.
+    """
     time_ms = now
     while time_ms % MINUTE_MS == 0 or (yield from run_history.find_run(schedule, time_ms)):
         time_ms += 1
@@ -317,7 +329,8 @@ def _start_run(
     *,
     allow_overlap: bool = False,
 ) -> OperationSteps[ScheduleRun]:
-    """Sends a run's message, unless the run has happened or the overlap policy holds it back."""
+    """Sends a run's message, unless the overlap policy skips or queues the run. If the run has
+    already happened, this only returns the stored record."""
     stored_run = yield from run_history.find_run(schedule, scheduled_for)
     if stored_run is not None and stored_run.status != "queued":
         return stored_run
@@ -352,10 +365,10 @@ def _check_overlap(schedule: Schedule, scheduled_for: int) -> OperationSteps[_He
 def _record_and_send(
     schedule: Schedule, scheduled_for: int, now: int, routes: Routes | None
 ) -> OperationSteps[ScheduleRun]:
-    """Records the run as running, and publishes, enqueues or sends its message.
+    """Records the run as running, and sends its message: to a topic, as a job, or to a queue.
 
-    Each way of sending is an operation, which would normally be a transaction of its own. Calling
-    its `create_steps` runs its SQL in the current transaction instead.
+    Each of the three ways is an operation, which would normally be a separate transaction.
+    `create_steps` runs the operation's SQL in the current transaction instead.
     """
     target: Queue | Topic | None = yield ResolveName(schedule.queue)
     # The id is random. A producer that could predict it could send a message with that id first,

@@ -35,8 +35,9 @@ SELECT_EXPIRED_ACTIVE: Final = Sql.skip_locked(
     """,
     lock_fifo_groups=True,
 )
-"""Locks one queue's expired active messages. It also locks their FIFO groups, because removing a
-message makes another one the first of its group."""
+"""Selects and locks one queue's expired messages that are *active*, which means ready to be
+received. It also locks their FIFO groups, because removing a group's first message changes which
+message is delivered next."""
 SELECT_EXPIRED: Final = Sql.skip_locked(
     f"""
     SELECT queue_id, {MESSAGE_REF_COLUMNS} FROM mqlite_messages
@@ -52,9 +53,8 @@ POSTPONE_IF_RUNNING: Final = Sql.write("""
        AND 0 = (SELECT j.expire_running FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq)
     RETURNING seq
 """)
-"""Sets a later expiry time for each given message whose job is running and may finish its attempt
-(`expire_running` is off). Returns these messages. If the attempt fails, the job expires soon
-after."""
+"""Sets a later expiry time for each given message whose job is running, and returns these messages.
+A job with the `expire_running` option is left out, because it must expire even while it runs."""
 SELECT_NEXT_EXPIRY: Final = Sql.no_lock("""
     SELECT expires_at FROM mqlite_messages
      WHERE expires_at > 0 AND state <> 'dead_lettered' ORDER BY expires_at LIMIT 1
@@ -70,10 +70,10 @@ def expire_active(queue: Queue, now: int) -> OperationSteps[None]:
 
 @operation()
 def expire(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
-    """Expires up to `limit` messages of any queue, even those that a consumer has leased, as the Go
-    implementation of mqlite does.
+    """Expires up to `limit` messages of any queue, including messages that a consumer has leased.
 
-    Returns how many it examined. A result of `limit` tells the caller to run it again.
+    Returns the number of expired messages that were found, or `limit` if more might be left. The
+    caller must then run the operation again.
     """
     now: int = yield GET_TIME
     rows = yield Statement(SELECT_EXPIRED, (now, limit))
@@ -116,8 +116,8 @@ def _dead_letter_or_discard(queue: Queue, refs: list[MessageRef]) -> OperationSt
     if queue.config.dead_letter_on_expire:
         yield from removal.dead_letter(queue.id, refs, removal.REASON_TTL_EXPIRED)
     else:
-        # Discard the messages. Only one with an idempotency key leaves a copy behind, through which
-        # a repeated publish is recognized.
+        # Discard the messages. If a message has an idempotency key, keep a record of the message,
+        # so that publishing it again is still recognized as a duplicate.
         yield from removal.finish_messages(
             queue,
             refs,

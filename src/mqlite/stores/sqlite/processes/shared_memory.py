@@ -1,9 +1,13 @@
 """Memory that all processes using one database share, through the mapped file `<database>-state`.
 
-Processes publish small facts here, such as heartbeats, because reading them needs no system call.
-The memory holds an array of 64-bit integers (`SharedMemoryState.numbers`), followed by one-byte
-wake-up flags. Per-process entries are indexed by *slot*, the number that a process gets when it
-opens the database.
+Processes publish small facts here, such as heartbeats, because reading memory needs no system call.
+The memory has two parts:
+
+1. An array of 64-bit integers, `SharedMemoryState.numbers`.
+2. One-byte *wake-up flags*, which let one process wake another that waits, for example on a queue.
+
+Each process gets a number, its *slot*, when it opens the database. The slot is the index of the
+process's own entries.
 """
 
 from __future__ import annotations
@@ -25,7 +29,7 @@ WAKEUP_FLAGS_PER_PROCESS: Final = 128
 OPENED_AT: Final = 0
 """When the first of the current processes opened the database."""
 OTHER_PROCESS_JOINED: Final = 1
-"""1 once a second process has opened the database, or if that cannot be determined."""
+"""1 if a second process has opened the database, or might have done so. Otherwise 0."""
 CATALOG_CHANGE_MARK: Final = 2
 """A value that changes whenever a commit changes queues or topics."""
 BROKER_SEEN_AT: Final = 3
@@ -72,8 +76,8 @@ class SharedMemoryState:
 
     def attach(self, database: Path) -> bool:
         """Maps the file. Returns False if it is missing, or too short because the disk was full."""
-        # Open the file separately, because a mapping keeps its descriptor open in forked children,
-        # and with it any lock on that descriptor.
+        # Use a new descriptor, on which no file lock is held. A forked child inherits the mapping
+        # and its descriptor, so the child would keep such a lock alive.
         with (
             suppress(OSError, ValueError),
             CompanionFile(database, STATE_FILE_SUFFIX, create=False) as file,

@@ -1,9 +1,11 @@
 """Implements `mqlite.configure`, which lets an application's connections share a file with mqlite.
 
-In SQLite, a transaction that has read cannot write once another connection has committed. Taking
-the write lock at the start avoids that, but blocks all writers while the transaction only reads. So
-a configured connection begins its transaction at the first write, and takes the lock then. It also
-leaves checkpoints of the write-ahead log (WAL) to mqlite.
+In SQLite, a transaction that has read cannot write once another connection has committed. So a
+configured connection runs its first reads outside any transaction. It begins the transaction, and
+takes the write lock, just before its first write.
+
+A configured connection also runs no automatic *checkpoints*, which copy SQLite's write-ahead log
+(WAL) into the database file. mqlite runs the checkpoints instead.
 """
 
 from __future__ import annotations
@@ -71,8 +73,8 @@ def _configure_sqlite3_connection(connection: Any) -> None:
         if cursor.execute("PRAGMA auto_vacuum").fetchall() != [(_AUTO_VACUUM_INCREMENTAL,)]:
             cursor.execute("PRAGMA auto_vacuum = INCREMENTAL")
         cursor.execute("PRAGMA journal_mode = WAL")
-    # Leave checkpoints to mqlite. Some SQLite versions can lose pages if two connections write and
-    # checkpoint.
+    # Leave checkpoints to mqlite. Some SQLite versions can lose data if one connection writes while
+    # another connection runs a checkpoint.
     cursor.execute("PRAGMA wal_autocheckpoint = 0")
     with suppress(InvalidArgument):  # a database in memory has no path
         wal_limit.watch_wal_size(main_database_path(connection))
@@ -82,8 +84,10 @@ def _configure_sqlite3_connection(connection: Any) -> None:
 
 
 def _begin_transactions_at_first_write(connection: Any) -> None:
-    # With `autocommit=False` a transaction is always open, and `isolation_level` has no effect. So
-    # switch to the legacy mode, but only if nothing was written, because the switch commits.
+    # `isolation_level = "IMMEDIATE"` makes `sqlite3` begin a transaction at the first write. But
+    # `autocommit=False` overrides that setting, and keeps a transaction open all the time. So
+    # switch such a connection to the legacy mode. The switch commits, so skip it if the connection
+    # has written anything.
     if getattr(connection, "autocommit", None) is False and not connection.total_changes:
         connection.autocommit = True  # ends the transaction that `autocommit=False` keeps open
         connection.autocommit = _LEGACY_TRANSACTION_CONTROL
@@ -153,9 +157,12 @@ def _prepare_for_write(
 def _buffer_query_rows(
     connection: Any, cursor: Any, statement: str, parameters: Any, context: Any, many: bool
 ) -> None:
-    """Runs after each SQLAlchemy statement. It buffers a query's rows, because unread rows keep the
-    connection on an old snapshot, from which it cannot write. Streamed results are buffered before
-    the next write, and others immediately."""
+    """Runs after each SQLAlchemy statement, and arranges for a query's rows to be read into memory.
+
+    Unread rows keep the connection on an old snapshot of the database, from which it cannot write.
+    A streamed result is read just before the next write. Any other result is read immediately,
+    unless a transaction is already open.
+    """
     from sqlalchemy.engine.cursor import FullyBufferedCursorFetchStrategy
 
     raw_connection = driver_connection_of(connection)

@@ -1,17 +1,18 @@
 """Decides when the transactions of a Django connection take SQLite's write lock.
 
-Django begins `atomic` with a deferred BEGIN, which takes no lock. Such a transaction cannot write
-if another connection has committed since its first read, and mqlite's workers commit all the time.
-`WriteLockWrapper` prevents that failure by taking the lock earlier or by beginning later: see
-`AtomicLock`.
+Django starts an `atomic` block with a plain BEGIN, which takes no lock. If the block reads and
+another connection then commits, SQLite refuses the block's writes. This would happen often, because
+mqlite's workers commit all the time. `WriteLockWrapper` prevents the failure in one of the two
+modes that `AtomicLock` describes.
 
-Taking the lock early causes a problem if two aliases (entries of Django's `DATABASES`) name the
-same file. For example, within one thread:
+One of these modes takes the lock even for a read. That causes a problem if two *aliases* (entries
+of Django's `DATABASES`) name the same file. For example, within one thread:
 
 1. A transaction on alias A reads, and so takes the lock.
-2. A statement on alias B wants to write. It would wait in vain for the lock that A holds.
-3. So B first makes A *give up* the lock: A's transaction restarts without it. That is possible only
-   if A has not written.
+2. A statement on alias B needs the lock to write. A cannot finish while the thread waits for B.
+
+So B first makes A *give up* the lock: A's transaction is restarted without the lock. A restart is
+possible only if A has not written.
 """
 
 from __future__ import annotations
@@ -39,9 +40,11 @@ from mqlite.stores.transactions.orm import strip_tracing_proxies
 AtomicLock = Literal["first_query", "first_write"]
 """When an `atomic` block takes the write lock.
 
-- "first_query": before its first statement. Transactions stay serializable.
-- "first_write": before its first write or `select_for_update`; BEGIN is delayed until then. Earlier
-  reads block no writer, but are outside the transaction, as under READ COMMITTED.
+- "first_query": before the block's first statement. No other connection can then commit until the
+  block ends.
+- "first_write": before the block's first write or `select_for_update`. The BEGIN is delayed until
+  then. Earlier reads run outside the transaction, so they block no writer, but they can see other
+  connections' commits.
 """
 
 _log: Final = get_logger("mqlite")
@@ -53,8 +56,8 @@ class AliasContext(NamedTuple):
     file: Path
     """This alias's database file."""
     is_queue_alias: bool
-    """Whether mqlite's queues use this alias. If two transactions have only read, the one on the
-    queues' alias gets the lock, because it is more likely to write."""
+    """Whether mqlite's queues use this alias. A transaction on this alias is more likely to write,
+    so it makes other aliases give up the lock even before a read."""
     list_thread_connections: Callable[[], Iterable[Any]]
     """Returns the current thread's Django connections."""
 
@@ -66,7 +69,8 @@ class WriteLockWrapper:
     def __init__(self) -> None:
         self.mode: AtomicLock = "first_query"
         self.mode_is_explicit = False
-        """Whether `mqlite.configure` has set `mode`, so that mqlite's Django app must keep it."""
+        """Whether the project has chosen `mode` by calling `mqlite.configure`. If so, mqlite's
+        Django app does not overwrite `mode`."""
         self.alias_context: AliasContext | None = None
         """Set by mqlite's Django app. Without it, this connection ignores other aliases."""
         self.next_is_for_update = False
@@ -103,20 +107,22 @@ class WriteLockWrapper:
         mode = self.effective_mode(django_connection)
 
         with django_connection.wrap_database_errors:
-            has_begun = raw_connection.in_transaction  # in SQLite, whatever Django believes
-            if not has_begun:
+            # Check SQLite's state. Django's own state differs while a BEGIN is delayed.
+            in_transaction = raw_connection.in_transaction
+            if not in_transaction:
                 self._reset_for_new_transaction(raw_connection, mode, sql)
                 if is_for_update or not only_reads(sql):
                     _prepare_for_write(raw_connection, writing_cursor=context["cursor"].cursor)
                 if many and isinstance(parameters, Iterator):
                     parameters = _iter_and_buffer_reads(parameters, raw_connection)
 
-            # Do not wait for a lock that this same thread holds on another alias.
+            # This statement needs the lock. If another alias in this thread holds the lock, waiting
+            # would not help, so make that alias give up the lock.
             if self.alias_context and not self.took_lock and (is_for_update or _needs_lock(sql)):
                 self.make_other_aliases_give_up_lock()
 
             # In the mode "first_query", take the lock before the transaction's first query.
-            if has_begun and mode == "first_query":
+            if in_transaction and mode == "first_query":
                 if self._must_try_lock:
                     self._try_take_lock(raw_connection, sql)
                 # Keep track of whether the transaction could still be restarted without the lock.
@@ -130,7 +136,9 @@ class WriteLockWrapper:
 
         # In the mode "first_write", Django can be in a transaction that SQLite has not begun yet.
         # Begin that transaction before its first write.
-        begin_is_delayed = mode == "first_write" and not (has_begun or django_connection.autocommit)
+        begin_is_delayed = mode == "first_write" and not (
+            in_transaction or django_connection.autocommit
+        )
         if begin_is_delayed and (is_for_update or _must_follow_begin(sql)):
             execute("BEGIN IMMEDIATE", None, False, context)  # no parameters, and not `many`
         return execute(sql, parameters, many, context)
@@ -138,7 +146,8 @@ class WriteLockWrapper:
     def _reset_for_new_transaction(
         self, raw_connection: sqlite3.Connection, mode: AtomicLock | None, sql: str
     ) -> None:
-        """Runs before every statement outside a transaction, since any of them might begin one."""
+        """Resets the attributes that describe the current transaction. This runs before every
+        statement outside a transaction, because any such statement might begin a transaction."""
         self.total_changes_at_begin = raw_connection.total_changes
         self._must_try_lock = True
         self.took_lock = False
@@ -151,8 +160,8 @@ class WriteLockWrapper:
     def _try_take_lock(self, raw_connection: sqlite3.Connection, sql: str) -> None:
         """Takes the write lock before `sql`, the transaction's first query, if possible.
 
-        Without the lock, the transaction continues as Django's own does: it can read, and SQLite
-        refuses a write that would follow a stale read.
+        If the lock is not available, the transaction behaves as it would without mqlite. It can
+        read, but SQLite refuses a later write if another connection has committed in between.
         """
         if TRANSACTION_CONTROL_PATTERN.match(sql):
             return  # not a query, so the next statement tries again
@@ -222,35 +231,41 @@ def _needs_lock(sql: str) -> bool:
 
 
 def _must_follow_begin(sql: str) -> bool:
-    """Whether a delayed BEGIN must be sent before this statement. Setting a PRAGMA counts, because
-    Django relies on SQLite refusing some of those inside a transaction."""
+    """Whether a delayed BEGIN must be sent before this statement.
+
+    This is true for a write, and for a statement that sets a PRAGMA. SQLite refuses to change some
+    PRAGMAs inside a transaction, and Django relies on that refusal.
+    """
     return bool(WRITE_STATEMENT_PATTERN.match(sql) or SET_PRAGMA_PATTERN.match(sql))
 
 
 def _prepare_for_write(raw_connection: sqlite3.Connection, writing_cursor: object) -> None:
     """Runs before a statement outside a transaction, if that statement may write."""
-    # Unread rows would keep the connection on an old snapshot, from which it cannot write.
+    # A query with unread rows keeps the connection on its *snapshot*: the state of the database
+    # when the query began. SQLite refuses to write from an outdated snapshot, so fetch the rows.
     buffer_open_reads(raw_connection, except_for=writing_cursor)
-    # After a checkpoint, the coming write can reuse the write-ahead log from its start.
+    # Keep the write-ahead log small. A checkpoint copies the log into the database file, so that
+    # the coming write can reuse the log's space.
     wal_limit.checkpoint_large_wals()
 
 
 def _iter_and_buffer_reads(
     parameter_rows: Iterator[Any], raw_connection: sqlite3.Connection
 ) -> Iterator[Any]:
-    """Yields the parameters of `executemany`. If they come from a query, this fetches all of that
-    query's rows, so that its old snapshot cannot make the write fail."""
+    """Yields the parameter rows of `executemany`. The iterator might read them from an unfinished
+    query, whose snapshot could make the write fail. So this function first fetches the rest of any
+    such query into memory."""
     for row in parameter_rows:
         buffer_open_reads(raw_connection)
         yield row
 
 
 def _restart_without_lock(raw_connection: sqlite3.Connection, savepoints: list[str]) -> None:
-    """Replaces a transaction that has not written with a deferred one, which holds no lock.
+    """Ends a transaction that has not written, and begins a new transaction without the lock.
 
-    The new transaction must keep the old one's snapshot, so that SQLite still refuses a write if
-    another connection has committed since the earlier reads. An unfinished query holds on to that
-    snapshot during the restart.
+    The new transaction must keep the same snapshot. Otherwise SQLite would accept a write that is
+    based on outdated reads. To keep the snapshot, this function leaves a query unfinished during
+    the restart.
     """
     with closing(sqlite3.Cursor(raw_connection)) as unfinished_query:
         unfinished_query.execute("SELECT 1 FROM main.sqlite_master")

@@ -1,8 +1,13 @@
 """Runs an operation in autocommit mode, so that SQLite's write lock is not held while Python runs.
 
-The `Committer` tries this first for operations that often only read, and for sends, which often
-need only one INSERT. As soon as an operation needs more, the runner raises `NeedsWriteLock`, and
-the `Committer` runs the operation again in a transaction.
+An operation is a generator that yields *steps*, such as SQL statements, and a runner executes the
+steps. Two kinds of operation need no transaction:
+
+- An operation that only reads.
+- A *send*, which adds messages to a queue, if a single INSERT writes all of its data.
+
+If an operation turns out to need more, this runner raises `NeedsWriteLock`. The caller then runs
+the operation again in a transaction.
 """
 
 from __future__ import annotations
@@ -28,8 +33,9 @@ _QUEUE_LOOKUPS: Final = frozenset(
         catalog.SELECT_SUBSCRIPTIONS_OF,
     )
 )
-"""The only reads that a send may do here. Without a transaction, data can change between a read and
-the send's INSERT. The INSERT detects such a change only for queues and topics."""
+"""The only queries that a send may run without a transaction. Another connection could change the
+data between a query and the send's INSERT. The INSERT detects a change to queues and topics, but
+not to other data."""
 
 
 class NeedsWriteLock(Exception):
@@ -41,14 +47,15 @@ class StaleCatalogCache(Exception):
 
 
 class AutocommitRunner(SqliteRunner):
-    """Runs an operation that only reads, or a send that writes with a single statement.
+    """Runs an operation that only reads, or a send that writes with a single INSERT.
 
-    That statement commits by itself. So a send must yield its wake-ups and other notifications
-    (`effects`) first, or a KeyboardInterrupt right after the commit could lose them.
+    A send looks up its queue or topic in `name_cache`, which might be out of date. So the INSERT
+    also compares the cache's version number, `catalog_version`, with the number in the database. If
+    the numbers differ, the INSERT writes nothing, and the runner raises `StaleCatalogCache`.
 
-    A send relies on `name_cache`, the cache of queues and topics. Its statement compares the
-    cache's `catalog_version` with the database's. If they differ, the statement writes nothing, and
-    the runner raises `StaleCatalogCache`.
+    `effects` collects the notifications to deliver after the commit, such as waking a receiver. The
+    INSERT commits immediately, so a send must yield its effects before the INSERT. Otherwise a
+    KeyboardInterrupt could leave a stored message without its notifications.
     """
 
     def __init__(
@@ -62,17 +69,17 @@ class AutocommitRunner(SqliteRunner):
         super().__init__(cursor, clock, name_cache, earliest_due_time, effects)
         self.is_outside_transaction = True
         self.is_send = False
-        """Whether the current operation is a send. The `Committer` sets it before each run."""
-        # Refuse all other writes. While this hook is set, the base class calls
-        # `_call_before_write_once` before each of them.
+        """Whether the current operation is a send. The caller sets this before each run."""
+        # The base class calls `_call_before_write_once` before a write, but only if `before_write`
+        # is set. Set the attribute, so that the override below can refuse the write.
         self.before_write = _raise_needs_lock
         self._handlers[InsertSingleMessage] = self._insert_single_message
         self._sqlite_name_cache = name_cache
         self._has_trigger = False
 
     def _call_before_write_once(self) -> NoReturn:
-        """Refuses the write. The base class would clear `before_write`, but here it must stay set
-        for later operations."""
+        """Refuses a write other than a send's INSERT. Unlike the base class, this method does not
+        clear `before_write`, because the runner must also refuse the writes of later operations."""
         raise NeedsWriteLock
 
     def _execute_statement(self, step: Statement) -> list[Row]:
@@ -101,8 +108,8 @@ class AutocommitRunner(SqliteRunner):
             for sql in autocommit_send.CREATE_SEND_TRIGGER_STATEMENTS:
                 self.execute(sql)
             self._has_trigger = True
-        # None and bools are slow to bind, so both are passed as integers. The SQL turns a FIFO
-        # group of 0 back into NULL.
+        # `sqlite3` binds integers faster than None and bools. So pass the bool as an integer, and
+        # pass 0 if the message is in no FIFO group. The SQL turns that 0 back into NULL.
         fifo_group = 0 if step.fifo_group is None else step.fifo_group
         job_values = (step.job_id, step.job_subject, step.job_retain_ms, step.job_call_id)
         extra_values = (int(step.has_separate_payload), fifo_group, *job_values)
@@ -117,7 +124,8 @@ class AutocommitRunner(SqliteRunner):
         if self._connection.total_changes == changes_before:
             raise StaleCatalogCache
         [(seq, is_first_in_group)] = self.execute(autocommit_send.SELECT_TRIGGER_RESULT).fetchall()
-        if not is_first_in_group:  # the message cannot be received yet, so wake no receiver
+        if not is_first_in_group:
+            # The message must wait for the earlier messages of its FIFO group, so wake no receiver.
             self.effects[:] = [each for each in self.effects if not isinstance(each, MessagesReady)]
         return int(seq)
 

@@ -1,9 +1,9 @@
-"""Refuses commits that would leave a nearly full disk with no space even for deletions.
+"""Refuses commits that would fill the disk so far that even deleting data becomes impossible.
 
-A commit only appends to the write-ahead log. The database file grows later, when a checkpoint
-copies the log into it. If the disk has no room for that growth, the checkpoint fails and the log
-can never be reused. Soon not even a deletion can be written. So the growth is checked before the
-commit.
+A commit only appends to SQLite's write-ahead log. The database file grows later, when a
+*checkpoint* copies the log into the file. If the disk has no space for that growth, the checkpoint
+fails, and SQLite cannot reuse the log's space. Soon no write fits into the log, not even a
+deletion. So this module checks the future growth before each commit.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ class _PageCounts(NamedTuple):
 class SpaceGuard:
     """Checks how much each transaction grows the database, while the disk is nearly full.
 
-    The limits come from `reserve`. It manages a file that sets disk space aside, so that consumers
-    can still write when the rest of the disk is full.
+    The *reserve* is disk space that mqlite sets aside, so that consumers can still write on a full
+    disk. The `DiskReserve` object manages that space, and decides how much growth is allowed.
     """
 
     def __init__(self, connection: sqlite3.Connection, reserve: DiskReserve) -> None:
@@ -47,8 +47,11 @@ class SpaceGuard:
         self._pages_before = self._count_pages() if self._reserve.is_disk_low else None
 
     def has_space(self, size_bytes: int) -> bool:
-        """Whether a job's result or error of this size may be stored. It must either fit into the
-        file's free pages, or grow the file so little that half of the reserve remains."""
+        """Whether there is enough space to store a job's result or error of this size.
+
+        On a nearly full disk, the data must fit into the database file's unused pages. Failing
+        that, half of the reserve must remain after the file has grown.
+        """
         if not self._reserve.is_disk_low:
             return True
         pages = self._count_pages()
@@ -60,15 +63,16 @@ class SpaceGuard:
         return self._reserve.would_keep_half_of_reserve(growth_bytes)
 
     def check_growth_before_commit(self) -> None:
-        """Raises GrowthRefused if the transaction needs too much space. Otherwise reserves the
-        space by which the database file will grow at the next checkpoint."""
+        """Raises GrowthRefused if the transaction needs too much space. Otherwise sets aside the
+        disk space that the next checkpoint will need."""
         before = self._pages_before
         if before is None:
             return
         after = self._count_pages()
         new_size_bytes = after.total * read_pragma(self._connection, "page_size")
         growth_bytes = self._reserve.growth_bytes_to_reach(new_size_bytes)
-        # A deletion may need a new page to rebalance an index, but it frees more than it takes.
+        # A deletion can grow the file too, because rebalancing an index may need a new page. So
+        # recognize a deletion by the number of pages in use, and not by the size of the file.
         is_deletion = after.used <= before.used
         if after.total > before.total and not self._reserve.has_room_for_growth(
             growth_bytes, deleting=is_deletion
