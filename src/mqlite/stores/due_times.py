@@ -1,8 +1,11 @@
 """Tracks when each kind of maintenance work, such as expiring leases, is next due.
 
-The maintenance thread sleeps until these times, so it need not poll the database. One run of a
-kind's maintenance is a *pass*: it does the due work, and then reads the next due time from the
-database. Between passes, each commit that adds earlier work lowers the due time.
+The maintenance thread sleeps until these times, so it need not poll the database. The work is done
+in *passes*. A pass does the due work of one kind, and then reads that kind's next due time from the
+database.
+
+A commit between passes can move a due time earlier. For example, if the next lease expires in 60
+seconds and a commit adds a 10-second lease, the next pass is due in 10 seconds.
 """
 
 from __future__ import annotations
@@ -15,8 +18,8 @@ from mqlite.durations import MAX_MS
 from mqlite.runtime.locks import new_lock
 
 UNKNOWN_DUE_TIME: Final = 0
-"""The due time is not known without a query. As a time, it is long past, so the work counts as
-due."""
+"""Means that only a query can find the due time. The value is a time in the past, so the work
+counts as due, and a pass runs."""
 NEVER: Final = MAX_MS
 """There is no work of this kind."""
 
@@ -43,8 +46,8 @@ class MaintenanceDueTimes:
     def record_due_time(self, kind: str, at: int) -> None:
         """Records that work of `kind` becomes due at `at`. Call it only after the commit."""
         if at >= self._earliest_recorded.get(kind, NEVER):
-            # This check needs no lock. If a pass resets `_earliest_recorded` concurrently, it
-            # queries the database afterwards, and sees this commit.
+            # An equal or earlier time is already recorded. This check needs no lock: if a pass
+            # clears that record concurrently, the pass's own query will see the caller's commit.
             return
         with self._lock:
             if at < self._earliest_recorded.get(kind, NEVER):

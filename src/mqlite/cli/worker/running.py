@@ -1,8 +1,9 @@
 """Runs an application's message handlers, either in child processes or in this process.
 
-With child processes, this process is their supervisor, and normally does not import the
-application. It starts a first child, whose `hello` message lists the application's queues and says
-how to open its database or broker.
+With child processes, this process is their *supervisor*: it receives messages and hands them to the
+children. Only the children normally import the application. So the supervisor starts one child
+first, and reads that child's `hello`. The `hello` is a report that lists the application's queues,
+and says how to connect to its database or broker.
 """
 
 from __future__ import annotations
@@ -32,18 +33,20 @@ from mqlite.supervisor.monitor import ChildConfigurationChanged
 from mqlite.supervisor.supervise import Supervisor, start_child, stop_unused_child
 
 _MAX_LOGGED_HANDLERS: Final = 20
-"""Further handlers are listed only in the debug log."""
+"""How many handlers the startup log lists at level INFO. The rest are listed at level DEBUG."""
 _log: Final = logging.getLogger("mqlite.cli.worker")
 
 
 class WorkerOutcome(NamedTuple):
     runner: Workers | Supervisor
-    """What ran the handlers. It holds the job counts."""
+    """The object that ran the handlers. It has counted the jobs that they processed."""
     finished_in_time: bool
     """Whether all running handlers finished before the shutdown timed out."""
 
 
 class _RefusedLogin(NamedTuple):
+    """A connection attempt whose credentials were rejected."""
+
     address: StoreAddress
     """The address that was tried, including its credentials."""
     error: MqliteError
@@ -58,20 +61,26 @@ class _HandlerSummary(NamedTuple):
 def run_supervised(
     options: ChildOptions, processes: int | None, relay: LogRelay
 ) -> WorkerOutcome | None:
-    """Runs the handlers in child processes. Starts over with new children if the application
-    changes, or if the database refuses the credentials.
+    """Runs the handlers in child processes.
+
+    The supervisor starts over with new children in two cases:
+
+    - A newly started child reports a different configuration, as happens after a deployment.
+    - The database refuses the login. The password may have changed, and a new child reads the
+      current password.
 
     `relay` is a logging handler that passes this process's records to a child, because only the
     children have the application's logging configuration.
 
-    Returns None, without running anything, if only one process can use the database.
+    Returns None, without running any handler, if the database cannot be shared between processes.
+    A database in memory is an example.
     """
     supervisor = Supervisor(options, processes, relay)
     refused_login: _RefusedLogin | None = None
     while True:
-        # The first child of a new worker writes the application's schedules to the database. A
-        # restart after a refused login must not write them, because a newer release of the
-        # application may have updated them meanwhile. `worker_is_running` prevents the write.
+        # When a worker starts, its first child writes the application's schedules to the database.
+        # A restart for new credentials must skip that write, or it could overwrite the schedules
+        # of a newer release. `worker_is_running=True` tells the child to skip the write.
         child = start_child(options, relay, worker_is_running=refused_login is not None)
         assert child.hello is not None
         address = msgspec.convert(child.hello.connection_settings, StoreAddress)
@@ -82,14 +91,14 @@ def run_supervised(
             # The credentials have not changed, so another try would fail too.
             stop_unused_child(child)
             raise refused_login.error
-        # If the child has reported no path or URL, this process must import the application to
-        # connect. That also loads the application's logging configuration, so the relay can go.
+        # `location` is the path or URL to connect to. Without it, this process must import the
+        # application to connect. This process then has the application's logging configuration,
+        # and no longer needs to relay its records to a child.
         if not address.location:
             logging.root.removeHandler(relay)
         try:
             return _run_supervisor(supervisor, child, address, options.arguments)
         except ChildConfigurationChanged as change:
-            # A later child has other handlers, options or another database, as after a deployment.
             refused_login = None
             _log.warning("the application now %s; starting again", change)
         except MqliteError as error:
@@ -105,6 +114,7 @@ def _run_supervisor(
     address: StoreAddress,
     arguments: WorkerArguments,
 ) -> WorkerOutcome:
+    """Connects to `address`, and supervises the children until the worker stops."""
     hello = first_child.hello
     assert hello is not None
     with (
@@ -116,6 +126,7 @@ def _run_supervisor(
             for handler in hello.queues
         ]
         _log_start(mq, handlers, hello.pool.max_running)
+        # If a later child reports newer credentials, this callback passes them on to `mq`.
         adopt_credentials = partial(address.try_adopt_credentials, mq)
         finished_in_time = supervisor.run(mq, first_child, adopt_credentials, draw_counters)
         return WorkerOutcome(supervisor, finished_in_time)
@@ -137,7 +148,7 @@ def _open_for_supervisor(
             connection = open_application_mq(application, arguments).blocking()
         with connection as mq:
             if isinstance(mq, mqlite.Embedded):
-                # The children leave the database's maintenance to this process.
+                # Run background maintenance, such as expiring leases, here and not in the children.
                 mq.core.store.start(prefer_for_maintenance=True)
             yield mq
     finally:
@@ -183,7 +194,7 @@ def _log_start(mq: MQ | AsyncMQ, handlers: list[_HandlerSummary], max_running: i
     for position, (queue, name, concurrency) in enumerate(handlers):
         level = logging.INFO if position < _MAX_LOGGED_HANDLERS else logging.DEBUG
         _log.log(level, "working on %s: %s, concurrency %d%s", queue, name, concurrency, total_note)
-    # Logging the location reveals a worker that uses the wrong database because MQLITE_DB is unset.
-    database = getattr(mq, "opened", None)  # A broker's client has none.
+    # Log the location, so that the user can notice if the worker has opened the wrong database.
+    database = getattr(mq, "opened", None)  # None if `mq` is a client of a broker
     if database:
         _log.info("the database is %s", database.location)

@@ -1,7 +1,8 @@
 """Receives messages in receive-and-delete mode, which deletes them instead of leasing them.
 
-`receive.claim`, the operation that takes messages from a queue, calls this. If the response never
-reaches the receiver, `restoring.py` inserts the messages again.
+A *claim* is the transaction that takes messages from a queue for a receiver. This module keeps a
+copy of each deleted message in the claim's result. If the response never reaches the receiver,
+`restoring.py` uses the copies to insert the messages again.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -82,8 +83,8 @@ def delete_ready_messages(
         used_bytes = sum([size_of(each.message) for each in deleted])
         bytes_left -= used_bytes
         unused_reserved_bytes -= used_bytes
-        # Ask for at most twice as many messages as this round got. Otherwise each of many small
-        # rounds would scan candidates for the whole batch. A round that got nothing ends the loop.
+        # Asking for the whole batch in every round would be slow if each round gets few messages.
+        # So ask for at most twice as many messages as this round got. An empty round ends the loop.
         round_limit = min(limit - len(claimed), 2 * len(rows))
     if claimed:
         yield from count_deliveries(claimed)
@@ -91,10 +92,12 @@ def delete_ready_messages(
 
 
 def _copy_attempts_and_arguments_to_jobs(messages: Sequence[MessageData]) -> ExecuteMany:
-    """Returns the step that saves each message's delivery count and the start of its body in its
-    job. Ending a job normally copies them from the message's row, but that row is already
-    deleted."""
-    # The extra byte shows later whether the body was cut off.
+    """Returns a step that copies each message's delivery count and body to the job's row.
+
+    A finished job shows these as its attempts and its arguments. `removal.end_jobs` normally reads
+    them from the message's row, but here that row is already deleted.
+    """
+    # A job keeps only the start of a long body. One extra byte shows that the body was cut off.
     rows = [
         (message.delivery_count, message.body[: MAX_ARGUMENT_BYTES + 1], message.seq_number)
         for message in messages

@@ -1,15 +1,17 @@
-"""Returns messages to their queue when their receiver disconnects or is interrupted too early.
+"""Returns received messages to their queue if they never reached the receiver.
 
-A *claim* is the transaction that takes messages for a receiver. If the messages never reach the
-receiver, one of three operations undoes the claim:
+A *claim* is the transaction that takes a batch of messages for a receiver. The receiver may
+disconnect or be interrupted before it gets the batch. One of three operations then undoes the
+claim:
 
 - `undo_leasing` releases the leases of a normal receive.
 - `undo_deletion` inserts the messages of a receive-and-delete again.
-- `undo_attempt` does either, for a receive to which the client gave an *attempt id*.
+- `undo_attempt` undoes either kind of receive, if the client sent an *attempt id*.
 
-If a client retries with the same attempt id, the engine *replays* the first batch: it returns the
-same messages again. A replayed batch is not undone automatically, because one of the two responses
-may have arrived.
+An attempt id makes a receive safe to retry. The engine records the batch under that id, as a
+`ReceiveAttempt`. If the client sends the id again, the engine *replays* the batch: it returns the
+same messages again, and sets `repeated` in the record. Two responses then carry the batch, and
+either may have reached the receiver. So a replayed batch is not undone automatically.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -48,8 +50,7 @@ SELECT_EXISTING: Final = Sql.no_lock("""
 def make_undo_operation(claimed: ClaimedMessages) -> Operation[int] | None:
     """Returns an operation that undoes the claim and returns the number of messages affected.
 
-    Returns None if there is nothing to undo. A replayed batch is never undone, because the receiver
-    may have got it in the first response.
+    Returns None if the batch is empty or was replayed.
     """
     if not claimed or claimed.replayed:
         return None
@@ -67,8 +68,11 @@ def make_undo_operation(claimed: ClaimedMessages) -> Operation[int] | None:
 def undo_leasing(
     queue_id: int, leases: Sequence[Lease], *, deferred: bool = False
 ) -> OperationSteps[int]:
-    """Undoes a claim that leased its messages, and returns how many leases it released. With
-    `deferred`, the messages become deferred again instead of active."""
+    """Undoes a claim that leased its messages, and returns how many leases it released.
+
+    Pass `deferred` if the messages were deferred (set aside) before the claim. They then become
+    deferred again, instead of ready to be received.
+    """
     queue: Queue | None = yield GetQueueById(queue_id)
     if queue is None:
         return 0
@@ -84,9 +88,9 @@ def undo_deletion(
 ) -> OperationSteps[int]:
     """Undoes a claim that deleted its messages, and returns how many it inserted again.
 
-    This operation may be retried after another receiver has taken the restored messages, and must
-    not restore them twice. So it writes a receipt, a row that records `undo_id` as done, and does
-    nothing if it finds that receipt.
+    This operation may be retried after another receiver has taken the restored messages. The retry
+    must not restore them again. So the first run writes a *receipt*, a row that records `undo_id`
+    as done. A later run finds the receipt and does nothing.
     """
     queue: Queue | None = yield GetQueueById(queue_id)
     if queue is None:
@@ -97,7 +101,7 @@ def undo_deletion(
     if (yield from receipts.exists(first_seq, request_digest, now)):
         return 0
     seqs = json.dumps([each.message.seq_number for each in messages])
-    # Skip any message that still exists, as it does if the claim was interrupted before its commit.
+    # If the claim was interrupted before its commit, the messages still exist. Skip such messages.
     rows = yield Statement(SELECT_EXISTING, (seqs,))
     existing_seqs = {seq for (seq,) in rows}
     missing = [each for each in messages if each.message.seq_number not in existing_seqs]
@@ -109,7 +113,10 @@ def undo_deletion(
 @operation(is_settlement=True)
 def undo_attempt(queue_id: int, attempt_id: str, batch_id: bytes) -> OperationSteps[int]:
     """Undoes a claim that was recorded under an attempt id, and returns the number of messages
-    affected. `batch_id` tells the claim apart from other batches with the same attempt id."""
+    affected.
+
+    An attempt id can be reused for a later batch, so `batch_id` says which batch to undo.
+    """
     queue: Queue | None = yield GetQueueById(queue_id)
     if queue is None:
         return 0
@@ -128,8 +135,10 @@ def undo_attempt(queue_id: int, attempt_id: str, batch_id: bytes) -> OperationSt
 def cancel_receive(queue_name: str, attempt_id: str, *, repeated: bool) -> OperationSteps[int]:
     """Undoes a receive on behalf of a client that knows only its attempt id.
 
-    A batch that a retry has replayed is undone only if `repeated` is true. A client passes that if
-    no other receiver uses the attempt id. Raises InvalidArgument.
+    With `repeated`, the batch is undone even if it was replayed. That is safe only if no other
+    receiver uses the attempt id, because the client then knows that neither response was used.
+
+    Returns the number of messages affected. Raises InvalidArgument.
     """
     if not attempt_id:
         raise InvalidArgument("receive_attempt_id must be given")
@@ -138,7 +147,7 @@ def cancel_receive(queue_name: str, attempt_id: str, *, repeated: bool) -> Opera
     if queue is None:
         return 0
     now: int = yield GET_TIME
-    # Old versions stored a long attempt id under another key, so try each.
+    # A long attempt id is stored as a hash, but old versions stored it unchanged. Try both forms.
     for key in possible_index_keys(attempt_id):
         attempt = yield from receive_attempts.find_attempt(queue, key, now)
         if attempt is not None and (repeated or not attempt.repeated):
@@ -151,6 +160,8 @@ def _undo_recorded(
 ) -> OperationSteps[int]:
     """Deletes the record of an attempt, and restores or releases its messages."""
     yield from receive_attempts.delete_attempt(queue, attempt_id)
-    if attempt.taken:  # the messages of a receive-and-delete
+    # `taken` holds the messages that a receive-and-delete removed. `locked` holds the leases of a
+    # normal receive.
+    if attempt.taken:
         return (yield from restoring.restore(queue, attempt.taken))
     return (yield from lease_release.release(queue, attempt.locked, now))

@@ -1,9 +1,16 @@
-"""Tells a dispatcher with direct database access which of its queues might have messages.
+"""Tells a worker which of its queues might have messages, and which of its jobs were canceled.
 
-The dispatcher receives messages for a worker's handlers, and should not poll empty queues. So the
-store, the database layer, notifies this module of new messages and canceled jobs. Timers poll for
-the changes that the store does not announce, such as the creation of a queue. All timers run on the
-thread that sends the receive requests.
+A worker's *dispatcher* receives messages for the handlers, and should not poll empty queues. So it
+waits until this module marks a queue as *ready*. This module serves workers that open the database
+themselves, without a broker. It has three timers:
+
+- The notification timer runs when the store (the database layer) announces a new message or a
+  canceled job.
+- The missing-queues timer polls for queues that do not exist yet, because the store does not
+  announce the creation of a queue.
+- The fallback timer polls all queues, in case a notification was lost.
+
+All timers run on the thread that sends the dispatcher's receive requests.
 """
 
 from __future__ import annotations
@@ -23,16 +30,21 @@ if TYPE_CHECKING:
 _POLL_MS: Final = 50
 """The polling interval if the store cannot send notifications."""
 _MAX_QUEUES_WITHOUT_PRECHECK: Final = 2
-"""If the store notifies about more queues than this, one query first finds those that have
-messages, which saves a receive request for each empty queue."""
+"""How many queues may be marked ready without a *precheck*: a single query that finds out which of
+the queues have messages. The precheck saves one receive request for each empty queue."""
 
 
 class StoreHints(QueueHints):
     """Marks queues as ready to receive from, and leased messages as canceled.
 
-    To *claim* is to receive and lease messages, and a `Claim` is one such message. The base class
-    provides `_lanes`, whose keys are the names of the worker's queues, and `_missing_queues`, the
-    names of those that do not exist.
+    To *claim* is to receive and lease messages, and a `Claim` is one such message.
+
+    The base class provides these attributes:
+
+    - `_lanes`: the dispatcher's state for each of the worker's queues, by queue name.
+    - `_missing_queues`: the names of the worker's queues that do not exist.
+    - `_inflight`: tracks the ready queues, and the claims that the worker holds.
+    - `_wait_ms`: how long to wait for a notification before polling all queues.
     """
 
     def __init__(self, mq: BaseMQ, inflight: InFlight, scheduler: TimerScheduler) -> None:
@@ -41,11 +53,11 @@ class StoreHints(QueueHints):
         self._missing_queues_timer = scheduler.add(self._check_missing_queues)
         self._fallback_timer = scheduler.add(self._check_all_queues)
         self._fallback_timer.schedule_by(mq.clock.elapsed() + self._wait_ms)
-        # `_watcher` collects the store's notifications. It learns which queues to watch from the
-        # receive requests, which the dispatcher must send through `claim_handle`.
+        # `_watcher` collects the store's notifications. The dispatcher sends its receive requests
+        # through `claim_handle`, and those requests tell `_watcher` which queues to watch.
         self.claim_handle, self._watcher = mq._watch_queues(self._notification_timer.wake)
         self._must_read_cancellations = False
-        """Stays set after a failed read, so that the next run of the timer tries again."""
+        """Whether a job may have been canceled. A failed read leaves this set, and is retried."""
         self._stopped_claiming = False
 
     def _handle_notifications(self, now: int) -> None:
@@ -58,7 +70,8 @@ class StoreHints(QueueHints):
         elif notified_queues := self._watcher.take_woken_queues():
             self._mark_ready(notified_queues)
         if self._has_received_jobs:
-            with suppress(MqliteError):  # receive requests and renewals will report an outage
+            # If the database is down, receive requests and lease renewals will report that.
+            with suppress(MqliteError):
                 self._apply_cancellations()
 
     def _apply_cancellations(self) -> None:
@@ -67,9 +80,9 @@ class StoreHints(QueueHints):
             self._must_read_cancellations = True
         if not self._must_read_cancellations:
             return
-        # The ids of canceled jobs are kept in case a receive request in progress returns one of
-        # those jobs. This thread sends the requests, so none is in progress, and the old ids can
-        # be dropped.
+        # Forget the ids from the previous read. An old id would matter only if a receive request in
+        # progress were about to return that job. No request is in progress now, because this same
+        # thread sends them.
         self._canceled_job_ids = frozenset()
         if held_claims := self._inflight.held_claims():
             self._read_cancellations(self._mq, wait_ms=0)
@@ -87,8 +100,11 @@ class StoreHints(QueueHints):
         self._inflight.mark_queues_ready(queues)
 
     def _queues_worth_receiving(self, queues: Collection[str]) -> list[str]:
-        """Returns the queues that have messages, or have just been created or deleted. Receiving
-        from such a queue is how the dispatcher notices and logs its creation or deletion."""
+        """Returns the queues that have messages, or have just been created or deleted.
+
+        A created or deleted queue is included even if it has no messages. The dispatcher updates
+        `_missing_queues`, and logs the change, only when it tries to receive from the queue.
+        """
         has_messages_by_queue = self._watcher.claimable_by_queue(queues)  # omits missing queues
         worth_receiving = []
         for queue in queues:
@@ -114,16 +130,22 @@ class StoreHints(QueueHints):
         return now + max(self._wait_ms, _POLL_MS)
 
     def _watch_cancellations(self) -> None:
+        """Starts checking for cancellations. Called when the worker receives its first job."""
         self._notification_timer.wake()
 
     def on_queue_emptied(self) -> None:
+        """Starts polling for any missing queues. Called when a receive request has left its queue
+        empty, or has found that the queue does not exist."""
         if self._missing_queues:
             self._missing_queues_timer.schedule_within_seconds(RECHECK_MS / 1000)
 
     def forward_unused_wakeups(self) -> None:
+        """Passes on the notifications that this worker is too busy to act on. The store notifies
+        only one receiver of each new message, so other receivers would not learn of it."""
         self._watcher.pass_on_wakeups()
 
     def stop_claiming(self) -> None:
+        """Stops watching for new messages, but keeps watching for cancellations."""
         self._stopped_claiming = True
         self._notification_timer.wake()
 

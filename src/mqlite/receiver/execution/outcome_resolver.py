@@ -1,11 +1,15 @@
 """Decides what happens to each message after its handler has ended.
 
-A handler ends either with an `Outcome`, such as `Complete` or `Reject`, or with an error. Both are
-exception objects, and `HandlerResult` stands for either. The resolver reports an error and turns it
-into an outcome, usually a retry.
+A handler's *result* (`HandlerResult`) is one of two things:
 
-It also stores the job's return value, the reply and the error details on the message's `Claim`, the
-record of its lease. From there they are later sent to the database.
+- An `Outcome`, such as `Complete` or `Reject`, which says what to do with the message.
+- An error that the handler raised. The resolver reports the error, and chooses an outcome. That is
+  usually `Abandon`, which retries the message.
+
+Outcomes are exception objects too, so that a handler can raise them.
+
+A `Claim` is the worker's record of one leased message. The resolver stores the job's return value,
+any reply message and any error details on the claim. The worker later sends them to the database.
 """
 
 from __future__ import annotations
@@ -75,14 +79,15 @@ class OutcomeResolver:
         self, claim: Claim, result: HandlerResult, *, already_reported: bool
     ) -> Outcome:
         message = claim.message
-        # The handler may have failed only because the database was locked when it tried to settle
-        # the message itself. Its work is then done, so use the outcome that it had chosen.
+        # A handler can settle its message itself, for example by calling `message.complete()`. If
+        # that call failed because the database was locked, the handler's work is still done. So
+        # use the outcome that the handler chose, instead of the error.
         blocked = claim.blocked_settlement
         if blocked is not None and result is blocked.error:
             result = blocked.outcome
         if message.job_id and isinstance(result, Complete):
             try:
-                # Both `claim.result` and `answer` are the job's return value.
+                # `answer` is the value that the handler returned.
                 claim.result = encode_result(message, result.answer)
             except Unavailable as error:  # transient, so the job is retried
                 result = error
@@ -91,7 +96,7 @@ class OutcomeResolver:
         if message.reply_to and isinstance(result, Complete) and claim.is_unsettled_or_completed:
             claim.reply = build_reply(message, result)
         if isinstance(result, InvalidPayload):
-            # Do not log it here: it is logged when the message is dead-lettered.
+            # Only call the callback. The error is logged when the message is dead-lettered.
             self._reporter.call_on_error(result, message)
         if isinstance(result, Outcome):
             return result
@@ -101,8 +106,11 @@ class OutcomeResolver:
         return self._outcome_for_exception(claim, result)
 
     def _outcome_for_exception(self, claim: Claim, error: BaseException) -> Outcome:
-        """Returns a retry after the queue's `retry_delay`, unless the message has its own retry
-        policy (in `claim.route`), as a task's job does."""
+        """Chooses the outcome of a message whose handler has raised an error.
+
+        The job of a task has its own retry policy, in `claim.route`. Any other message is retried
+        after the queue's `retry_delay`.
+        """
         message = claim.message
         delay = self._retry_delay
         try:
@@ -118,8 +126,8 @@ class OutcomeResolver:
 def describe_exception(error: BaseException) -> str:
     """Returns the type and text of an exception, as in the last line of a traceback.
 
-    A long text is cut one character beyond the limit for stored errors, so that the code that
-    stores it still sees that it is too long.
+    A long text is cut to `MAX_ERROR_BYTES + 1` characters. The extra character shows the code that
+    stores the text that the text was too long.
     """
     text = "".join(format_exception_only(error)).strip()[: MAX_ERROR_BYTES + 1]
     return text.encode(errors="replace").decode()

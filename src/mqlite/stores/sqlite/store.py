@@ -1,13 +1,20 @@
 """The store that runs mqlite's operations on a SQLite file, or in memory.
 
-An *operation* is the work of one transaction, such as a send. The store gives an operation that
-writes to the `Writer`, and one that only reads to a read-only connection; `components.py` builds
-these parts. The store also schedules maintenance, as recurring tasks called *passes*. One pass
-ends expired leases, for example.
+An *operation* is the work of one transaction, such as a send. The store passes operations that
+write to the `Writer`, and runs the others on a read-only connection.
 
-Background threads start with `start`, or with the first async call. Until then, maintenance runs
-*inline*: on the application's threads, before their own operations. A store that was given a
-`clock`, as in tests, has no automatic maintenance at all (`_auto_maintenance` is false).
+The store also schedules two kinds of recurring work:
+
+- *Maintenance* is a list of tasks, called *passes*. One pass ends expired leases, for example.
+- *Upkeep* is the care of the database's files. An example is a checkpoint, which copies SQLite's
+  write-ahead log (WAL) into the main file.
+
+A new store has no background threads. They start with `start`, or with the first async call. Until
+then, the recurring work runs *inline*: an application's thread does the work that is due, and then
+runs its own operation.
+
+Tests give the store a `clock`, to control time. `_auto_maintenance` is then false, and maintenance
+runs only when `maintain` is called.
 """
 
 from __future__ import annotations
@@ -56,7 +63,7 @@ _INLINE_POLL_INTERVAL_S: Final = 0.05
 _INLINE_LOCK_TIMEOUT_S: Final = 0.05
 """How long inline maintenance waits for a lock."""
 
-# The maintenance passes that only a SQLite file needs.
+# Names and intervals of the passes that only a SQLite file needs; see `_create_maintenance`.
 _CHECKPOINT_PASS: Final = "checkpoint"
 _CHECKPOINT_EVERY_MS: Final = 1_000
 _RESTORE_RESERVE_PASS: Final = "reserve"
@@ -85,9 +92,10 @@ class SqliteStore(Store):
     ) -> None:
         """Opens a path, `file:` URI or `:memory:`, and brings its schema up to date.
 
-        With a `clock`, maintenance runs only in `maintain`. Without `share`, no other process can
-        open the file. `max_pending` and `max_pending_bytes` limit the operations that wait for the
-        writer. Raises InvalidArgument, DatabaseLocked, SchemaMismatch, and Unavailable.
+        Other processes can open the file only if `share` is true. `max_pending` and
+        `max_pending_bytes` limit the number and size of the operations that wait for the writer.
+
+        Raises InvalidArgument, DatabaseLocked, SchemaMismatch, and Unavailable.
         """
         super().__init__(parse_location(database), clock, SystemClock(), logger)
         synchronous = parse_synchronous(synchronous)
@@ -131,15 +139,15 @@ class SqliteStore(Store):
         self.applied_migrations = parts.applied_migrations
         self.file_monitor = parts.file_monitor
         self.reserve = parts.reserve
-        """Disk space that is set aside, so that consumers can still write on a full disk."""
+        """Disk space that is set aside, so that workers can still finish jobs on a full disk."""
         self._pragmas = parts.pragmas
         self._connection = parts.connection
         self._committer = parts.committer
         """Runs operations on the writer's connection, and commits them."""
         self._writer = parts.writer
         self._upkeep = parts.upkeep
-        """The periodic care of the files, such as checkpoints of the write-ahead log."""
         self._process_watcher = parts.process_watcher
+        """Notices the commits of other processes."""
         # These are None for a database in memory.
         self._reader = parts.reader
         self._small_read_reader = parts.small_read_reader
@@ -163,7 +171,7 @@ class SqliteStore(Store):
         if operation.read_only:
             with MeasuredBlock(self._storage_meter, operation):
                 return (self._reader or self._writer).run(operation, deadline)
-        # Writes are timed by hand, because `MeasuredBlock` would add 5% to a send.
+        # Record the metrics without `MeasuredBlock`, which would make a send 5% slower.
         started = perf_counter()
         try:
             result = self._writer.run(operation, deadline, on_abandoned)
@@ -195,12 +203,12 @@ class SqliteStore(Store):
         """Like `run_async`, but returns at once, and sets the outcome on `waiter` as on a future.
 
         `is_only_request` means that no other request is expected in this iteration of the event
-        loop. The operation then has no other with which it could share a commit.
+        loop. The writer thread saves time by committing several operations together, but a lone
+        operation gains nothing from that. So the store tries to run it on the calling thread.
         """
         self.check_usable()
         if not self._threads_started:
             self._start_threads()
-        # Try to run a lone request at once. Everything else goes to the writer thread.
         if not (is_only_request and self._try_run_on_loop(operation, waiter)):
             measured = MeasuredWaiter(self._storage_meter, operation, waiter)
             self._writer.submit(operation, monotonic() + DEFAULT_LOCK_TIMEOUT_S, measured)
@@ -222,7 +230,8 @@ class SqliteStore(Store):
         return True
 
     async def run_small_read_async(self, operation: Operation[T]) -> T:
-        """Runs a read of a few rows, on a connection that no long scan occupies."""
+        """Reads a few rows. Such reads have their own connection, so long scans cannot delay
+        them."""
         self.check_usable()
         deadline = monotonic() + DEFAULT_LOCK_TIMEOUT_S
         with MeasuredBlock(self._storage_meter, operation):
@@ -233,7 +242,8 @@ class SqliteStore(Store):
     def submit_cleanup(
         self, operation: Operation[Any], timeout: float = DEFAULT_LOCK_TIMEOUT_S
     ) -> None:
-        """Queues an operation that finishes earlier work, and does not wait for its result."""
+        """Queues an operation, and does not wait for its result. Does nothing if the store is
+        closed."""
         with suppress(Closed):
             self._writer.run_without_waiting(operation, monotonic() + timeout)
 
@@ -255,8 +265,8 @@ class SqliteStore(Store):
             # Maintenance runs inline until the background threads start.
             self._maintenance.mark_enabled_in_metrics()
             self._upkeep.set_inline(enabled=True)
-            # Until then, each caller also writes on its own thread, provided that commits are fast
-            # (do not wait for the disk). A process that only sends then needs no writer thread.
+            # If commits do not wait for the disk, callers also write on their own threads until
+            # then. A process that only sends messages therefore needs no writer thread.
             self._writer.bypasses_writer_thread = self._writer.commits_are_fast
             self._committer.wal.on_size_check_due = self._check_wal_size
 
@@ -272,8 +282,8 @@ class SqliteStore(Store):
     def _catch_up_and_start_threads(self) -> None:
         if self._auto_maintenance:
             self._run_maintenance_inline()
-        # The master process of a pre-forking server must not start threads. Instead, each of its
-        # threads that waits for messages polls other processes and runs maintenance itself.
+        # The master process of a server such as Gunicorn forks later, so it must not start threads.
+        # Instead, any call that waits for messages also runs the overdue maintenance.
         if forks.is_prefork_master():
             self._register_as_lease_holder()
             self.waiters.poll_other_processes = self.run_overdue_maintenance
@@ -295,7 +305,7 @@ class SqliteStore(Store):
                 self._maintenance.other_process_has_priority = (
                     self._coordinator.other_process_is_server
                 )
-                # If the reserved disk space is used up, try at once to restore it.
+                # Sends are refused while the reserved disk space is used up, so restore it soon.
                 if self.reserve.refuses_sends:
                     self._maintenance.request_pass(_RESTORE_RESERVE_PASS)
                 self._maintenance.start()
@@ -306,7 +316,8 @@ class SqliteStore(Store):
             self.waiters.poll_other_processes = None
 
     def _register_as_lease_holder(self) -> None:
-        """Puts this process's id into its leases, so that others can end them if it dies."""
+        """Makes new leases record this process's id. If this process dies, other processes can then
+        end its leases early."""
         self._committer.runner.lease_holder_id = self._coordinator.register_lease_holder()
 
     def run_overdue_maintenance(self) -> None:
@@ -375,11 +386,13 @@ class SqliteStore(Store):
 
     @property
     def can_postpone_expiry(self) -> bool:
-        """Whether `postpone_expiry` works. It needs the memory that the processes share."""
+        """Whether `postpone_expiry` works. That method tells the other processes through shared
+        memory, which is not always available."""
         return self._coordinator.shared_state.attached
 
     def postpone_expiry(self, until: int) -> int:
-        """Keeps workers' leases from expiring before `until`. Returns the time that now applies."""
+        """Keeps workers' leases from expiring before the time `until`, and returns the time at
+        which the postponement ends. Pass 0 to read that time without changing it."""
         return self._coordinator.expiry_postponement.postpone_until(until)
 
     def check_database_in_place(self) -> None:
@@ -449,7 +462,7 @@ class SqliteStore(Store):
 
     def _run_unchecked(self, operation: Operation[T]) -> T:
         """Runs a maintenance operation without `check_usable`, so even while the store is closing.
-        It takes SQLite's write lock only if it finds work."""
+        The operation takes SQLite's write lock only if it finds work."""
         operation.try_without_write_lock = True
         with MeasuredBlock(self._storage_meter, operation):
             return self._writer.run(operation, monotonic() + DEFAULT_LOCK_TIMEOUT_S)

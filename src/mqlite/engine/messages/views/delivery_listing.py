@@ -1,6 +1,8 @@
 """Lists a subscription's deliveries, and the failures of one delivery, for the `/v1` API.
 
-A delivery is the copy of a published message in the queue that backs a subscription.
+Each subscription of a topic has its own *backing queue*. Publishing a message to the topic puts a
+copy into these queues, and each copy is a *delivery*. Each failed attempt to process a delivery is
+recorded as a *failure*.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -58,8 +60,9 @@ def list_deliveries(
     """
     queue = yield from require_backing_queue(topic, subscription)
     states = ("dead_lettered",) if dead else (*WAITING_STATES, "locked")
-    # Search the index ranges that hold messages in these states. `sources` maps the name of each
-    # range to an extra SQL parameter. These ranges need none, which "" stands for.
+    # An index range is a part of a database index that holds messages in certain states.
+    # `find_seqs` takes the names of the ranges to search, each with an extra SQL parameter. These
+    # ranges need no parameter, so each name maps to "".
     sources = dict.fromkeys(state_ranges.index_ranges(states), "")
     # Ask for one more than `limit`, to learn whether another page follows.
     seqs = yield from find_seqs(queue, sources, before - 1, limit + 1, newest_first=True)
@@ -68,6 +71,7 @@ def list_deliveries(
     for row in rows:
         token, dead_lettered_at = row[columns.MESSAGE_COLUMN_COUNT :]
         entries.append(DeliveryListEntry(columns.message_from_row(row), token, dead_lettered_at))
+    # `covered_count` is how many of the sequence numbers fit into the page.
     has_more = covered_count < len(seqs)
     return entries, has_more
 

@@ -1,18 +1,23 @@
-"""Frees the slots of concurrency and rate limits; `admission.py` gives them out.
+"""Lets waiting jobs run when other jobs stop counting against a concurrency or rate limit.
 
-Jobs with the same *limit key* share a limit, such as "5 at a time" or "5 per minute". That limit
-has 5 *slots*, and each attempt of such a job needs one. A slot that is not free is a row of
-`mqlite_slots`, in one of three states:
+Jobs with the same *limit key* share a limit, such as "5 at a time" or "5 per minute". Either limit
+has 5 *slots*, and a job needs a slot for each attempt. `admission.py` gives free slots to jobs, and
+this module takes the slots back.
 
-- In use: `seq` is the job's sequence number, and `free_at` is NULL.
-- Vacated: the attempt has ended, and `seq` is NULL. The slot expires, and so becomes free, at
-  `free_at`. That is at once for "5 at a time", and a minute later for "5 per minute". The column
-  `per_ms` has this delay, the limit's *period*.
-- On hold: both columns are set. The job was canceled while running, and keeps the slot until its
-  worker has stopped it.
+After an attempt, the slot stays unavailable for the limit's *period*, which is in the column
+`per_ms`. The period is 0 for "5 at a time", and one minute for "5 per minute".
 
-The generators here yield SQL for the store to run; see `engine/steps.py`. In SQL, `+ 0` keeps the
-planner from choosing a worse index.
+A slot that is not free is a row of `mqlite_slots`. Its column `seq` is the sequence number of the
+job that has the slot. Its column `free_at` is the time at which the slot *expires*, and can be
+given to another job. The row is in one of three states:
+
+- In use: a job is running, or may start. Only `seq` is set.
+- Vacated: the attempt has ended, and the slot waits for its period to pass. Only `free_at` is set.
+- On hold: the job was canceled, but its worker has not stopped it yet. Both columns are set, so the
+  slot expires even if the worker dies.
+
+The generators here yield steps for the store (the database layer) to run. A `Statement` runs SQL,
+and a `WorkDue` tells background maintenance when the next slot expires.
 """
 
 from __future__ import annotations
@@ -42,12 +47,13 @@ VACATE_SLOTS: Final = Sql.write("""
 """)
 """Vacates the slots of jobs. Parameters: the current time and the sequence numbers.
 
-The period is counted from the end of the attempt. If it were counted from when the job got its
-slot, slots would also expire while no worker was running. More and more jobs would get a slot, and
-they would later all start at once.
+The period starts when the attempt ends, not when the job gets its slot. Otherwise, while all
+workers were down, "5 per minute" would admit 5 more jobs every minute. Workers that came back an
+hour later could then start 300 jobs at once.
 
-If the attempt never started, the slot expires immediately. The statement detects this case by the
-message's delivery count, which then still equals the count that the slot recorded in `attempts`.
+A job that never started does not count against the limit, so its slot expires immediately. The
+column `attempts` holds the job's delivery count from when the job got the slot. If the count is
+still the same, no worker has received the job since.
 """
 _SLOT_OF_LISTED_JOB: Final = "seq IN (SELECT value FROM json_each(?)) AND seq IS NOT NULL"
 PUT_SLOTS_ON_HOLD: Final = Sql.write(f"""
@@ -58,8 +64,10 @@ PUT_SLOTS_ON_HOLD: Final = Sql.write(f"""
              WHERE m.seq = mqlite_slots.seq AND {held_by_worker_sql("m.")}) IS NOT NULL
     RETURNING seq, free_at
 """)
-"""Puts the slots of jobs on hold if a worker has the job's lease. Such a slot expires when the
-lease ends, plus one period for a rate limit."""
+"""Puts a job's slot on hold if a worker has the job's lease. The slot then expires one period after
+the lease ends. Parameter: the sequence numbers."""
+# The next two statements use `free_at + 0 > 0` to test that `free_at` is set. The `+ 0` keeps the
+# query planner from using the index on `free_at`, so that it looks the rows up by `seq`.
 EXTEND_HOLD: Final = Sql.write(
     f"UPDATE mqlite_slots SET free_at = ? + per_ms WHERE {_SLOT_OF_LISTED_JOB} AND free_at + 0 > 0"
 )
@@ -79,8 +87,11 @@ SELECT_ANY_LIMITED: Final = Sql.no_lock("""
 
 
 def vacate_slots(limit_key_by_seq: Mapping[int, str]) -> OperationSteps[None]:
-    """Vacates the slots of these jobs, and gives any free slots to waiting jobs. A job with an
-    empty key has no limit, and is ignored."""
+    """Vacates the slots of these jobs, and gives any free slots to waiting jobs.
+
+    `limit_key_by_seq` maps each job's sequence number to its limit key. The key is "" for a job
+    without a limit, and such a job is ignored.
+    """
     if not (seqs := [seq for seq, key in limit_key_by_seq.items() if key]):
         return
     now: int = yield GET_TIME
@@ -93,8 +104,11 @@ def vacate_slots(limit_key_by_seq: Mapping[int, str]) -> OperationSteps[None]:
 def hold_running_and_return_rest(
     limit_key_by_seq: Mapping[int, str],
 ) -> OperationSteps[dict[int, str]]:
-    """Puts the slots of these canceled jobs on hold if a worker is still running them. Returns the
-    entries of the other limited jobs, whose slots the caller must vacate."""
+    """Takes canceled jobs, and puts a job's slot on hold if a worker is still running the job.
+
+    Returns the limit keys of the jobs that are not running, by sequence number. The caller must
+    pass them to `vacate_slots`.
+    """
     if not (seqs := [seq for seq, key in limit_key_by_seq.items() if key]):
         return {}
     free_at_by_seq = dict((yield Statement(PUT_SLOTS_ON_HOLD, (json.dumps(seqs),))))
@@ -125,7 +139,7 @@ def free_slots(max_slots: int = CHUNK_ROWS) -> OperationSteps[int]:
     rows = yield Statement(SELECT_NEXT_TO_EXPIRE, (max_slots,))
     expired_slot_keys = [limit_key for limit_key, free_at in rows if free_at <= now]
     if expired_slot_keys and not (yield from follow_ups.try_lock_maintenance_pass()):
-        return 0  # another process is doing this work
+        return 0  # another process holds the maintenance lock
     yield from admission.assign_slots(expired_slot_keys)
     if future_expiries := [free_at for _, free_at in rows if free_at > now]:
         yield WorkDue(LIMIT_SLOT_DUE, min(future_expiries))
@@ -133,9 +147,12 @@ def free_slots(max_slots: int = CHUNK_ROWS) -> OperationSteps[int]:
 
 
 def check_no_limited_jobs(queue: Queue) -> OperationSteps[None]:
-    """Raises InvalidArgument if the queue has a job with a limit. Call this for a strict FIFO
-    queue. There, such a job could occupy the slot that a job ahead of it waits for, which would be
-    a deadlock."""
+    """Raises InvalidArgument if the queue has a job with a limit.
+
+    Call this for a strict FIFO queue, where a job cannot start until all earlier jobs have ended.
+    Limits could deadlock such a queue: job 2 might take the only slot and wait for job 1, while
+    job 1 waits for the slot.
+    """
     if rows := (yield Statement(SELECT_ANY_LIMITED, (queue.name, queue.id))):
         [(job_id,)] = rows
         raise InvalidArgument(

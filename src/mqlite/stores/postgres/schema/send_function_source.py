@@ -1,8 +1,11 @@
-"""The PL/pgSQL source of `mqlite_send`, which sends a message from a trigger or from any language.
+"""Builds the source of `mqlite_send`, a PostgreSQL function that sends one message.
 
-The function does what `engine/messages/send.py` does for one message, and reuses the engine's
-statements where possible. Its phases are defined below in the order in which they run, and
-`SEND_BYTES_SOURCE` joins them.
+With that function, a trigger or a program in any language can send a message in its own
+transaction. The function follows the same rules as a send from Python, and reuses the SQL of
+`mqlite.engine` where possible.
+
+Each phase of the function is a PL/pgSQL fragment below. The fragments are in the order in which
+they run, and `SEND_BYTES_SOURCE` joins them.
 """
 
 from __future__ import annotations
@@ -48,26 +51,31 @@ CHANNEL_PLACEHOLDER: Final = "CHANNEL"
 
 
 def _inline_parameters(sql: Sql, *expressions: str) -> str:
-    """Returns the statement with these expressions in place of its parameters."""
+    """Translates an engine statement to PostgreSQL's dialect, and replaces its parameters with SQL
+    expressions. For example, the expression "target.id" turns `id = ?` into `id = target.id`."""
     translated = statements.translate_with_locks(sql)
     return re.sub(r"\$(\d+)(::text\[\])?", lambda match: expressions[int(match[1]) - 1], translated)
 
 
 def _as_perform(select: str) -> str:
-    """Rewrites a SELECT whose result is not used, as PL/pgSQL requires."""
+    """Replaces SELECT with PERFORM, which PL/pgSQL requires if a query's rows are discarded."""
     return select.strip().replace("SELECT", "PERFORM", 1)
 
 
-def _lock_key(kind: LockKind, key_expression: str) -> str:
-    """Returns statements that lock a FIFO group or a deduplication key of the queue. They take the
-    same locks as a send from Python in an application's transaction."""
+def _key_locking_sql(kind: LockKind, key_expression: str) -> str:
+    """Returns SQL that locks one key of the queue, so that sends with the same key take turns.
+
+    The key is a FIFO group or a deduplication key, as `kind` says. In the SQL, the variable
+    `target` holds the queue's row.
+    """
     key = f"target.id || E'\\n' || {key_expression}"
-    # The locking statements take an array of keys for each of three types of lock:
-    # - A legacy lock keeps out processes that still run mqlite 0.2.
-    # - An engine lock can also block unrelated keys, so only mqlite's short transactions take one.
+    # `LOCK_ROWS` and `LOCK_ADVISORY` take three arrays of keys, one for each type of lock:
+    # - A legacy lock is the lock that mqlite 0.2 uses. Such processes may still be running.
+    # - An engine lock can also block unrelated keys. Only mqlite's own short transactions take
+    #   engine locks, so this array stays empty.
     # - A row lock, on a row of `mqlite_locks`, blocks only this key.
     legacy_lock_keys = f"ARRAY[{key}]"
-    engine_lock_keys = "ARRAY[]::text[]"  # none, because this is the application's transaction
+    engine_lock_keys = "ARRAY[]::text[]"
     row_lock_keys = f"ARRAY['{key_locks.row_lock_key(kind, '')}' || {key}]"
     key_arrays = (legacy_lock_keys, engine_lock_keys, row_lock_keys)
     lock_rows = _inline_parameters(Sql.no_lock(key_locks.LOCK_ROWS), *key_arrays).strip()
@@ -77,17 +85,20 @@ def _lock_key(kind: LockKind, key_expression: str) -> str:
 
 # The function's variables. Times are in epoch milliseconds.
 #
-#   target     the row of the queue
-#   known      an earlier send with the same deduplication key
-#   due        when the message is scheduled for, or 0 if it is not scheduled
-#   visible    when the message can first be received
-#   life       its time to live, or 0 for none
-#   described  its properties as JSON text
-#   identity   its deduplication key: the message id (hashed if long), or else the body's hash
-#   place      its FIFO group, or NULL for none
-#   first      0 if earlier messages of that group block it, and otherwise 1
-#   payload    the id of the separate row that holds a large body
-#   number     its sequence number, which the function returns
+#   target        the queue's row in `mqlite_queues`
+#   subscription  the current subscription, while sending to a topic
+#   known         the record of an earlier send with the same deduplication key
+#   sent_at       the current time
+#   due           the time for which the message is scheduled, or 0 if it is not scheduled
+#   visible       the time from which the message can be received
+#   life          the message's time to live, or 0 for no limit
+#   described     the message's properties as JSON text
+#   digest        the hash of the body
+#   identity      the deduplication key: the message id (hashed if long), or else `digest`
+#   place         the message's FIFO group, or NULL if it has none
+#   first         1 if no earlier message of the FIFO group blocks this message, and otherwise 0
+#   payload       the id of the separate row that holds a large body
+#   number        the message's sequence number, which the function returns
 _DECLARATIONS: Final = f"""
 #variable_conflict use_column
 DECLARE
@@ -146,7 +157,7 @@ _VALIDATE_ARGUMENTS: Final = f"""
     END IF;"""
 
 # Reads the queue's row into `target`, after taking the lock that keeps queues from being deleted.
-# If the name is that of a topic, the function instead calls itself for each subscription.
+# If the argument `queue` names a topic, the function instead calls itself for each subscription.
 _FIND_QUEUE_OR_SEND_TO_TOPIC: Final = f"""
     {catalog_lock.LOCK_SHARED};
     SELECT * INTO target FROM mqlite_queues WHERE name = queue AND deleted_at IS NULL;
@@ -174,14 +185,14 @@ _REQUIRE_GROUP_ID: Final = """
         RAISE 'queue % requires a group_id', quote_literal(queue) USING ERRCODE = 'invalid_parameter_value';
     END IF;"""
 
-# `identity` is the message's deduplication key. If an earlier send (`known`) has used that key
-# within the queue's window, the function returns the sequence number of that send.
+# Skips a duplicate message. If an earlier send used the same deduplication key within the queue's
+# deduplication window, the function returns the sequence number of the earlier message.
 _SELECT_EARLIER_SEND: Final = _inline_parameters(
     dedup.SELECT_STORED_KEY, "target.id", "identity", "sent_at - target.dedup_window_ms"
 )
 _RETURN_IF_DUPLICATE: Final = f"""
     IF target.dedup_window_ms > 0 THEN
-        {_lock_key("dedup", "identity")};
+        {_key_locking_sql("dedup", "identity")};
         FOR known IN {_SELECT_EARLIER_SEND}
         LOOP
             IF known.body_digest <> digest THEN
@@ -192,16 +203,18 @@ _RETURN_IF_DUPLICATE: Final = f"""
         END LOOP;
     END IF;"""
 
-# Sets `place` to the message's FIFO group, or to NULL for none. A `strict_fifo` queue is the single
-# group ''. Sets `first` to 0 if the group has earlier messages, which block the new one.
+# Puts the message into its FIFO group, whose messages are delivered one at a time, in order. In a
+# `strict_fifo` queue, all messages belong to one group, named ''. If the group already has
+# messages, they block the new message, and `first` becomes 0.
 #
-# Those messages might finish before this transaction commits, and then nothing would unblock the
-# new one. So the function stores a follow-up: a row that asks mqlite's background maintenance to
-# check the group again after the commit. The follow-up's due time is 0, which means at once.
+# Normally, finishing a message unblocks the next message of its group. But the new message is
+# invisible until this transaction commits. If the earlier messages finished before then, the new
+# message would stay blocked forever. So the function stores a *follow-up*: a row that asks mqlite's
+# background maintenance to check the group again. The follow-up's due time, 0, means immediately.
 _JOIN_FIFO_GROUP: Final = f"""
     place := CASE target.ordering_mode WHEN 'strict_fifo' THEN '' ELSE nullif(group_id, '') END;
     IF place IS NOT NULL THEN
-        {_lock_key("group_send", "place")};
+        {_key_locking_sql("group_send", "place")};
         {_as_perform(_inline_parameters(fifo.SELECT_NONEMPTY_GROUP, "target.id", "place"))};
         first := CASE WHEN FOUND THEN 0 ELSE 1 END;
     END IF;
@@ -231,7 +244,8 @@ _COLUMN_EXPRESSIONS: Final = {
         for name in ("message_id", "correlation_id", "reply_to", "content_type", "subject")
     },
 }
-"""The value for each column of the new message. Any other column gets the argument of its name."""
+"""The SQL expression for each column of the new message. A column that is not listed gets the
+function's argument of the same name."""
 _COLUMN_LIST: Final = insertion.INSERT_MESSAGES_PREFIX.text.partition("(")[2].rpartition(")")[0]
 """The text between the parentheses of the engine's "INSERT INTO mqlite_messages (...) VALUES"."""
 _VALUE_LIST: Final = ", ".join(
@@ -256,8 +270,8 @@ _STORE_MESSAGE: Final = f"""
         {_inline_parameters(dedup.UPSERT_KEY, "target.id", "identity", "digest", "number", "sent_at")};
     END IF;"""
 
-# Wakes a receiver of the queue if the message is ready. If its FIFO group blocks the message, it
-# wakes maintenance for the follow-up instead.
+# Wakes a receiver of the queue if the message can be received now. If the message is blocked in its
+# FIFO group, the function instead wakes background maintenance, which handles the follow-up.
 _NOTIFY: Final = f"""
     IF (due = 0 OR first = 0) AND {NOTIFY_ENABLED_CONDITION} THEN
         PERFORM pg_notify('{CHANNEL_PLACEHOLDER}', CASE first WHEN 1 THEN target.id::text ELSE '{FOLLOW_UP_WAKE_CODE}' END);

@@ -1,4 +1,9 @@
-"""Limits how long the write lock is held while other threads compete for the GIL."""
+"""Keeps CPU-bound threads from prolonging this process's hold on SQLite's write lock.
+
+Each call into SQLite releases the GIL. A CPU-bound thread then keeps the GIL for a whole *switch
+interval*, 5 ms by default. So every statement of a transaction can take 5 ms longer, and other
+processes must wait for the write lock all that time.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,8 @@ def is_gil_contended() -> bool:
 
     Each call into SQLite would then be slow, so this process should avoid taking the write lock.
     """
-    # This is the processor time of all other threads. Each system call lets them take the GIL.
+    # `process_time() - thread_time()` is the processor time that all other threads have used. The
+    # two `os.access` calls serve only to release the GIL, as calls into SQLite would.
     before = process_time() - thread_time()
     os.access(os.devnull, os.F_OK)
     os.access(os.devnull, os.F_OK)
@@ -25,12 +31,8 @@ def is_gil_contended() -> bool:
 
 
 class ShortSwitchInterval:
-    """Shortens the interpreter's switch interval while this process holds the write lock.
-
-    Each call into SQLite gives up the GIL, and a computing thread then keeps it for a whole
-    interval, 5 ms by default. Other processes would wait that long for every statement of a
-    transaction.
-    """
+    """Shortens the interpreter's switch interval while this process holds the write lock, so
+    that the writing thread gets the GIL back quickly."""
 
     def __init__(self) -> None:
         self.saved_interval_s = 0.0
