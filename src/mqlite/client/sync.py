@@ -1,7 +1,7 @@
-"""`Client`, the sync HTTP client of a broker, and `connect`, which creates one.
+"""`Client`, the synchronous HTTP client of a broker, and `connect`, which creates a client.
 
-`Client` inherits the queue's operations from `MQ`, and supplies the method that runs their
-requests. `retries.py` decides when to retry, and `sync_pool.py` has the connections.
+`Client` inherits methods such as `send` and `receive` from `MQ`. Each of those methods builds a
+`Request`, and `Client` sends the request to the broker.
 """
 
 from __future__ import annotations
@@ -27,10 +27,14 @@ R = TypeVar("R")
 class Client(BaseBrokerClient, MQ):
     """The operations of `MQ` on a running broker, for sync callers; see `connect`.
 
-    Share it between threads. Besides the errors of `MQ`, calls raise Unavailable if the broker
-    cannot be reached and nothing was done, OutcomeUnknown if a response is lost, Unsupported if the
-    broker lacks the operation, Unauthenticated and PermissionDenied. After a fork the child opens
-    its own connections.
+    Threads can share a client. After a fork, the child process opens its own connections.
+
+    Besides the errors of `MQ`, a call can raise:
+
+    - Unavailable, if the broker cannot be reached and nothing was done;
+    - OutcomeUnknown, if the response is lost;
+    - Unsupported, if the broker lacks the operation;
+    - Unauthenticated or PermissionDenied, if the token does not allow the call.
     """
 
     def __init__(self, endpoint: str, *, token: str = "", **options: Unpack[ClientOptions]) -> None:
@@ -42,22 +46,23 @@ class Client(BaseBrokerClient, MQ):
 
     @classmethod
     def of(cls, target: ClientConfig) -> Self:
-        """A client of an endpoint that is already parsed."""
+        """Create a client from a configuration that is already validated."""
         client = cls.__new__(cls)
         client._attach(target)
         return client
 
     def broker_status(self) -> BrokerStatus:
-        """`status()`, with the broker's `version`, `uptime_ms` and `auth` in its type."""
+        """Return the same as `status()`, but typed as `BrokerStatus`. That type also declares the
+        broker's `version`, `uptime_ms` and `auth`."""
         return cast(BrokerStatus, self.status())
 
     def blocking(self) -> Self:
-        """Another client of the same broker. Close it separately."""
+        """Return a new sync client of the same broker. Close the new client separately."""
         return self.of(self._target)
 
     @property
     def clock(self) -> Clock:
-        """The clock that `lease_deadline` refers to."""
+        """The clock on which a received message's `lease_deadline` is measured."""
         return self._target.clock
 
     def do(self, request: Request[T], /) -> T:
@@ -65,10 +70,12 @@ class Client(BaseBrokerClient, MQ):
         return self._run_with_retries(ClientCall(request))
 
     def _claim(self, request: Request[T], deliver: Callable[[T], R]) -> R:
-        """Runs a receive, and passes its result to `deliver`.
+        """Sends a request that receives messages, and passes its result to `deliver`.
 
-        If `close` or an interrupt such as KeyboardInterrupt stops either of them, the caller never
-        sees the messages. This method then undoes the receive, so that they do not stay leased.
+        Received messages are leased: no other consumer gets them for a while. If `close` or an
+        interrupt such as KeyboardInterrupt aborts this method, the caller never sees the messages.
+        This method then asks the broker to undo the receive, so that the messages do not stay
+        leased.
         """
         call = ClientCall(request)
         if call.undo_call is None:
@@ -77,8 +84,9 @@ class Client(BaseBrokerClient, MQ):
         undo_attempt = build_undo_attempt(call.undo_call)
 
         def undo_if_aborted() -> None:
-            # If this thread starts late, `_claim` has already left and cleared `claim_error`. The
-            # error is then unknown, so undo the receive to be safe.
+            # This function runs in a new thread. If that thread starts late, `_claim` has already
+            # raised and reset `claim_error` to None. The error is then unknown, so undo the receive
+            # to be safe.
             if claim_error is None or was_call_aborted(claim_error):
                 self._connections.send_undo(undo_attempt)
 
@@ -86,9 +94,9 @@ class Client(BaseBrokerClient, MQ):
         try:
             return deliver(self._run_with_retries(call))
         except BaseException as error:
-            # The undo runs in another thread, which interrupts cannot reach. Until that thread
-            # starts, a second interrupt could stop any call here. So start the thread at once, and
-            # let it decide whether this error calls for an undo.
+            # A second KeyboardInterrupt could stop any code here, but cannot reach another thread.
+            # So start the undo thread before doing anything else, and let that thread decide
+            # whether this error needs an undo.
             claim_error = error
             _thread.start_new_thread(run_in_new_thread, (undo_thread_call,))
             undo_thread_call.wait_briefly()
@@ -97,7 +105,8 @@ class Client(BaseBrokerClient, MQ):
             claim_error = None  # Break the reference cycle through the traceback.
 
     def _run_with_retries(self, call: ClientCall[T]) -> T:
-        """Sends and sleeps as `plan_attempts` directs, until the call has a result."""
+        """Runs the call, with retries, and returns its result. The generator `plan_attempts`
+        decides each next step: either to send the request, or to sleep before a retry."""
         config = self._target
         steps = plan_attempts(
             call, config.timeouts, config.clock, config.broker_description, config.unknown_fields

@@ -1,7 +1,8 @@
-"""A client's configuration: the broker's address, the token and the timeouts.
+"""The configuration of an HTTP client: the address of its broker (the mqlite server), its access
+token and its timeouts.
 
-`ClientConfig` validates the arguments of `connect` and `connect_async`. The sync and the async
-client both keep one, through their base class `BaseBrokerClient`.
+`ClientConfig` validates and holds the arguments of `connect` and `connect_async`. The configuration
+is also called the client's *target*, because it says which broker to call.
 """
 
 from __future__ import annotations
@@ -38,13 +39,17 @@ _DEFAULTS: Final = ClientOptions(timeout=30, connect_timeout=5, retry_for=10)
 
 
 class ClientConfig:
-    """A validated endpoint with its options. The constructor raises InvalidArgument or
-    Unauthenticated. Neither those errors nor the repr contain the token."""
+    """A broker's validated address (`endpoint`), with the token and options for calling it.
+
+    The constructor raises InvalidArgument or Unauthenticated. The token is a secret, so it appears
+    neither in these errors nor in the repr.
+    """
 
     def __init__(self, endpoint: str, token: str, options: ClientOptions) -> None:
         checks.check_known_keys(options, ClientOptions, "option")
         parsed_endpoint = parse_endpoint(checks.validate_text(endpoint, "endpoint"))
         self.base_url = without_credentials(parsed_endpoint.base_url)
+        # The two URLs differ if the endpoint looks like `https://user:password@host`.
         if self.base_url != parsed_endpoint.base_url:
             raise InvalidArgument(
                 "an HTTP endpoint must not contain credentials; pass the token separately"
@@ -54,7 +59,8 @@ class ClientConfig:
         self.headers = _build_headers(self.token)
         self.options = options
         self.unknown_fields: set[str] = set()
-        """The request fields that this broker has rejected as unknown. Later requests omit them."""
+        """The names of request fields that the broker has rejected because it does not know them.
+        The client omits these fields from later requests."""
         self.clock = options.get("clock") or SystemClock()
         with_defaults = _DEFAULTS | options
         self.timeouts = ClientTimeouts(
@@ -73,8 +79,9 @@ class ClientConfig:
         return self.timeouts.connect_ms / 1000
 
     def build_origin(self) -> Origin:
-        """Returns what a new connection needs: the host, the headers and the TLS context. Without
-        an `ssl_context` option, TLS verifies against the system's certificate authorities."""
+        """Returns the settings for a new connection: the URL, the headers and the TLS context.
+        Unless the option `ssl_context` is given, the broker's certificate is verified against the
+        system's certificate authorities."""
         tls = self.options.get("ssl_context")
         if urlsplit(self.base_url).scheme != "https":
             tls = None

@@ -1,10 +1,17 @@
-"""Reads what a worker's child processes report, and applies it in the supervisor process.
+"""Reads the reports in which child processes tell their supervisor how their jobs went.
 
-The supervisor assigns batches of leased messages (`claims`) to a child, and tracks each batch as an
-`Assignment`. The child calls a handler once for each batch, and reports what happened in one of two
-ways. It sends frames (the structs in `protocol`) over its socket, or it records a plain success in
-shared memory. Each batch has an entry in that memory, and all reports identify the batch by the
-entry's index, `slot_index`.
+A worker consists of a supervisor process and a pool of child processes. The supervisor receives
+messages from the queue, and tracks each message as a *claim*. It assigns a *batch* of one or more
+claims to a child, and records that in an `Assignment`. The child calls the application's handler
+once for each batch. Finally each message is *settled*: its outcome is stored in the database.
+
+A child reports in two ways:
+
+- It sends a *frame*, one of the structs in `protocol`, over its socket.
+- It records a simple success in memory that it shares with the supervisor.
+
+Each assigned batch has a *slot* in the shared memory. Both kinds of report identify the batch by
+its `slot_index`.
 
 Callers must hold the pool's lock.
 """
@@ -34,7 +41,8 @@ class ChildReportReader:
     ) -> None:
         self._pool = pool
         self._monitor = monitor
-        """Watches the children, and stops those that must end. `wake` makes it look at them."""
+        """Watches the children, and stops them when necessary. Its `wake` method makes it check the
+        children now."""
         self._on_child_ready = on_child_ready
         self._now = pool.mq.clock.elapsed
 
@@ -49,8 +57,8 @@ class ChildReportReader:
         ]
         for frame in child.read(detect_close=detect_close):
             if isinstance(frame, protocol.Logged):
-                # A separate thread of the child sends this frame, even if no job can start. So the
-                # frame does not prove that the child is responsive.
+                # This frame acknowledges log records. A background thread of the child sends it
+                # even when the child is stuck, so the frame must not mark the child as responsive.
                 self._pool.shared.log_relay.record_acknowledgement(child, frame.count)
                 continue
             child.record_message(now)  # marks the child as responsive
@@ -67,7 +75,8 @@ class ChildReportReader:
             self._pool.shared.selector.request_update()
             self._monitor.wake()
         elif completions and child.retired:
-            # A retired child gets no new jobs. If these were its last, the monitor can let it exit.
+            # A retired child gets no new batches. If it has just finished its last batch, the
+            # monitor can let it exit.
             self._monitor.wake()
 
     def _handle_other_frame(self, child: ChildHandle, frame: protocol.ToSupervisor) -> None:
@@ -82,7 +91,8 @@ class ChildReportReader:
                     self._pool.requeue_or_release([assignment.batch], isolated=child.isolated)
                 child.shared_slots.free(slot_index)
             case protocol.SettlementStarted(slot_index, settled_token):
-                # The handler is settling (for example, completing) the message itself.
+                # The handler has begun to settle the message itself, for example by completing it.
+                # The lock token identifies which message of the batch that is.
                 if assignment := child.assignments.get(slot_index):
                     for claim in assignment.batch.claims:
                         _, lock_token = claim.lease
@@ -91,7 +101,7 @@ class ChildReportReader:
             case protocol.SettlementEnded(lock_token, outcome, is_dead_lettered):
                 if lock_token in child.claims_being_settled:
                     claim = child.claims_being_settled.pop(lock_token)
-                    if outcome is None:  # the handler's request has failed
+                    if outcome is None:  # the handler failed to settle the message
                         claim.abort_settlement()
                     else:
                         claim.record_handler_settlement(
@@ -111,8 +121,8 @@ class ChildReportReader:
     def _on_completions(
         self, child: ChildHandle, reports: Iterable[protocol.MessageCompleted]
     ) -> None:
-        """Completes batches that had a single message and succeeded. This common case is faster
-        than `_on_attempt_ended`."""
+        """Completes batches that had a single message and succeeded. That is the most common
+        outcome, so this method is a fast alternative to `_on_attempt_ended`."""
         shared_slots = child.shared_slots
         batches = []
         for report in reports:
@@ -129,19 +139,24 @@ class ChildReportReader:
         self._pool.dispatcher.complete_batches(batches)
 
     def _on_attempt_ended(self, child: ChildHandle, report: protocol.AttemptEnded) -> None:
-        """Handles the end of a handler call, with any outcome. If the handler was interrupted and
-        has left threads or processes running, the child is killed before the report is applied."""
+        """Handles the end of a handler call (an *attempt*), whatever its outcome.
+
+        A handler that was interrupted, for example by a timeout, may leave threads or processes
+        running. In that case the monitor must kill the child before the outcome is stored.
+        """
         child.last_batch_ended_at_ms = report.ended_at_ms
         slot_index = report.slot_index
         assignment = child.assignments.get(slot_index)
         if assignment is not None:
+            # The supervisor sets `forced_error` when a batch exceeds its timeout.
             timed_out = assignment.batch.forced_error is not None
             interrupted = timed_out or is_canceled_or_expired(assignment.batch)
+            # With a `prior_failure`, the child calls no handler; see `apply_attempt_report`.
             ran_handler = assignment.prior_failure is None
             if interrupted and ran_handler and self._left_work_running(assignment, report):
-                # The handler has returned, so only killing the child stops what it left running.
-                # Keep the report until the child has ended. A deadline of 0 tells the monitor not
-                # to give the handler any more time.
+                # Only killing the child can stop the leftover threads and processes. Keep the
+                # report until the child has ended. A deadline of 0 tells the monitor not to wait
+                # before killing the child.
                 assignment.deferred_report = report
                 assignment.grace_deadline_ms = 0
                 self._monitor.wake()
@@ -171,8 +186,9 @@ def apply_attempt_report(
     pool.record_start_if_started(assignment)
     pool.unassign(assignment)
     if assignment.prior_failure is not None:
-        # The attempt had already failed in another child. This child ran no handler, and only
-        # applied the application's retry rules to that failure.
+        # The attempt failed earlier, in another child. The supervisor does not have the
+        # application's retry rules, so it asked this child to apply them to that failure. No
+        # handler ran this time.
         pool.undecided_failures.pop(batch, None)
     else:
         batch.ended_at = report.ended_at_ms
@@ -191,10 +207,12 @@ def apply_attempt_report(
 
 
 def _record_timeout_location(assignment: Assignment, report: protocol.TimeoutLocation) -> None:
-    """Handles the child's acknowledgement of a timeout, which says where the handler hangs."""
+    """Records where a handler is stuck. The supervisor notifies a child when a batch times out, and
+    the child replies with this report."""
     batch = assignment.batch
     if batch.forced_error is None:
-        # This batch has not timed out. The one that did has ended, and its slot has been reused.
+        # The report is outdated: the batch that timed out has ended, and a new batch now uses its
+        # slot.
         return
     assignment.timeout_ack_deadline_ms = NEVER
     batch.timeout_details = report.raised

@@ -1,7 +1,9 @@
-"""Lets one thread of a worker's supervisor wait for its timers and for all child processes at once.
+"""Lets one thread wait for its timers and for all child processes at the same time.
 
-That thread runs the dispatcher's loop, which receives messages and stores their outcomes. The
-children run the handlers, and report each outcome over their socket or through shared memory.
+A worker consists of a supervisor process and child processes. The children run the job handlers,
+and report each outcome over a socket or through shared memory. One thread of the supervisor runs
+the *dispatcher's loop*, which receives messages and stores their outcomes. That thread must wake up
+when a timer is due, and also when a child has sent a report.
 """
 
 from __future__ import annotations
@@ -20,16 +22,16 @@ _POLL_INTERVAL_S: Final = 0.001
 
 
 class ChildSelector(ThreadWakeupEvent):
-    """The event on which the dispatcher's loop sleeps. Any thread can end the sleep with `set`,
-    which raises the inherited flag `_is_set`. Data from a child also ends it, and is then read."""
+    """The event on which the dispatcher's loop sleeps. Any thread can end the sleep by calling
+    `set`. Data from a child also ends the sleep, and `sleep` reads that data before it returns."""
 
     def __init__(self) -> None:
         super().__init__()
         self.read_callbacks: dict[ChildHandle, Callable[[ChildHandle], object]] = {}
         """For each child, the function that reads what it has sent."""
         self.polled_children: set[ChildHandle] = set()
-        """The children that have a backlog of jobs. They are polled at a short interval, because
-        waking up for the end of each job would cost more than the job itself."""
+        """The children that have many jobs waiting. The loop reads their reports at a short
+        interval, because waking up after each short job would cost more than the job itself."""
         self._selector = selectors.DefaultSelector()
         self._wakeup_read_socket, self._wakeup_write_socket = socket.socketpair()
         self._wakeup_write_socket.setblocking(False)
@@ -66,7 +68,8 @@ class ChildSelector(ThreadWakeupEvent):
             self._update_registrations()
         children_to_read = [*self.polled_children]
         if children_to_read and timeout != 0 and not self._is_set:
-            # Sleep without watching the sockets, and afterwards only check which are ready.
+            # Wait for the polling interval without watching the sockets, so that reports can
+            # accumulate. The `select` below then returns immediately.
             time.sleep(_POLL_INTERVAL_S)
             timeout = 0
         self._sleeping = True

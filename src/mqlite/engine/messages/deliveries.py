@@ -1,9 +1,14 @@
-"""Implements the `/v1` API's operations on the deliveries of a subscription.
+"""Implements the `/v1` HTTP API's operations on the deliveries of a subscription.
 
-A delivery is the copy of a published message in the queue that backs a subscription. A subscriber
-claims a delivery, and so gets a lease: the sole right to process it for a limited time. The
-subscriber then settles it, which means that it reports the outcome, quoting the message id and the
-lease's lock token. Deliveries can also be canceled, and dead letters can be requeued (redriven).
+Each subscription of a topic has its own queue, the *backing queue*. A *delivery* is the copy of a
+published message in that queue.
+
+A subscriber *claims* a delivery, and so gets a *lease*: the sole right to process the delivery for
+a limited time. A *lock token* identifies the lease. The subscriber then *settles* the delivery: it
+reports the outcome, together with the message id and the token.
+
+A delivery that fails too often becomes a *dead letter*. To *redrive* a dead letter is to requeue
+it.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -92,8 +97,8 @@ def claim(
 
 @operation(is_settlement=True)
 def acknowledge(topic: str, subscription: str, message_id: str, token: str) -> OperationSteps[None]:
-    """Completes a delivery. A repeated call succeeds for as long as the delivery is retained.
-    Raises NotFound, LockLost."""
+    """Completes a delivery. Repeating the call succeeds for as long as the queue keeps a record of
+    the completed delivery. Raises NotFound, LockLost."""
     queue = yield from require_backing_queue(topic, subscription)
     yield from _acknowledge(queue, message_id, token)
 
@@ -139,8 +144,10 @@ def snooze(
     topic: str, subscription: str, message_id: str, token: str, delay_ms: int
 ) -> OperationSteps[int | None]:
     """Postpones a delivery without counting a failure, and returns when it becomes visible again.
-    If the queue limits deliveries and this was the last, the message is dead-lettered instead, and
-    the result is None. Raises NotFound, LockLost."""
+
+    A queue may limit how often a message can be claimed. If the message has reached that limit, it
+    is dead-lettered instead, and the result is None. Raises NotFound, LockLost.
+    """
     queue = yield from require_backing_queue(topic, subscription)
     now: int = yield GET_TIME
     row = yield from _lock_leased_row(queue, message_id, token, now)
@@ -266,9 +273,11 @@ def _lock_leased_rows(
     """Like `_lock_leased_row` for a batch, in one statement. Returns the rows by message id and
     token.
 
-    It misses an item whose lease has ended. It also misses an item whose id is not stored in the
-    row, but is a UUID that the API derived from the sequence number. The calling code must handle
-    those items one by one.
+    Two kinds of item are missing from the result, and the calling code must handle them one by one:
+
+    - items whose lease has ended;
+    - items whose id is not stored in the row. The API derives such an id, a UUID, from the
+      message's sequence number.
     """
     requested = {(item.message_id, item.token) for item in items}
     message_ids = json.dumps([item.message_id for item in items])
@@ -332,8 +341,8 @@ def redrive(
     ids = [*message_ids]
     rows = yield Statement(SELECT_SEQS_BY_ID, (json.dumps(ids), queue.id))
     seq_by_id: dict[str, int] = dict(rows)
-    # An id either encodes the sequence number, or is the message's own id. An unknown id gets the
-    # number 0, which no message has.
+    # An id is either a UUID that the API derived from the sequence number, or the `message_id` that
+    # is stored in the row. An unknown id gets the number 0, which no message has.
     seqs = [decode_row_uuid("message", id_) or seq_by_id.get(id_, 0) for id_ in ids]
     redriven_seqs = yield from redriving.redrive_messages(queue, set(seqs))
     results: list[bool] = []

@@ -1,8 +1,9 @@
 """Stores the results (return values) of jobs whose messages are being completed.
 
-One statement, in another module, ends all of these jobs. It also stores their short results, which
-it gets together in one JSON parameter. This module writes the long results with a separate
-statement, and checks that the disk has space for them.
+The calling code, in `settle.py` and `settle_batch.py`, marks all of these jobs as finished with one
+SQL statement. That statement also stores the *short* results, which it receives together in one
+JSON parameter. A result counts as short if it is small and ASCII. Every other result counts as
+*long*, and this module stores it with a separate statement.
 
 The generator yields steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -20,35 +21,34 @@ from mqlite.engine.steps import ExecuteMany, HasDiskSpace, OperationSteps, State
 from mqlite.errors import Unavailable
 
 _MAX_EMBEDDED_BYTES: Final = 256
-"""The size limit of a result in the JSON parameter. SQLite searches that parameter once for every
-job, so long results would make the statement slow."""
+"""The size limit of a short result. SQLite searches the JSON parameter once for every job, so large
+results would make the statement slow."""
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 
 STORE_RESULT: Final = Sql.write("UPDATE mqlite_jobs SET result = ? WHERE seq = ? AND forget_at = 0")
-"""Stores the result of a job that has not ended yet, which is what `forget_at = 0` means."""
+"""Stores the result of a job. `forget_at = 0` means that the job has not finished yet."""
 SELECT_FREED_BYTES: Final = Sql.no_lock(f"""
     SELECT coalesce(sum(body_size), 0) FROM mqlite_messages
      WHERE {_SEQ_IN_LIST} AND 0 = (SELECT retain_completed_ms FROM mqlite_queues WHERE id = queue_id)
 """)
-"""Sums the body bytes that completing these messages frees, which is none in a queue that retains
-them."""
+"""Selects how many bytes of message bodies are deleted when the given messages are completed.
+Messages do not count if their queue keeps completed messages."""
 
 
 def can_embed_in_json(result: bytes) -> bool:
-    """Whether the result counts as short. It must also be ASCII, which PostgreSQL can parse in
-    every database encoding."""
+    """Whether the result counts as short. Only ASCII is allowed, because PostgreSQL can parse ASCII
+    in every database encoding."""
     return len(result) <= _MAX_EMBEDDED_BYTES and result.isascii()
 
 
 def store_long_results(
     results: Sequence[tuple[bytes, MessageRef]],
 ) -> OperationSteps[dict[int, str]]:
-    """Stores the long results. Returns the short ones by sequence number, for the calling code to
-    pass to the statement that ends the jobs.
+    """Stores the long results, and returns the short results by their message's sequence number.
 
     Raises Unavailable if the disk is nearly full, and the results need more space than deleting
-    their messages frees. Results must not use up the last free space, because consumers need it to
-    complete messages.
+    their messages frees. Results must not use up the last free space, because consumers need that
+    space to complete messages.
     """
     results_and_seqs = [(result, ref.seq) for result, ref in results if ref.job_id]
     # Each job may store a few bytes even on a full disk, so only the excess needs space.

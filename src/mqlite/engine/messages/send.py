@@ -51,7 +51,7 @@ from mqlite.types.limits import (
 from mqlite.types.messages import OutMessage
 
 _RETRY_PERIOD_MS: Final = 10_000
-"""A store finishes retrying an operation within this time."""
+"""The longest time for which a store keeps retrying a failed operation."""
 _SHORT_METADATA_CHARS: Final = MAX_TEXT_BYTES // 4
 """Metadata of this many characters is within every size limit, even at four bytes per character."""
 ESTIMATED_ROW_BYTES: Final = 512
@@ -71,8 +71,9 @@ SELECT_CANCELABLE: Final = Sql.for_update(f"""
 class SequenceNumbers(list[int]):
     """The sequence number of each sent message.
 
-    For a topic, it is the number of the copy in the last matching subscription. It is 0 if no
-    subscription matched, or if the message is listed in `conflicts`.
+    A topic copies a message to each matching subscription, and the list holds the number of the
+    last copy. The number is 0 if no subscription matched, or if the message is listed in
+    `conflicts`.
     """
 
     conflicts: Mapping[int, DedupConflict] = MappingProxyType({})
@@ -108,9 +109,9 @@ def fits_one_statement(messages: Sequence[OutMessage], size: int) -> bool:
     """Whether these messages can probably be sent by one statement, without a transaction. `size`
     is the result of `estimate_bytes`.
 
-    A single message always can. Several messages need further statements if they have large bodies
-    or belong to FIFO groups. A guess is good enough here, so this function checks just the average
-    size and the first message's group.
+    One statement is always enough for a single message. Several messages need further statements if
+    they have large bodies or a `group_id`. A guess is good enough here, so this function checks
+    just the average size and the first message's `group_id`.
     """
     count = len(messages)
     if count <= 1:
@@ -120,8 +121,8 @@ def fits_one_statement(messages: Sequence[OutMessage], size: int) -> bool:
 
 
 def estimate_bytes(messages: Sequence[OutMessage]) -> int:
-    """Returns the estimated bytes of the messages, which count against the store's budget for
-    pending writes."""
+    """Returns the estimated size of the messages. The store uses the estimate to limit how much
+    data may wait to be written."""
     size = ESTIMATED_ROW_BYTES * len(messages)
     for message in messages:
         size += len(message.body) + metadata_length(message)
@@ -158,9 +159,9 @@ def _send(
     # `contents` is None, and `store_contents` must write separate rows.
     contents = content.try_inline_contents(messages)
     if len(messages) == 1:
-        # The store may be trying this send without the database's write lock. The send must then do
-        # all its writing in one statement. A large body or a FIFO group normally takes several
-        # statements, so `insert_without_write_lock` combines them into one.
+        # For speed, the store may first try a send without taking the database's write lock. The
+        # send must then do all its writing in one statement. A large body or FIFO ordering normally
+        # needs several statements, so `insert_without_write_lock` handles those cases.
         needs_several_statements = not contents or messages[0].group_id or queue.is_strict_fifo
         if needs_several_statements and (yield RUNS_WITHOUT_WRITE_LOCK):
             seq = yield from insert_without_write_lock(queue, messages[0], times)
@@ -266,8 +267,8 @@ def check_messages(
     """Raises InvalidArgument or MessageTooLarge for an invalid message. An error's text begins with
     `error_prefix`, formatted with the message's index.
 
-    `max_bytes` is the size limit of a body. None skips all checks. That is for a schedule's stored
-    message, which was accepted under the limits in force at the time.
+    `max_bytes` is the size limit of a body. None skips all checks. A recurring schedule passes
+    None, because its message was already checked when the schedule was stored.
     """
     if max_bytes is None:
         return

@@ -1,7 +1,10 @@
-"""Sizes the chunks of bulk actions and maintenance, each of which is one transaction.
+"""Decides how many messages or jobs one transaction of a large task may handle.
 
-A chunk must not hold the write lock for long, and must fit into the space that a full disk has left
-for the write-ahead log. Its messages or jobs are given by sequence number (`seq`).
+Bulk actions and maintenance split their work into *chunks*, and run each chunk in its own
+transaction. A chunk must be small for two reasons. It must not hold the write lock for long. On a
+nearly full disk, its writes must also fit into the remaining space.
+
+A chunk is given as the sequence numbers (`seq`) of its messages or jobs.
 
 The generators here yield SQL, or whole transactions, for the store to run; see `engine/steps.py`.
 """
@@ -21,8 +24,8 @@ T = TypeVar("T")
 MAX_CHUNK_BYTES: Final = 32 * 1024 * 1024
 """The most bytes of message bodies, or of jobs' saved progress (checkpoints), in one chunk."""
 MAX_RELATED_ROWS: Final = 4_000
-"""The most rows of each kind that may belong to a chunk: recorded failures, dependencies between
-jobs, and checkpoints."""
+"""The most rows of each related kind that a chunk's messages and jobs may have in total. The kinds
+are recorded failures, dependencies between jobs, and checkpoints."""
 _SHRINK_FACTOR: Final = 4
 
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
@@ -65,8 +68,8 @@ SELECT_IF_TOO_LARGE: Final = Sql.no_lock(f"SELECT 1 WHERE {' OR '.join(_LIMIT_CH
 
 
 def count_fitting_in_chunk(seqs: Sequence[int]) -> OperationSteps[int]:
-    """Returns how many of these messages or jobs, counted from the first, one transaction may
-    handle. That is at least one, unless there are none."""
+    """Returns a count such that `seqs[:count]` fits into one chunk. Unless `seqs` is empty, the
+    count is at least 1, even if the first item alone exceeds a limit."""
     if len(seqs) < 2 or not (yield _select_if_too_large(seqs)):
         return len(seqs)
     # Double the count for as long as the chunk fits. The search starts small, because a large chunk

@@ -1,11 +1,12 @@
 """The Django app's configuration, which prepares the databases that hold tasks.
 
-Each mqlite entry in the setting TASKS is a *backend*, whose `config.database` names an alias in
-DATABASES. This module makes `migrate` create mqlite's tables and queues in those databases.
+Each mqlite entry in the setting TASKS is a *backend*. A backend's `config.database` names an alias
+in the setting DATABASES. This module makes the command `migrate` create mqlite's tables and queues
+in those databases.
 
-If such a database is a SQLite file, this module also makes Django's transactions on it take the
-write lock early. Otherwise SQLite would refuse a transaction's write whenever a worker had
-committed since the transaction's first read.
+SQLite files need one more step. Suppose that a Django transaction reads, a worker then commits, and
+the Django transaction finally tries to write. SQLite refuses that write. To prevent this, this
+module makes Django's transactions take SQLite's write lock early.
 """
 
 from __future__ import annotations
@@ -43,19 +44,19 @@ class MqliteConfig(AppConfig):  # type: ignore[misc]  # Django has no types
 
     def ready(self) -> None:
         connection_created.connect(_configure_connection)
-        # The SQLite store asks whether this process has connections that mqlite has configured.
-        # Make the answer yes, even while no connection is open. The mark lasts as long as the
-        # object that is passed, which is usually a SQLAlchemy engine.
+        # On some SQLite versions, mqlite warns about commits from connections that it has not
+        # configured. This app configures Django's connections, so prevent that warning.
         mark_engine_configured(self)
         # `pre_migrate` is needed because migrations and other apps' `post_migrate` receivers may
         # enqueue tasks. `post_migrate` is needed because Django's `flush` sends only that signal.
         pre_migrate.connect(_migrate, sender=self)
         post_migrate.connect(_migrate, sender=self)
         checks.register(check_settings)
-        # Django would prefer the `migrate` command of an earlier app in INSTALLED_APPS. Make it use
-        # ours, which extends that app's command.
+        # If an earlier app in INSTALLED_APPS has its own `migrate` command, Django prefers that
+        # command. Make Django use mqlite's command instead, which extends the other app's.
         get_commands()["migrate"] = self.name
-        with suppress(ImproperlyConfigured):  # the system checks and the first use will report it
+        # Ignore invalid settings here. Django's system checks report them later.
+        with suppress(ImproperlyConfigured):
             _configure_existing_databases()
 
 
@@ -88,9 +89,11 @@ def _sqlite_file_of(alias: str) -> Path | None:
 
 
 def _configure_connection(connection: Any, **_: Any) -> None:
-    """Makes a new connection take the write lock early, if it is to a SQLite file that holds tasks.
+    """Makes a new connection take the write lock early, if its database is a SQLite file that holds
+    tasks.
 
-    That includes other aliases for the same file, because the workers' commits affect them too.
+    The connection's alias need not be a backend's alias. Two aliases can name the same file, and
+    the workers' commits affect both.
     """
     if connection.vendor != "sqlite" or not is_supported_database(connection):
         return
@@ -127,8 +130,8 @@ def _is_test_database(file: Path, settings: dict[str, Any]) -> bool:
 
 
 def _remove_lock_files(database: Path) -> None:
-    """Removes the lock files of a test database and its numbered clones, which Django leaves behind
-    when it deletes them."""
+    """Removes mqlite's lock files for a test database, and for the numbered copies that Django
+    makes for parallel tests. Django deletes those databases, but not their lock files."""
     stem, suffix = glob.escape(database.stem), glob.escape(database.suffix)
     for pattern in (f"{stem}{suffix}.lock", f"{stem}_[0-9]*{suffix}.lock"):
         for lock in database.parent.glob(pattern):

@@ -1,11 +1,12 @@
 """Executes the engine's operations on one SQLite connection.
 
 An operation is a generator that yields steps, such as SQL statements. The base class, `Driver`,
-passes each step to the method for its type, and sends the result back. This module overrides the
-methods that run SQL.
+calls the handler method for each step's type, and sends the result back into the generator.
+`SqliteRunner` supplies the handlers that run SQL.
 
-When several operations share a transaction, each needs a savepoint, so that it can fail alone. The
-`before_write` hook lets the caller open that savepoint only if it is really needed.
+Several operations can share a transaction. If one operation fails, only its own writes must be
+rolled back, which takes a savepoint. Many operations need no savepoint, so the caller opens it
+lazily, in the hook `before_write`.
 """
 
 from __future__ import annotations
@@ -37,8 +38,8 @@ MAX_INSERT_ROWS: Final = MAX_ROWS_PER_INSERT
 """The most rows in one INSERT. One large statement is cheaper than many small ones, each of which
 releases the GIL. It also needs no savepoint, because it is atomic."""
 _NUMBERED_PARAMS_NEED_DICT: Final = (3, 12) <= sys.version_info < (3, 12, 4)
-"""Whether this Python mistakes `?1` for a named parameter, and warns when its value comes in a
-sequence (CPython gh-117995). Ubuntu 24.04's Python does."""
+"""Whether this Python version mistakes `?1` for a named parameter, and warns unless the values are
+passed in a dict (CPython gh-117995). Ubuntu 24.04's Python has this bug."""
 
 
 class SqliteRunner(Driver):
@@ -53,8 +54,9 @@ class SqliteRunner(Driver):
         effects: list[Effect] | None = None,
     ) -> None:
         self.before_write: Callable[[], None] | None = None
-        """Called once before the operation's first write, for example to open a savepoint. It is
-        skipped if that write is a single, final statement, which is atomic by itself."""
+        """Called once before the operation's first write, for example to open a savepoint. The call
+        is skipped if the operation writes with only one statement; see
+        `_execute_final_statement`."""
         self.wrote_without_savepoint = False
         """Whether the operation has written without calling `before_write`, so that no savepoint
         can undo the write."""
@@ -114,8 +116,9 @@ class SqliteRunner(Driver):
         self._executemany(step.sql.text, step.rows)
 
     def _handle_catalog_change(self, step: CatalogChanged) -> None:
-        """Handles a change to the catalog: the queues and topics. It stores a new random catalog
-        version in the database, which makes other processes drop their cached copies."""
+        """Handles a change to the catalog, which is the list of queues and topics. Every process
+        caches the catalog. This method stores a new random catalog version in the database, which
+        makes the other processes drop their caches."""
         super()._handle_catalog_change(step)
         version = os.urandom(7).hex()
         self._execute_statement(Statement(SET_VERSION, (version,)))

@@ -1,14 +1,15 @@
 """Peeks at a queue's messages: reads them without leasing or changing them.
 
-The entry point is `peek`. It calls `read_candidates`, which reads messages in one transaction.
+The entry point is `peek`, which returns one page of messages. There are two kinds of peek:
 
-- A plain peek returns a page of the messages in the requested states. It needs one `read_candidates`.
-- A *search* has further conditions. It reads a chunk of messages with `read_candidates`, keeps those that
-  match, and repeats this until the page is full. The filtering is slow, so it happens between the
-  transactions.
+- A plain peek selects messages only by state. One call of `read_candidates` reads the page.
+- A *search* has further conditions. It reads a chunk of messages with `read_candidates`, keeps the
+  matching messages, and repeats this until the page is full. Filtering is slow, so it happens
+  outside the transactions.
 
 Both functions are generators that yield their work for a store to run; see `engine/steps.py`.
-`read_candidates` yields SQL statements. `peek` yields whole transactions, and a `BlockingCall` for filtering.
+`read_candidates` is one transaction, and yields SQL statements. `peek` yields whole transactions,
+and wraps the filtering in a `BlockingCall`.
 """
 
 from __future__ import annotations
@@ -68,12 +69,15 @@ SELECT_MESSAGES: Final = Sql.no_lock(f"""
            dead_lettered_at
       FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
 """)
-"""Selects messages, with four further columns that explain each message's state:
+"""Selects messages, with four further columns that explain each message's state.
 
-- the phase of its job;
-- `head`: 0 if it waits behind another message of its FIFO group (the column `line`);
+A FIFO group is a set of messages that are delivered one at a time, in order. The column `line`
+identifies the group. The four columns are:
+
+- the phase of the message's job, such as "blocked" while the job waits for other jobs;
+- `head`: 0 if the message waits behind another message of its FIFO group;
 - the sequence number of that group's first message;
-- when it was dead-lettered.
+- when the message was dead-lettered.
 """
 SELECT_FAILED: Final = Sql.no_lock(f"""
     SELECT m.seq, {failure_causes.CAUSE_COLUMNS} FROM mqlite_messages AS m {failure_causes.JOIN_LATEST_FAILURE}
@@ -99,7 +103,7 @@ class PeekCriteria(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
     """Text that the message's latest error must contain, ignoring case."""
     failure_group: str = ""
-    """The id that messages with the same cause of failure share."""
+    """Selects the messages that failed for one cause. The value is the id of a `FailureGroup`."""
 
     @property
     def is_search(self) -> bool:
@@ -115,11 +119,17 @@ class PeekCriteria(msgspec.Struct, frozen=True, kw_only=True):
         return bool(self.error or self.failure_group)
 
     def narrowest_sources(self, queue: Queue) -> dict[str, str]:
-        """Chooses where `find_seqs` looks, so that it reads as few messages as possible.
+        """Chooses the indexes to read, so that the peek examines as few messages as possible.
 
-        A *source* is a set of messages that an index can find, such as those in one state or with
-        one message id. The result maps the name of each source to the value to look up, or to "" if
-        the source needs no value. For example, a peek for one message id gives `{"id": "order-7"}`.
+        A *source* is a set of messages that an index can find. The sources are:
+
+        - "id": the messages with a given message id;
+        - "line": the messages of a given FIFO group;
+        - "retrying": the messages that have failed, but are not dead letters;
+        - the messages in one state, such as "scheduled" or "dead_lettered".
+
+        The result maps the name of each chosen source to the value to look up, or to "" if the
+        source needs no value. Examples are `{"id": "order-7"}` and `{"scheduled": ""}`.
         """
         if self.message_id:
             return {"id": self.message_id}
@@ -128,8 +138,8 @@ class PeekCriteria(msgspec.Struct, frozen=True, kw_only=True):
             wanted = {"dead_lettered" if s == "dead_lettered" else "retrying" for s in self.states}
             return {name: "" for name in FAILED_CONDITIONS if name in wanted}
         state_sources = dict.fromkeys(index_ranges(self.states), "")
-        # The source "line" finds the messages of one FIFO group. That is no help in a strict FIFO
-        # queue, where all messages form a single group, whatever their group ids are.
+        # A strict FIFO queue puts all messages into one FIFO group, whatever their group ids are.
+        # So the source "line" cannot find a group id there.
         if not self.group_id or queue.is_strict_fifo:
             return state_sources
         group_sources = {"line": self.group_id}
@@ -151,7 +161,8 @@ class PeekCriteria(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _latest_error(message: PeekedMessage) -> str:
-    """Returns the message's latest error, in the same wording as its job's error."""
+    """Returns the text of the message's latest error. For a dead letter, the text may come from the
+    reason and description with which it was dead-lettered."""
     reason, description = message.dead_letter_reason, message.dead_letter_description
     if reason in ("", removal.REASON_MAX_DELIVERIES):
         return message.last_error or description[: failure_causes.MAX_ERROR_CHARS] or reason
@@ -222,9 +233,10 @@ def _add_matches_to_page(
                 is_match = compiled_filter.matches(filter_input, budget)
             except Exception:  # As for a subscription, a filter that raises does not match.
                 is_match = False
-                # If the budget is used up, end the page, so that the next page tries this message
-                # again. The chunk's first message already had a full budget, so it is skipped
-                # instead; otherwise the search would never get past it.
+                # The filter may have raised only because earlier messages used up the budget. Then
+                # end the page, so that the next page tries this message with a new budget. The
+                # chunk's first message already had the whole budget, so a retry would fail again.
+                # Treat that message as not matching.
                 budget_is_used_up = budget.remaining_work < 0
                 if budget_is_used_up and index > 0:
                     return True
@@ -262,7 +274,7 @@ def read_candidates(
     newest_first = criteria.newest_first
     start_seq = from_seq or (MAX_INT64 if newest_first else 0)
     sources = criteria.narrowest_sources(queue)
-    # The one number beyond `limit` shows whether another page follows.
+    # Ask for one extra sequence number, to learn whether another page follows.
     seqs = yield from find_seqs(queue, sources, start_seq, limit + 1, newest_first=newest_first)
     rows, covered_count = yield from read_page(
         SELECT_MESSAGES, seqs[:limit], reserve_memory, max_bytes
@@ -275,8 +287,8 @@ def read_candidates(
     if criteria.with_diagnostics:
         yield from _add_failures(messages, queue)
     messages.sort(key=attrgetter("seq_number"), reverse=newest_first)
-    # `covered_count` is how many of `seqs` this page has dealt with. If any remain, the next page
-    # starts just past the last of those.
+    # This page covers the first `covered_count` entries of `seqs`. If more entries remain, the next
+    # page starts just past the last covered entry.
     if covered_count < len(seqs):
         last_seq = seqs[covered_count - 1]
         messages.next_from_seq = last_seq - 1 if newest_first else last_seq + 1

@@ -29,8 +29,8 @@ COUNT_BY_STATE: Final = {
     state: Sql.no_lock(f"SELECT {count_in_state_sql(state)}") for state in MESSAGE_STATES
 }
 COUNT_ALL: Final = Sql.no_lock(f"SELECT {', '.join(map(count_in_state_sql, MESSAGE_STATES))}")
-"""Counts all states in one statement. With a statement for each state, a message could change its
-state in between and be missed."""
+"""Counts the messages of every state in one statement. With a separate statement for each state, a
+message that changed its state between two statements could be missed."""
 
 SELECT_OLDEST_CANDIDATES: Final = {
     range_name: Sql.no_lock(f"""
@@ -44,14 +44,17 @@ SELECT_OLDEST_CANDIDATES: Final = {
      WHERE queue_id = ? AND state = 'active' AND head = 1 ORDER BY priority DESC, sort_at, seq LIMIT 1
     """)
 }
-"""Each statement selects the enqueue time of one candidate for the oldest active or locked message.
+"""Statements that find the oldest active or locked message without scanning the queue.
 
-These messages are spread over three ranges of different indexes; see `state_ranges`. Each range
-supplies one candidate: its first message by sequence number.
+Each statement selects the enqueue time of one candidate, and `stats` takes the earliest time.
 
-The first message is not always the oldest, because a job's age restarts when it stops waiting, for
-example for other jobs. So "next job" adds one more candidate: the message that would be delivered
-next, if it is a job. (`head = 1` means that no earlier message of its FIFO group comes first.)
+No single index covers all of these messages. Active messages are split between two indexes, and
+locked messages are in a third. Each index supplies the message with the lowest sequence number.
+
+For a job, the lowest sequence number does not always mean the earliest enqueue time. If a job had
+to wait for other jobs, its enqueue time is reset when the wait ends. So the statement "next job"
+adds a fourth candidate: the message that would be delivered next, if that message is a job. There,
+`head = 1` excludes messages that must wait for an earlier message.
 """
 
 COUNT_QUEUES: Final = Sql.no_lock(

@@ -1,17 +1,17 @@
-"""Returns the space that a database no longer needs to the disk, and recovers from a full disk.
+"""Frees the disk space that a SQLite database no longer needs, and recovers from a full disk.
 
 A commit only appends to the write-ahead log (WAL). A *checkpoint* later copies the WAL into the
-database file. The amount by which the file will then grow is the *pending growth*.
+database file. The amount by which that file will then grow is the *pending growth*.
 
-This module can free space in three places:
+Consumers must be able to empty the queues on a full disk, but receiving and completing messages are
+writes too. So a placeholder file, the *reserve*, sets some space aside for them. When the disk is
+full, the reserve is deleted ("released"). Sends are then refused until the reserve is restored.
 
-- the free pages in the database file;
-- the WAL, which can be truncated after a checkpoint;
-- the *reserve*, a placeholder file. It is deleted ("released") so that consumers can still write on
-  a full disk. Sends are then refused until the reserve is restored.
+Space can be freed in two more ways: by removing unused ("free") pages from the database file, and
+by truncating the WAL after a checkpoint.
 
-Long tasks are generators (`TransactionPlan`). The caller can stop one wherever it yields
-`Pause(0)`.
+Slow methods are generators (`TransactionPlan`). They yield `Pause(0)` wherever the caller may stop
+them.
 """
 
 from __future__ import annotations
@@ -56,7 +56,8 @@ class DiskSpaceManager:
         self._connection = connection
         """The store's writer connection."""
         self._hold_writer_connection = hold_writer_connection
-        """Takes a deadline, and keeps this process's other threads off that connection."""
+        """Returns a context manager that gives this thread sole use of the connection. The argument
+        is the deadline for acquiring the connection."""
         self._checkpointer = checkpointer
         self._wal = wal
         self._file_monitor = file_monitor
@@ -68,14 +69,15 @@ class DiskSpaceManager:
         """Tries to make room after a write has found the disk full. Returns whether to retry the
         write.
 
-        There are two ways to make room: releasing the reserve, and a checkpoint. The write is
-        retried if either succeeds. A send (`for_send`) is treated differently, because the space is
-        meant for consumers. It can cause the checkpoint, but it never releases the reserve and is
-        never retried.
+        This method releases the reserve and runs a checkpoint. If either succeeds, the write should
+        be retried.
+
+        `for_send` means that the failed write was a send. The remaining space is meant for
+        consumers, so a send never releases the reserve and is never retried.
         """
         should_retry = not for_send and self._reserve.release()
         has_uncopied_commits = self._wal.commit_count != self._wal.commit_count_at_checkpoint
-        # A send does not repeat a checkpoint that was incomplete a moment ago.
+        # If a checkpoint could not finish a moment ago, do not try again just for a send.
         if has_uncopied_commits and not (for_send and self._checkpointer.is_backing_off()):
             with suppress(Unavailable):
                 if self._checkpointer.checkpoint_holding_connection():
@@ -87,8 +89,12 @@ class DiskSpaceManager:
         return should_retry
 
     def report_pending_growth(self) -> None:
-        """Tells the reserve how much the database file will grow at the next checkpoint, so that it
-        can refuse sends before that checkpoint would run out of space."""
+        """Reports the pending growth to the reserve, so that sends are refused before the next
+        checkpoint would run out of space.
+
+        A small WAL needs no report, because the reserve's own space can cover ("absorb") the growth
+        that it causes.
+        """
         if self._checkpointer.wal_bytes() > self._reserve.max_absorbable_growth_bytes:
             self._reserve.measure_disk(self._checkpointer.pending_growth_bytes())
 
@@ -103,8 +109,14 @@ class DiskSpaceManager:
         return True
 
     def checkpoint_and_truncate_wal(self) -> bool:
-        """Copies the WAL into the database file, and empties the WAL. Returns False if a reader or
-        a full disk prevented this. No data is lost then, and the call can be retried."""
+        """Copies the WAL into the database file, and empties the WAL.
+
+        Returns False if a reader or a full disk prevented this. No data is lost then, and the call
+        can be retried.
+
+        If another program has replaced or overwritten the database's files, copying is unsafe. This
+        method then skips the copy and returns True, because a retry would not help.
+        """
         if not self._file_monitor.has_original_wal_files:  # another file has replaced the WAL
             return True
         if self._file_monitor.overwritten_suffix is not None:
@@ -124,6 +136,7 @@ class DiskSpaceManager:
         Otherwise SQLite would start its own checkpoint. On a full disk, that checkpoint could fail
         halfway, and use up the space that consumers need.
         """
+        # Release the reserve if the database file cannot grow enough without that space.
         if self._checkpointer.pending_growth_bytes() > self._reserve.growable_bytes:
             self._reserve.release()
         self._file_monitor.inspect_files()
@@ -135,12 +148,12 @@ class DiskSpaceManager:
     def restore_reserve(self) -> TransactionPlan[None]:
         """Restores as much of the reserve as fits on the disk.
 
-        If the disk lacks space for sends, this first reclaims the file's free pages and the WAL's
-        space. It does so only if that would free enough for sends to be accepted again.
+        If the disk lacks space for sends, this method first removes the free pages and may truncate
+        the WAL. It skips that work if sends would still not fit afterwards.
         """
         if self._file_monitor.problem:  # the database was moved, deleted or overwritten
             return
-        # How much must be freed to accept sends again, including the largest one that was refused.
+        # The space that must be freed before even the largest refused send would be accepted.
         lacking_bytes = self._reserve.shortfall_bytes + self._reserve.largest_refused_send_bytes
         # The WAL is truncated only if the disk has no room for the whole reserve (`is_depleted`).
         reclaimable_wal_bytes = self._checkpointer.wal_bytes() if self._reserve.is_depleted else 0

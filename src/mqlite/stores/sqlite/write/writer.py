@@ -1,12 +1,17 @@
 """Gives a SQLite store's only writing connection to one thread at a time.
 
-The thread that holds `Writer.mutex` owns the connection. If the mutex is free, a caller runs its
-operation (one unit of database work) itself. Otherwise it puts a `Ticket`, which holds the
-operation and later its outcome, into a queue, the `Backlog`. The writer thread, which starts on
-first use, takes a *group* of tickets from there and commits them in one transaction.
+Two locks guard a write. *The mutex*, `Writer.mutex`, keeps out this process's other threads.
+SQLite's *write lock* keeps out other connections. This module manages the mutex. The *committer*
+takes the write lock and runs the transactions.
+
+If the mutex is free, a caller runs its operation (one unit of database work) on its own thread.
+Otherwise the caller wraps the operation in a `Ticket`, and adds the ticket to a queue, the
+`Backlog`. A background thread, the *writer thread*, takes a *group* of tickets from the backlog and
+commits them in one transaction. It stores each operation's outcome in its ticket.
 
 A signal handler's exception, such as KeyboardInterrupt, can arrive almost anywhere, and the mutex
-must still be released. That explains the unusual ways in which it is acquired and released here.
+must still be released. That explains the unusual ways in which the mutex is acquired and released
+here.
 """
 
 from __future__ import annotations
@@ -37,11 +42,11 @@ from mqlite.stores.tickets import AsyncTicket, ResultSink, SyncTicket, Ticket, d
 T = TypeVar("T")
 
 _NON_BLOCKING: Final = (False,)
-"""Used in `(acquired,) = map(lock.acquire, _NON_BLOCKING)`, which is an interrupt-safe way to call
-`lock.acquire(False)`.
+"""The argument for an interrupt-safe way to call `lock.acquire(False)`.
 
-Python runs signal handlers after a direct call, so KeyboardInterrupt could arrive between taking
-the lock and entering the `try` that releases it. Python runs none after this unpacking.
+Python may run a signal handler right after a direct call. KeyboardInterrupt could then arrive after
+the lock is taken, but before the `try` that releases it. Python runs no signal handler at that
+point if the call is written as `(acquired,) = map(lock.acquire, _NON_BLOCKING)`.
 """
 _PAUSE_BETWEEN_GROUPS_S: Final = 0.001
 """Lets other processes take SQLite's write lock between two group commits."""
@@ -69,15 +74,16 @@ class Writer:
         self._backlog = backlog
         self._logger = logger
         self.mutex = new_lock()
-        """Guards the connection against this process's other threads. Other processes are kept out
-        by SQLite's write lock, which the committer takes."""
+        """The thread that holds this mutex has sole use of the connection."""
         self._next_in_line_lock = new_lock()
-        """Held by a thread that has waited long for the mutex, so that no other overtakes it."""
+        """A thread that has waited long for the mutex holds this lock. Newly arriving threads then
+        leave the mutex alone, so that they do not overtake the waiting thread."""
         self.commits_are_fast = commits_are_fast
         """Whether a commit normally does not wait for the disk."""
         self.bypasses_writer_thread = False
-        """Whether threads wait for the mutex themselves instead of queueing tickets. A process that
-        only sends, and whose commits are fast, then needs no writer thread."""
+        """Whether callers wait for the mutex themselves instead of queueing tickets. This is meant
+        for a process that only sends messages and has fast commits, which then needs no writer
+        thread."""
         self._loop_stalls = StallDetector()
         self._deadline_watchers = DeadlineWatchersByLoop(backlog.try_remove, self._timeout_error)
         """Times out the tickets of async callers."""
@@ -109,8 +115,11 @@ class Writer:
         deadline: float,
         on_abandoned: Callable[[T], object] | None = None,
     ) -> T:
-        """Runs and commits the operation, and returns its result or raises its error. If the caller
-        stops waiting, a committed result is passed to `on_abandoned`."""
+        """Runs and commits the operation, and returns its result or raises its error.
+
+        The operation may still commit after the caller has stopped waiting, for example because of
+        KeyboardInterrupt. Its result is then passed to `on_abandoned`.
+        """
         if not (self._backlog.waiting or self._next_in_line_lock.locked()):
             # The fast path: no other caller is waiting, so try the mutex without blocking. The
             # unpacking keeps signal handlers from running before the `try`.
@@ -145,7 +154,8 @@ class Writer:
         deadline: float,
         on_abandoned: Callable[[T], object] | None,
     ) -> T:
-        """Like `run`, for a task. Runs on the event loop if possible, else on the writer thread."""
+        """Like `run`, for an asyncio task. The operation runs on the event loop's thread if that
+        would not block the loop, and otherwise on the writer thread."""
         ticket = AsyncTicket(operation, deadline, on_abandoned)
         self._loop_scheduler.schedule(ticket)
         result: T = await self._deadline_watchers.wait(ticket)
@@ -186,8 +196,8 @@ class Writer:
         )
 
     def run_without_waiting(self, operation: Operation[Any], deadline: float) -> None:
-        """Queues an operation that finishes earlier work, such as undoing a receive, without
-        waiting for its result. Raises Closed."""
+        """Queues a cleanup operation, such as undoing a receive, and does not wait for its result.
+        The backlog's limits do not apply to the operation. Raises Closed."""
         if self._thread is None:
             run_uninterrupted(self.start)
         self._backlog.add_ignoring_limits(Ticket(operation, deadline))
@@ -210,8 +220,11 @@ class Writer:
             self._enqueue_and_wait(SyncTicket(None, deadline, lock_handle=lock_handle))
 
     def _wait_for_mutex(self, lock_handle: LockHandle, deadline: float) -> None:
-        """Acquires the mutex without the writer thread. It polls before it blocks, because waking a
-        waiter after every operation would halve the throughput of busy threads."""
+        """Acquires the mutex without the writer thread's help.
+
+        The caller polls a few times before it blocks on the mutex. A blocked thread must be woken
+        at each release, and that would halve the throughput of busy threads.
+        """
         for pause in _POLL_PAUSES_S:
             if not self._next_in_line_lock.locked() and lock_handle.try_acquire():
                 return
@@ -236,17 +249,17 @@ class Writer:
         return self.mutex.locked()
 
     def drain_and_close(self, timeout: float) -> bool:
-        """Refuses new tickets, runs the queued ones, and takes the mutex permanently.
+        """Refuses new tickets, runs the queued tickets, and takes the mutex permanently.
 
-        Returns False if the mutex is still in use after `timeout` seconds. It can then be called
-        again.
+        Returns False if the mutex is still in use after `timeout` seconds. The caller may then call
+        this method again.
         """
         self._backlog.close()
         deadline = monotonic() + timeout
         if self._thread is None:
-            # A closed backlog still accepts the tickets of `run_without_waiting`. It refuses them
-            # only after `wait_for_tickets` has found it empty. Normally the writer thread makes
-            # that call. There is no such thread, so make the call here; it returns at once.
+            # A closed backlog still accepts cleanup operations, until `wait_for_tickets` finds the
+            # backlog empty. Normally the writer thread makes that call. That thread was never
+            # started, so make the call here. The call does not block on a closed backlog.
             self._backlog.wait_for_tickets()
         if self._thread is not None:  # not `else`, because the thread may have started meanwhile
             self._thread.join(timeout)
@@ -271,8 +284,8 @@ class Writer:
     def _writer_loop(self) -> None:
         while self._backlog.wait_for_tickets():
             self.mutex.acquire()
-            # If the next caller wants the connection for itself, hand the mutex over: it stays
-            # locked, and that caller releases it.
+            # The next ticket may ask for the mutex instead of an operation; see `acquire_lock`.
+            # Then leave the mutex locked, and make the caller who queued that ticket its owner.
             ticket = self._backlog.take_lock_request()
             if ticket is not None:
                 assert ticket.lock_handle is not None
@@ -291,8 +304,8 @@ class Writer:
                 time.sleep(_PAUSE_BETWEEN_GROUPS_S)
 
     def _commit_group(self, taken: list[Ticket]) -> None:
-        """Commits the next group of tickets, and appends them to `taken`. Each holds its outcome
-        afterwards."""
+        """Commits the next group of tickets, and appends them to `taken`. Afterwards each ticket
+        holds its operation's result or error."""
         try:
             self._committer.run_group(self._backlog, taken)
         except BaseException as error:
@@ -319,11 +332,13 @@ class ExclusiveConnection:
         lock_handle = LockHandle(self._mutex)
         try:
             self._writer.acquire_lock(lock_handle, self._deadline)
-            self._committer.finish_interrupted_attempt()  # of the previous holder, if any
+            # Clean up in case the mutex's previous holder was interrupted in a transaction.
+            self._committer.finish_interrupted_attempt()
             # From here on the `with` block owns the mutex, and `__exit__` releases it.
             lock_handle.held = False
         except BaseException:
-            if lock_handle.held:  # inline, because a method call could be interrupted again
+            # Release the mutex directly, because a Python helper could be interrupted too.
+            if lock_handle.held:
                 lock_handle.held = False
                 self._mutex.release()
             raise
