@@ -11,11 +11,14 @@ from collections.abc import Callable, Generator
 
 
 class LockHandle:
-    """Records whether one caller holds a lock. Another thread can acquire it for that caller.
+    """Records whether one caller holds a lock. Another thread may acquire the lock on behalf of
+    that caller.
 
-    No interrupt may come between acquiring the lock and setting `held`. CPython checks for
-    interrupts after a direct call of `acquire`, so the methods call it by unpacking a `map`, which
-    has no such check.
+    An interrupt between acquiring the lock and setting `held` would leak the lock. CPython runs
+    signal handlers right after an ordinary call such as `lock.acquire(False)`. So the methods write
+    `(self.held,) = map(lock.acquire, (False,))` instead. That line makes the same call while
+    unpacking the `map`, and CPython runs no signal handler between the unpacking and the
+    assignment.
     """
 
     __slots__ = ("held", "lock")
@@ -42,11 +45,13 @@ class LockHandle:
 
 
 class TransactionLockHandle(LockHandle):
-    """A transaction's handle on a lock.
+    """A lock handle for a transaction, whose work may have to be undone before the lock is
+    released.
 
-    If the handle holds the lock, `undo_and_release()` calls `undo` and releases the lock. It is not
-    a Python method, because an interrupt could stop that before its first line. It is the `close`
-    method of a generator, which is a C function.
+    If the handle holds the lock, `undo_and_release()` calls `undo` and then releases the lock. An
+    ordinary Python method could be interrupted before its first line, and would then leak the lock.
+    So `undo_and_release` is the `close` method of a paused generator. `close` is written in C, and
+    jumps straight to the generator's `finally` block.
     """
 
     __slots__ = ("undo_and_release",)

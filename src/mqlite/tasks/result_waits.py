@@ -1,12 +1,12 @@
 """Detects deadlocks when tasks call `job.result()`.
 
-A worker has one slot for each job that it can run concurrently. A job that calls `result()` keeps
+A worker has one *slot* for each job that it can run concurrently. A job that calls `result()` keeps
 its slot while it waits for the other job. If every slot holds such a waiting job, no slot is left
 to run the awaited job.
 
-To detect that, each waiting job keeps refreshing a marker: an expiring entry for its id in the
-database's key-value store. The job also checks which jobs the workers report as running in their
-heartbeats. If every slot holds a job with a marker, `result()` raises an error.
+To detect this deadlock, each waiting job keeps writing a *marker*: a short-lived entry in the
+database's key-value store, which says that the job is waiting. Workers list their running jobs in
+their heartbeats. If every slot holds a job that has a marker, `result()` raises an error.
 """
 
 from __future__ import annotations
@@ -28,11 +28,13 @@ _MARKER_TTL_S: Final = 5
 
 
 def deadlock_detecting_wait(job_id: str, *, has_no_timeout: bool) -> RequestGenerator[Job] | None:
-    """Returns a generator of requests that waits for the job and detects deadlocks, or None if a
-    plain wait will do.
+    """Returns a generator that waits for the job and detects deadlocks. The generator yields
+    requests, which the caller must run.
 
-    Detection applies only to a wait that has no timeout, in a job whose worker sends heartbeats.
-    Inside a task, this function also warns once that the wait occupies a slot.
+    Returns None if the caller should wait without deadlock detection. Detection is used only if the
+    caller is a job, the wait has no timeout, and the job's worker sends heartbeats.
+
+    A task that calls this function also gets one warning that its wait occupies a slot.
     """
     context = current_task()
     message: Any = context.message
@@ -53,7 +55,7 @@ def deadlock_detecting_wait(job_id: str, *, has_no_timeout: bool) -> RequestGene
 
 def _heartbeat_worker_id(message: Any) -> str:
     """Returns the id of the worker that runs this message, or "" if it sends no heartbeats."""
-    # The receiver keeps the worker's id in its state for the message's queue (`lane`).
+    # `lane` is the worker's state for the queue that the message came from.
     batch = message.claim.batch
     return batch.lane.worker_stamp.id if batch else ""
 
@@ -71,7 +73,7 @@ def _wait_unless_deadlocked(
         with suppress(Unavailable, PermissionDenied, Unsupported):
             yield values.set_value(_marker_key(caller_id), b"", ttl=_MARKER_TTL_S)
             deadlocked = yield from _is_deadlocked(job, caller_id, worker_id)
-        # After a deadlock was found, check once more, in case the job has finished meanwhile.
+        # Fetch the job even after finding a deadlock, because it may have finished meanwhile.
         job = yield from jobs.get_job(awaited_id, wait=0 if deadlocked else _CHECK_INTERVAL_S)
     with suppress(MqliteError):
         yield values.delete_values([_marker_key(caller_id)])
@@ -102,7 +104,7 @@ def _is_deadlocked(awaited: Job, caller_id: str, worker_id: str) -> RequestGener
         if other_slots > 0:
             markers = yield from values.get_values(map(_marker_key, other_job_ids))
             if len(markers) < other_slots:
-                return False  # a job is running that does not wait
+                return False  # some job is not waiting, so its slot will become free
     return bool(serving)
 
 

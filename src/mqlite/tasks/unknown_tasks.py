@@ -1,8 +1,8 @@
 """Postpones jobs whose task this worker does not know.
 
-That happens during a deployment, when new code enqueues jobs while old workers still run. The old
-worker releases such a job with a delay, which does not count as an attempt. If no newer worker
-takes the job in time, the job is rejected.
+During a deployment, new code can enqueue jobs while old workers still run. An old worker *releases*
+such a job: it puts the job back in the queue with a delay, and no attempt is counted. If no newer
+worker takes the job in time, the job is rejected and becomes a dead letter.
 """
 
 from __future__ import annotations
@@ -31,13 +31,14 @@ class UnknownTasks:
     """Decides what happens to the jobs that this worker's code cannot run."""
 
     def __init__(self, max_wait: Duration, option_name: str) -> None:
-        """`max_wait` is how long a job may wait for a newer worker. If it is invalid, the error
-        calls it `option_name`."""
+        """`max_wait` is how long a job may wait for a newer worker. `option_name` is the name of
+        that setting, for use in the error message if the value is invalid."""
         self._max_wait_ms = to_ms(max_wait, option_name)
         self._logged_reasons: set[str] = set()
 
     def route(self, reason: str) -> Route:
-        """Returns a `Route` whose handler only postpones or rejects the message."""
+        """Returns the `Route` for an unknown task. A route says how a worker handles a task's
+        messages, and this route only postpones or rejects them."""
         return Route(
             handler=lambda message: self.postpone_or_reject(message, reason),
             around_job_context=TaskScope,
@@ -70,10 +71,11 @@ class UnknownTasks:
 def _wait_start_ms(message: Any, now_ms: int) -> int:
     """Returns when the job began to wait for a worker that knows its task, in epoch milliseconds.
 
-    If a job is postponed several times in a row, its history of attempts records only the first
-    time. So if the latest entry is a postponement, the wait began then. Otherwise it begins now.
+    The job's history of attempts has a single entry for a series of postponements, with the time of
+    the first postponement. If the history ends with such an entry, the wait began at that time.
+    Otherwise the wait begins now.
     """
-    if not message.job_id:  # a plain message has no history
+    if not message.job_id:  # a message that is not a job has no history of attempts
         return int(message.enqueued_at_ms)
     # `uncounted` asks for releases too, although they do not count as attempts.
     request = ListAttempts(queue=message.queue, seq_number=message.seq_number, uncounted=True)

@@ -1,15 +1,18 @@
 """A libSQL store's cache of the catalog, which is the set of queues and topics.
 
-Any process may change the catalog, which makes the caches of the others outdated. To detect that,
-the database holds a catalog version: a random string that every change replaces.
+Any process may change the catalog, and the caches of the other processes are then outdated. To
+detect that, the database holds a *catalog version*: a random string that every change replaces.
 
-A transaction sends its statements to the server in one or more requests. If it has used the cache,
-it puts a check of the cache's version in front of its next request, which needs no extra round
-trip. The check also covers the number of the last migration, in case a newer mqlite has changed the
+A transaction sends its statements to the server in one or more requests. To avoid an extra round
+trip, the transaction puts one of two *version queries* at the start of a request:
+
+- If the transaction has already used the cache, `_CHECK_VERSIONS` makes the request fail when the
+  cache is outdated.
+- Otherwise `SELECT_VERSIONS` reads the current catalog version, so that the transaction can switch
+  to the right cache.
+
+Both queries also look at the number of the last migration, in case a newer mqlite has changed the
 schema.
-
-A `VersionedCatalogCache` holds the entries of one version. The store keeps the latest one in its
-`LibsqlCatalogCache`, and each transaction accesses it through its own `TransactionCatalogCache`.
 """
 
 from __future__ import annotations
@@ -30,8 +33,9 @@ SELECT_VERSIONS: Final = Query(f"SELECT {CATALOG_VERSION_SQL}, {_LAST_MIGRATION}
 _CHECK_VERSIONS: Final = f"""
     SELECT json(CASE WHEN {CATALOG_VERSION_SQL} = ? AND {_LAST_MIGRATION} = ? THEN '0' ELSE 'outdated' END)
 """
-"""Takes the expected catalog version and migration. If either differs, `json('outdated')` fails as
-malformed JSON. That error is intended: it stops the remaining statements of the request."""
+"""The parameters are the expected catalog version and migration number. If the database has other
+values, `json('outdated')` fails as malformed JSON. That error is intended: it stops the remaining
+statements of the request."""
 
 
 class OutdatedCatalogCache(Exception):
@@ -55,14 +59,18 @@ class VersionedCatalogCache(CatalogCache):
 
 
 class LibsqlCatalogCache:
-    """Holds the cache of the latest version that this process has seen."""
+    """The cache that all of a store's transactions share. It holds the entries of the latest
+    catalog version that this process has seen."""
 
     def __init__(self) -> None:
         self.latest = VersionedCatalogCache(catalog_version=None)
 
     def advance_to(self, catalog_version: str, last_migration: int) -> VersionedCatalogCache:
-        """Takes the result of `SELECT_VERSIONS`, and returns the cache for that catalog version. If
-        the version is new, an empty cache replaces the latest one. Raises SchemaMismatch."""
+        """Returns the cache for `catalog_version`. If that version is new, the cache starts empty.
+
+        The arguments are the result of `SELECT_VERSIONS`. Raises SchemaMismatch if the schema is
+        newer than this version of mqlite.
+        """
         if last_migration > load_migrations()[-1].version:
             raise SchemaMismatch(
                 "a newer version of mqlite has migrated the database: upgrade this process"
@@ -82,14 +90,16 @@ class LibsqlCatalogCache:
         return self.latest.get_queue_by_id(id_)
 
     def remember(self, entry: Queue | Topic) -> None:
-        """Does nothing, because only a transaction knows which version an entry belongs to."""
+        """Does nothing, because the entry's catalog version is unknown here. Entries are added
+        through `TransactionCatalogCache`, which knows the version."""
 
     def invalidate(self, name: str) -> None:
         self.latest.invalidate(name)
 
 
 class TransactionCatalogCache:
-    """The cache as one transaction sees it. Its changes stay private until it has committed."""
+    """One transaction's view of the shared cache. If the transaction changes the catalog, other
+    transactions see the change only after the commit."""
 
     def __init__(
         self, shared: LibsqlCatalogCache, *, read_only: bool, use_shared_cache: bool
@@ -102,8 +112,8 @@ class TransactionCatalogCache:
         )
         self._relies_on_cache = False
         """Whether the transaction has read or added an entry, and so depends on the version."""
-        self._version_checked = False
-        """Whether the server has confirmed or reported the version."""
+        self._version_query_succeeded = False
+        """Whether either version query has succeeded in this transaction."""
         self._changed_catalog = False
         """Whether the transaction has changed a queue or topic. `_cache` is then a private copy
         with a new version."""
@@ -119,8 +129,8 @@ class TransactionCatalogCache:
         return entry
 
     def remember(self, entry: Queue | Topic) -> None:
-        # A read-only operation keeps no transaction open, so the catalog version may have changed
-        # before it read this entry. Such an entry is therefore not cached.
+        # With `read_only`, no transaction stays open on the server between requests. The catalog
+        # can then change at any time, so the entry may not belong to the cache's version.
         if not self._read_only:
             self._cache.remember(entry)
             self._relies_on_cache = True
@@ -140,29 +150,29 @@ class TransactionCatalogCache:
     @property
     def needs_version_check(self) -> bool:
         """Whether an entry was used, and the server has not confirmed the version yet."""
-        return self._relies_on_cache and not self._version_checked
+        return self._relies_on_cache and not self._version_query_succeeded
 
     def version_check_queries(
         self, *, begins_transaction: bool, ends_transaction: bool
     ) -> list[Query]:
-        """Returns the query, if any, that must precede the statements of the next request. The
-        arguments describe that request. Pass the query's result row to `record_version_check`.
+        """Returns the version query to put at the start of the next request, or an empty list. Pass
+        the result row to `record_version_check`.
 
-        If the transaction has already used the cache, the query *checks* the version, and fails if
-        the cache is outdated. If it might use the cache later, the query *reads* the version
-        instead.
+        The arguments say whether that request begins the transaction, and whether it ends the
+        transaction.
         """
-        # An operation may commit and then begin a second transaction. The version can change in
-        # between, so the earlier check no longer counts.
+        # This object is reused if an operation commits and then begins a second transaction. The
+        # catalog can change in between, so the second transaction needs its own version query.
         if begins_transaction and not self._read_only:
-            self._version_checked = False
+            self._version_query_succeeded = False
         if self.needs_version_check:
             versions = (self._cache.catalog_version, load_migrations()[-1].version)
             return [Query(_CHECK_VERSIONS, versions, error_on_failure=OutdatedCatalogCache)]
-        if self._version_checked:
+        if self._version_query_succeeded:
             return []
-        # No cached entry was used yet. If a write transaction stays open after this request, it may
-        # use one later. So read the current version now, and then switch to that version's cache.
+        # The transaction has not used the cache yet, but may still do so if it stays open. So read
+        # the current version now. `record_version_check` then switches to the cache of that
+        # version.
         is_continuing_write = not self._read_only and not ends_transaction
         return [SELECT_VERSIONS] if is_continuing_write else []
 
@@ -173,7 +183,7 @@ class TransactionCatalogCache:
         if not self._relies_on_cache:
             catalog_version, last_migration = row
             self._cache = self._shared.advance_to(catalog_version, last_migration)
-        self._version_checked = True
+        self._version_query_succeeded = True
 
     def queries_before_commit(self) -> list[Query]:
         """Returns the statement that stores the new catalog version, if there is one."""

@@ -1,13 +1,14 @@
 """Rewrites the JSON list parameters that a libSQL server would misread or refuse.
 
-The engine passes a list as one JSON parameter, which SQL reads with `json_each(?)`. That has two
-problems:
+mqlite passes a list as one JSON parameter, which the SQL statement reads with `json_each(?)`. Each
+of the two libSQL servers has a problem with such lists:
 
-- Turso's `json_each` does not decode escapes, and inside an IN it takes texts such as "12" for
-  numbers. So each text gets the prefix "/" and percent escapes, which SQL removes again. For
-  example, `12` is sent as `/12`, and `a"b` as `/a%22b`.
-- sqld, the self-hosted server, refuses a parameter over 5 MB, and a statement with more than 32,766
-  parameters. So a long list is split into a few parameters.
+- Turso, the hosted server, does not decode JSON escapes in `json_each`. Inside an IN clause, it
+  also mistakes a text such as "12" for a number. So this module adds the prefix "/" to each text,
+  and uses percent escapes: `12` is sent as `/12`, and `a"b` as `/a%22b`. The rewritten SQL restores
+  the original texts.
+- sqld, the self-hosted server, refuses a parameter over 5 MB. So this module splits a long list
+  into several shorter lists, each in its own parameter.
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 _LIST_PARAMETER: Final = re.compile(r"json_each\(\?\)(?!\s+AS\b)")
-"""Matches the use of a list parameter. A use that has its own alias is not rewritten."""
+"""Matches `json_each(?)` unless an alias follows. The rewritten SQL adds its own alias, `texts`."""
 _MISREAD_TEXT: Final = re.compile(r'\\|"[-+.\deE ]+"')
 """Matches a JSON escape, or a text that looks like a number."""
 _NEEDS_ESCAPE: Final = re.compile(r'[\x00-\x1f"\\%]')
 _MAX_PARAMETER_CHARS: Final = 1_000_000
 """The most characters in one parameter. At up to four bytes each, they stay below sqld's limit."""
 _MAX_NESTED_CALLS: Final = 12
-"""The most nested calls of `replace`, because the stack of SQLite's parser is small."""
+"""The limit for nesting `replace(replace(...))`. Deep nesting overflows SQLite's parser stack."""
 
 
 def rewrite_list_parameters(sql: str, params: Sequence[Any]) -> tuple[str, Sequence[Any]]:
@@ -50,8 +51,8 @@ def rewrite_list_parameters(sql: str, params: Sequence[Any]) -> tuple[str, Seque
         params = (*params[:index], *list_parameters, *params[index + 1 :])
         rewritten = True
     if rewritten:
-        # Two statements in `engine/state/fifo.py` compare `line` (a message's FIFO group) with the
-        # list's `value` in a correlated subquery. There, Turso needs the column's full name.
+        # Some statements compare the column `line` with an item of the list, inside a subquery.
+        # Turso finds the item there only under its full name, `texts.value`.
         sql = sql.replace("line = value", "line = texts.value")
     return sql, params
 
@@ -70,10 +71,11 @@ def _select_texts(texts: Sequence[str]) -> tuple[str, list[str]]:
 
     items = [f'"/{_NEEDS_ESCAPE.sub(escape, text)}"' for text in texts]
     subquery, list_parameters = _select_items("substr(value, 2)", items)
-    # Decode the percent sign last, or it could form a new escape with the following characters.
+    # Decode the percent sign last. For example, the text `%22` is sent as `%2522`. Decoding `%25`
+    # first would give `%22`, which a later `replace` could turn into a quote.
     decoding_order = sorted(escaped_codes, key=lambda code: code == ord("%"))
-    # Each escape that occurs needs one `replace` call. Wrap the query in a further SELECT for each
-    # group of calls.
+    # Each distinct escape needs one `replace` call. To limit the nesting, split the calls into
+    # groups, and give each group its own SELECT.
     for start in range(0, len(decoding_order), _MAX_NESTED_CALLS):
         value = "value"
         for code in decoding_order[start : start + _MAX_NESTED_CALLS]:

@@ -1,18 +1,20 @@
 """Runs the engine's operations over one connection to PostgreSQL.
 
-An operation is a generator that yields steps, such as SQL statements. The base class `Driver`
-passes each step to a handler, and this module has the handlers that talk to the server. An
-operation also yields *effects*, such as waking a receiver, which the store carries out
-("publishes") after the commit.
+An *operation* is a generator that yields steps, such as SQL statements. The base class `Driver`
+passes each step to a handler. This module has the handlers that talk to the server.
 
-Operations look up queues and topics (the *catalog*) in a cache, which another process can make
-stale. So the database has a *catalog version*, which increases with every change to the catalog.
-The runner compares it with the cache's version, and restarts the operation if they differ:
+An operation also yields *effects*: actions that must wait for the commit, such as waking a
+receiver. To *publish* an effect means to carry it out.
 
-- An operation with a transaction gets the version when the transaction begins.
-- An autocommitted insert checks the version itself, in the same statement.
-- If an operation ran no statement, or its autocommitted statement found no rows, the runner queries
-  the version afterwards.
+Operations look up queues and topics (the *catalog*) in a cache. The cache becomes stale when
+another process changes the catalog. To detect that, the database has a *catalog version*, which
+increases with every change. The runner restarts an operation if the cache has a different version
+than the database. The versions are compared at one of three points:
+
+- When a transaction begins.
+- Inside an INSERT that runs without a transaction.
+- After the operation, if it ran no statement, or if it ran a statement without a transaction and
+  found no rows. In both cases the result may rest on the cache alone.
 """
 
 from __future__ import annotations
@@ -70,8 +72,9 @@ class NeedsTransaction(Exception):
 class PostgresRunner(Driver):
     """Runs operations on a connection that is in autocommit mode.
 
-    Normally the first statement begins a transaction, which the calling code must end. To save
-    round trips, a statement that needs no transaction is sent on its own, and so autocommits.
+    Normally the runner begins a transaction before the first statement, and the caller must end
+    that transaction. To save round trips, the runner sends some statements without a transaction.
+    Such a statement *autocommits*: the server commits it immediately.
     """
 
     can_combine_writes = True
@@ -97,9 +100,9 @@ class PostgresRunner(Driver):
         self.busy_s_since_plan_reset = 0.0
         """The time spent in operations since the connection's query plans were last discarded."""
         self.publish_autocommitted_effects: Callable[[Sequence[Effect]], object] = lambda _: None
-        """Publishes effects early. The runner calls this when an operation has autocommitted a
-        write and then begins a transaction. If that transaction failed, the effects of the
-        committed write would otherwise be lost."""
+        """A callback that publishes the effects of an autocommitted write. The runner calls it if
+        the same operation goes on to begin a transaction. Otherwise a rollback of that transaction
+        would discard the effects, although the write is committed."""
         self._connection = connection
         self._cursor = connection.cursor()
         self._shared_cache = shared_cache
@@ -108,13 +111,14 @@ class PostgresRunner(Driver):
         if floors_by_queue is None:
             floors_by_queue = ScanFloorsByQueue()
         self._scanner = FloorScanner(floors_by_queue, schema, run_probe=self._query_raw)
-        """Runs the engine's statements. If a statement scans for messages to receive, the scanner
-        can start the scan at a *floor*: a position past the index entries of deleted messages."""
+        """Runs the engine's statements. When a statement searches for messages to receive, the
+        scanner can skip the index entries of deleted messages. The position where such a search
+        starts is called a *floor*."""
         self._locker = TransactionLocker(self.execute)
         self._may_autocommit = True
-        """Whether statements may run without a transaction. Such statements use the session's
-        default isolation level. This becomes False if that level turns out to be stricter than READ
-        COMMITTED."""
+        """Whether statements may autocommit. mqlite's SQL needs the isolation level READ COMMITTED,
+        but an autocommitted statement gets the session's default level. So this becomes False if
+        the default turns out to be stricter."""
         self._autocommit_precondition = CHECK_VERSION
         """A query that an autocommitted insert embeds to check the catalog version. If the query
         finds no row, the insert writes nothing."""
@@ -137,14 +141,17 @@ class PostgresRunner(Driver):
         block_catalog_changes: bool = False,
         allow_autocommit_send: bool = False,
     ) -> None:
-        """Prepares for one `operation`, without sending anything to the server. If `operation` is
-        None, it prepares for an application's transaction, which can hold many operations.
+        """Prepares to run one `operation`, without sending anything to the server. Pass None to
+        prepare for a transaction that the application controls, which can hold many operations.
 
         Three arguments say what the transaction locks when it begins:
 
-        - `initial_locks` are the locks on individual keys.
+        - `initial_locks` locks individual keys, such as deduplication ids.
         - `exclude_other_writers` keeps out all other writers.
         - `block_catalog_changes` keeps other transactions from changing the catalog.
+
+        `allow_autocommit_send` lets an operation that sends a message try to do so without a
+        transaction.
         """
         self.effects.clear()
         self.is_outside_transaction = allow_autocommit_send and self._may_autocommit
@@ -162,12 +169,12 @@ class PostgresRunner(Driver):
         )
 
         self._base_cache = self._shared_cache.latest
-        """The cache that the operation started with. Its catalog version is the one that the runner
-        compares with the database's."""
+        """The shared cache that the operation started with. The runner compares this cache's
+        catalog version with the version in the database."""
         self._name_cache = self._base_cache
-        """The cache that lookups use. This is `_base_cache` until the transaction changes a queue
-        or topic, and then a private cache, so that other operations do not see the uncommitted
-        change."""
+        """The cache that lookups use, at first `_base_cache`. When the transaction changes the
+        catalog, the runner switches to a private cache. Other operations then do not see the
+        uncommitted change."""
         self._has_used_cache = False
         self.has_changed_catalog = False
         """Whether the transaction has changed a queue or topic."""
@@ -196,7 +203,7 @@ class PostgresRunner(Driver):
 
     def begin_transaction(self) -> None:
         """Begins the transaction, and takes its initial locks. Raises RestartOperation if the
-        operation has already used a cache that now proves to be stale."""
+        operation has already used the cache, and the cache turns out to be stale."""
         if self._has_unpublished_autocommit:
             self._has_unpublished_autocommit = False
             self.publish_autocommitted_effects(self.take_effects())
@@ -215,7 +222,7 @@ class PostgresRunner(Driver):
                     "a transaction that writes to the queues is still open"
                 ) from error
             raise
-        while self._cursor.nextset():  # skip to the result of the last statement
+        while self._cursor.nextset():  # the last statement of `begin_sql` returns the version
             pass
         [(version,)] = self._cursor.fetchall()
         self._has_contacted_server = True
@@ -247,8 +254,8 @@ class PostgresRunner(Driver):
             raise RestartOperation
 
     def clear_private_cache(self) -> None:
-        """Forgets the transaction's own changes to queues and topics. Call it after a rollback to a
-        savepoint, which may have undone them."""
+        """Empties the private cache. Call this after a rollback to a savepoint, which may have
+        undone changes to the catalog."""
         if self.has_changed_catalog:
             self._name_cache = CatalogCache()
 
@@ -306,7 +313,8 @@ class PostgresRunner(Driver):
 
     def _resolve_name(self, step: Any) -> Queue | Topic | None:
         if not isinstance(step.name, str):
-            return None  # as on SQLite; PostgreSQL would fail to compare a number with a name
+            # Report "not found", as SQLite does. PostgreSQL would raise a type error.
+            return None
         found = super()._resolve_name(step)
         self._has_used_cache = True
         return found
@@ -339,14 +347,15 @@ class PostgresRunner(Driver):
             raise
 
     def _execute_statements(self, step: tuple[Statement, ...]) -> list[list[Row]]:
-        """Runs the statements. Repetitions of one plain SELECT are combined into a single query."""
+        """Runs the statements. If they are all the same SELECT with different parameters, and take
+        no locks, they are combined into a single query."""
         sql = step[0].sql if step else None
         if sql is None or sql.lock_mode != "no_lock" or any(each.sql is not sql for each in step):
             return super()._execute_statements(step)
         parameter_rows = [self._adapt_to_encoding(sql, each.params) for each in step]
         column_types, parameters = Columns.from_rows(parameter_rows)
-        # Only parameters that differ between the statements are passed as arrays. Without any
-        # array, there is nothing for the combined query to iterate over.
+        # The combined query loops over arrays, one for each parameter whose value differs between
+        # the statements. If no parameter differs, the query would have nothing to loop over.
         if not any(column_type.is_array for column_type in column_types):
             return super()._execute_statements(step)
         rendered = render(self._schema, sql)
@@ -373,7 +382,8 @@ class PostgresRunner(Driver):
                 raise RestartOperation
             return ids
         rendered = render(self._schema, final.sql, self._async_lease_commit)
-        # A statement that may wait needs a transaction, which gives it a lock timeout.
+        # A statement that may wait for a lock needs a lock timeout. The runner sets that timeout
+        # when it begins a transaction, so such a statement must not autocommit.
         if rendered.may_wait_for_row_lock or isinstance(final, ExecuteMany):
             return super()._execute_final_statement(step)
         parameters = self._adapt_to_encoding(final.sql, final.params)
@@ -381,7 +391,8 @@ class PostgresRunner(Driver):
         if not rows:
             self._has_unverified_empty_result = True
         elif final.sql.lock_mode == "write":
-            # The write is committed, so a stale cache must not restart the operation any more.
+            # Skip the version check after the operation. A failed check would restart the
+            # operation, and so repeat a write that is already committed.
             self._has_unverified_empty_result = False
             self._has_unpublished_autocommit = True
         return rows
@@ -429,9 +440,12 @@ class PostgresRunner(Driver):
             self.execute(sql + insert.after_values, parameters)
 
     def _delete_with_receipts(self, step: DeleteWithReceipts) -> int:
-        """Deletes messages that a receiver has finished with, and returns their number. The same
-        statement writes a *receipt* for each, a row by which a retry of the request is recognized.
-        It autocommits if possible."""
+        """Deletes messages that a receiver has finished with, and returns how many were deleted.
+        The statement autocommits if possible.
+
+        The same statement writes a *receipt* for each message. If the receiver retries its request,
+        the receipt shows that the first attempt succeeded.
+        """
         sql = render(self._schema, step.sql).sql
         parameters = self._adapt_to_encoding(step.sql, step.params)
         if self.in_transaction or not self._may_autocommit:

@@ -1,7 +1,10 @@
-"""Translates the engine's SQL from SQLite's dialect to PostgreSQL's.
+"""Translates mqlite's SQL from SQLite's dialect to PostgreSQL's.
 
-Most of it is the same in both, and the rules here rewrite the differences in syntax. A statement
-that must differ because of concurrent writers has its own text (`Sql.postgres`).
+mqlite's statements are written for SQLite, and the regular expressions here rewrite the parts that
+PostgreSQL needs in another form. The patterns match only SQL that mqlite itself uses.
+
+Two columns of the messages table appear often. `seq` is a message's sequence number. `line` names
+the message's FIFO group, a set of messages that are delivered in order.
 """
 
 from __future__ import annotations
@@ -31,10 +34,9 @@ _TYPE_RULES: Final = (
     (r"\bREAL\b", "double precision"),
     (r"\)\s*STRICT(, WITHOUT ROWID)?;", ");"),
 )
-# PostgreSQL limits an index entry to 2,700 bytes, but the values of `message_id` and of `line` (the
-# message's FIFO group) can be longer. So `message_id` is indexed by a prefix, and `line` by its
-# hash. The index on `(queue_id, line)` gets two hashes with different seeds, so that two groups
-# practically never collide.
+# PostgreSQL limits an index entry to 2,700 bytes, but a `message_id` or a `line` can be longer. So
+# `message_id` is indexed by its first 100 characters, and `line` by its hash. The index on
+# `(queue_id, line)` uses two different hashes, so that two groups practically never collide.
 _INDEX_RULES: Final = (
     (r"\(message_id, queue_id\)", "(left(message_id, 100), queue_id)"),
     (r"\(queue_id, line, seq\)", "(queue_id, hashtextextended(line, 0), seq)"),
@@ -60,9 +62,9 @@ def translate_schema(script: str) -> str:
 
 # Statements: differences in syntax.
 
-# In a SQL_ASCII database, `substr(column, 1, length)` counts bytes, and may cut a multi-byte
-# character in two. If such a database shortens the text, the rewritten SQL therefore also removes a
-# multi-byte character at its end.
+# Some statements shorten a text with `substr(column, 1, length)`. In a database with the encoding
+# SQL_ASCII, `substr` counts bytes, and may cut a multi-byte character in two. In such a database,
+# the rewritten SQL therefore drops any multi-byte character at the end of a shortened text.
 _SUBSTR_RULE: Final = (
     r"\bsubstr\((\w+\.(?:error|subject|dead_letter_description)), 1, (\d+)\)",
     r"""CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(\1) > \2
@@ -80,7 +82,7 @@ _JSON_LIST_RULES: Final = (
         r"\b((?:\w+\.)?(?:seq|id|value|workflow|hash)) IN \(SELECT value FROM json_each\(\?\)\)",
         r"\1 = ANY (ARRAY(SELECT jsonb_array_elements_text(?::text::jsonb)::bigint))",
     ),
-    (  # `message_id`: the listed ids are UUIDs, so the indexed prefix is the whole value
+    (  # `message_id`: the lists hold UUIDs, so comparing the first 100 characters is enough
         r"\bmessage_id IN \(SELECT value FROM json_each\(\?\)\)",
         "left(message_id, 100) = ANY (ARRAY(SELECT jsonb_array_elements_text(?::text::jsonb)))",
     ),
@@ -131,8 +133,9 @@ _LOOKUP_BY_SEQ: Final = re.compile(r"WHERE\s+(\w+\.)?seq (= \?|= json_extract|IN
 def _disable_state_index(match: re.Match[str]) -> str:
     """Turns `state = '...'` into `state || '' = '...'` if the statement looks rows up by `seq`.
 
-    The planner then cannot use the index on the state. With stale statistics it might otherwise
-    scan all rows in that state, believing that they are few.
+    Appending an empty string does not change the result, but keeps the planner from using the index
+    on `state`. With stale statistics, the planner might prefer that index, and scan every row in
+    that state.
     """
     statement, column = match.string, match[1]
     return f"AND {column} || '' = '" if _LOOKUP_BY_SEQ.search(statement) else match[0]
@@ -140,9 +143,10 @@ def _disable_state_index(match: re.Match[str]) -> str:
 
 _STATE_CONDITION_RULE: Final = (r"AND ((?:\w+\.)?(?:state|phase)) = '", _disable_state_index)
 
-# A join with the messages table can be slow while an old transaction holds back vacuum. The table
-# then has few live rows among many dead ones. The planner counts only live rows, so it may choose
-# to scan a whole index. The next two rules replace such joins with lookups by `seq`.
+# While an old transaction is open, PostgreSQL cannot remove deleted rows, so they pile up in the
+# messages table. The planner ignores deleted rows and takes the table for small. For a join, the
+# planner may then scan a whole index, which is slow. The next two rules therefore replace joins
+# with lookups by `seq`.
 _JOB_MESSAGE_JOIN_RULE: Final = (
     r"LEFT JOIN mqlite_messages AS m ON m\.seq = j\.seq(?! AND)",
     "LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true",

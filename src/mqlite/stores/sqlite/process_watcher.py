@@ -1,12 +1,13 @@
-"""Runs the thread that notices what other processes do with the database file.
+"""Runs the watcher thread, which notices what other processes do with the database file.
 
-After a commit, mqlite sends a wake-up to the processes that wait for it. The thread passes these
-wake-ups on to this process's waiting threads and tasks. It also polls, to free the messages that
-dead processes had leased, and to find commits that came without a wake-up.
+After a commit, mqlite sends a *wake-up* to the processes that wait for new messages or events. The
+watcher thread passes each wake-up on to the *waiters*: the waiting threads and tasks of this
+process. The watcher thread also polls, to find commits that came without a wake-up, and to free the
+messages that dead processes had leased.
 
-An *outbox send* is a send inside the application's own transaction. The application commits that
-transaction later, without mqlite, so no wake-up follows the commit. Instead the send announces that
-a commit is coming, and the thread then polls faster for a while.
+An *outbox send* sends a message inside the application's own transaction. The application commits
+later, without calling mqlite, so no wake-up follows that commit. Instead, the send announces in
+advance that a commit is coming. The watcher thread then polls faster for a while.
 """
 
 from __future__ import annotations
@@ -46,13 +47,15 @@ _MIN_FAST_POLL_INTERVAL_S: Final = 0.0005
 _MAX_FAST_POLL_INTERVAL_S: Final = 0.005
 
 _ANNOUNCED_COMMIT_TIMEOUT_S: Final = 30.0
-"""How long an announced commit is expected. It never arrives if the application rolls back."""
+"""How long after an announcement polling must not slow down. A limit is needed because the
+application may roll back, and then the commit never comes."""
 
 FALLBACK_WAKE_INTERVAL_S: Final = 1.0
 """How often all waiters are woken while other connections commit, in case a wake-up was lost."""
 _DEAD_PROCESS_CHECK_INTERVAL_S: Final = 0.2
 _POLL_LOCK_TIMEOUT_S: Final = 0.5
-"""How long the thread waits for locks. Meanwhile it cannot notice a moved or deleted file."""
+"""How long a poll waits for locks. The wait is short because polls also check that the database
+file still exists, and a blocked poll delays the next check."""
 _MIN_LISTEN_S: Final = 1e-4
 """The shortest wait for wake-ups, which applies even if a poll is overdue."""
 
@@ -71,8 +74,8 @@ class _PollSchedule:
     def interval_s(self) -> float:
         fast_polling_s = monotonic() - self._fast_polling_since
         if fast_polling_s < FAST_POLL_DURATION_S:
-            # The interval grows with the time since the announcement. A short transaction is then
-            # noticed quickly, and for a long one the added delay is small in proportion.
+            # The longer the application's transaction lasts, the less a small delay matters. So the
+            # interval grows: 8 ms after the announcement it is 1 ms, and after 40 ms it is 5 ms.
             interval_s = min(fast_polling_s / 8, _MAX_FAST_POLL_INTERVAL_S)
             return max(_MIN_FAST_POLL_INTERVAL_S, interval_s)
         if self.is_idle and monotonic() >= self._commit_expected_until:
@@ -84,14 +87,16 @@ class _PollSchedule:
         self._commit_expected_until = self._fast_polling_since + _ANNOUNCED_COMMIT_TIMEOUT_S
 
     def on_outbox_commit_found(self) -> None:
-        # Keep polling fast, because more commits may follow from a program that cannot announce
-        # them.
+        # Keep polling fast, because the application may commit again without an announcement.
         self._fast_polling_since = monotonic()
         self._commit_expected_until = -inf
 
     def update_is_idle(self, now: float, commit_count: int, *, receives_wakeups: bool) -> None:
-        """Sets `is_idle` if `commit_count`, a running total, has stopped growing. A process that
-        cannot receive wake-ups depends on polling, and so is never idle."""
+        """Updates `is_idle`. The database is idle when `commit_count`, the number of commits so
+        far, has stopped growing.
+
+        A process that cannot receive wake-ups depends on polling, so its `is_idle` stays False.
+        """
         new_commits = commit_count - self._previous_commit_count
         self._previous_commit_count = commit_count
         # One commit does not end idleness, because it might be only a worker's heartbeat.
@@ -102,7 +107,7 @@ class _PollSchedule:
 
 
 class ProcessWatcher:
-    """Catches up with other processes, on its own thread or when `poll` is called."""
+    """Detects new commits and dead processes, on the watcher thread or when `poll` is called."""
 
     def __init__(
         self,
@@ -118,6 +123,7 @@ class ProcessWatcher:
         self._coordinator = coordinator
         self._listener = coordinator.listener
         self._committer = committer
+        """Runs this process's write transactions."""
         self._external_commits = committer.external_commits
         self._hold_writer_connection = hold_writer_connection
         self._files_are_in_place = files_are_in_place
@@ -125,8 +131,8 @@ class ProcessWatcher:
         self._relay = WakeupRelay(self._listener, committer, waiters, due_times, clock)
         self._schedule = _PollSchedule()
         self._handled_detection_count = 0
-        """The number of times that another connection was seen to commit, as of the last look for
-        outbox sends."""
+        """`_external_commits.detection_count` grows whenever a check finds that another connection
+        has committed. This attribute is the last value that `poll` has dealt with."""
         self._next_fallback_wake_at = -inf
         self._next_dead_process_check_at = -inf
         self._stopped = False
@@ -171,9 +177,9 @@ class ProcessWatcher:
                 self._schedule.on_outbox_commit_announced()
 
     def _run_scheduled_poll(self, now: float) -> None:
-        # Each poll checks that the database file was not moved or deleted. The committer, which
-        # runs this process's writes, has the same check. That one is needed only while polls are
-        # rare. So turn it off here, and back on below if the database is idle.
+        # mqlite must notice soon if the database file is moved or deleted. Every poll checks for
+        # that, so the committer normally need not. But an idle database is polled rarely. In that
+        # case, the committer must check the file itself before its next operation.
         self._committer.next_file_check_at_s = inf
         self.poll(_POLL_LOCK_TIMEOUT_S, force_all_checks=False)
         self._schedule.update_is_idle(
@@ -185,15 +191,17 @@ class ProcessWatcher:
     def poll(
         self, wait_s: float = DEFAULT_LOCK_TIMEOUT_S, *, force_all_checks: bool = True
     ) -> None:
-        """Looks for new commits and dead processes. Without `force_all_checks`, the expensive
-        checks run only when they are due. Raises Unavailable if a lock takes over `wait_s`."""
+        """Looks for new commits and dead processes. Raises Unavailable if waiting for a lock takes
+        longer than `wait_s`.
+
+        Unless `force_all_checks` is set, the expensive checks run only when they are due.
+        """
         if not self._files_are_in_place():
             return
         now = monotonic()
         deadline = now + wait_s
         with self._hold_writer_connection(deadline):
             self._committer.detect_external_commits(deadline)
-            # This count grows whenever a check finds that another connection has committed.
             detection_count = self._external_commits.detection_count
             if detection_count != self._handled_detection_count:
                 self._publish_outbox_effects(deadline)
@@ -207,12 +215,18 @@ class ProcessWatcher:
             self._end_leases_of_dead_processes(deadline)
 
     def _publish_outbox_effects(self, deadline: float) -> None:
-        """Carries out the wake-ups and events that outbox sends have stored in the database,
-        because they could not act before the application's commit."""
-        # If no other mqlite process has opened the file, a commit of another connection must come
-        # from the application.
+        """Publishes the effects of committed outbox sends.
+
+        An *effect* is an action that must wait for the commit, such as waking a receiver. An outbox
+        send returns before the commit, so the send stores its effects as a row in the database.
+        This method removes those rows, and carries out the effects.
+        """
+        # The `collect` operation may also warn that the application's connection has unsafe
+        # settings. So it needs to know whether the application made the commit. That is certain if
+        # no other mqlite process has opened the file.
         is_only_process = not self._coordinator.shared_state.numbers[OTHER_PROCESS_JOINED]
-        saw_commit = self._external_commits.detection_count > 1  # the first check always counts
+        # The very first check raises the count to 1, even if nothing was committed.
+        saw_commit = self._external_commits.detection_count > 1
         collect = self._external_commits.collect_effects_operation(
             is_application_commit=is_only_process and saw_commit
         )
@@ -223,8 +237,8 @@ class ProcessWatcher:
             self._schedule.on_outbox_commit_found()
 
     def _end_leases_of_dead_processes(self, deadline: float) -> None:
-        # Each process registers in a file of its own (its "slot file") and in shared memory. If the
-        # watcher thread is not running, read the files instead of trusting the shared memory.
+        # Each process is registered twice: in shared memory, and in a "slot file" of its own. The
+        # shared memory is trusted only if the watcher thread was started.
         dead_ids = self._coordinator.find_dead_lease_holders(read_slot_files=self._thread is None)
         for holder_id in dead_ids:
             self.end_leases_of(holder_id, deadline)
@@ -232,14 +246,15 @@ class ProcessWatcher:
     def end_leases_of(self, holder_id: str, deadline: float) -> None:
         """Ends the leases of a dead process, so that its messages are delivered again.
 
-        `holder_id` identifies the process in its lease tokens; "" stands for all processes.
+        `holder_id` is the id under which the process took its leases. An empty `holder_id` ends the
+        leases of all processes.
         """
         try:
             while self._run(lease_expiry.recover(holder_id), deadline) >= lease_expiry.CHUNK_ROWS:
                 pass
         except Unavailable as error:
-            # On a full disk the leases are left to expire, so that the database can still be
-            # opened and its queues drained.
+            # A full disk must not keep mqlite from opening the database and draining the queues. So
+            # ignore that error. The leases will still end when they expire.
             if error.reason != "disk_full":
                 raise
 

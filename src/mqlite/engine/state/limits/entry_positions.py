@@ -1,14 +1,16 @@
 """Decides a job's position in its queue, once its concurrency or rate limit lets it run.
 
-While a job waits for its limit, receivers cannot get it. When the limit lets it run, it *enters*
-the queue. If it kept its original position, one limit's backlog would delay all later jobs. If it
-went to the end, it would wait for the whole queue. So it enters near the front, behind two jobs
-that have no limit. If `U` is such an unlimited job and `E` is the entering job, the queue `U U U U`
-becomes `U U E U U`.
+While a limit holds a job back, receivers cannot get the job. When the limit lets the job run, the
+job *enters* the queue. The two obvious positions are both unfair:
 
-A position is a time, in the column `sort_at`. Receivers get messages of equal priority in order of
-`sort_at`, and then of their sequence numbers (`seq`). The generator here yields SQL for the
-database backend to run, and is sent the resulting rows.
+- If jobs kept their original positions, a large backlog under one limit would delay all newer jobs.
+- If a job went to the end, it would wait twice: first for its limit, and then for the whole queue.
+
+So the job enters near the front, behind two *unlimited* jobs, which are jobs that have no limit.
+With `U` for an unlimited job and `E` for the entering job, the queue `U U U U` becomes `U U E U U`.
+
+A position is a time in milliseconds, stored in the column `sort_at`. Among messages of equal
+priority, receivers get the lowest `sort_at` first. The sequence number (`seq`) breaks ties.
 """
 
 from __future__ import annotations
@@ -38,11 +40,11 @@ SELECT_QUEUE_FRONT: Final = Sql.no_lock(f"""
      WHERE queue_id = ?1 AND state = 'active' AND head = 1 AND priority = ?2 AND sort_at > 0
      ORDER BY sort_at, seq LIMIT {_SEARCH_DEPTH}
 """)
-"""Selects the messages that receivers would get next from the queue `?1`, among those with the
-priority `?2`. Each row has the key of the job's limit, if there is one.
+"""Selects the first messages of the queue `?1` that have the priority `?2`. The third column names
+the job's limit, if the job has a limit.
 
-`head = 1` excludes messages that wait behind an earlier one of their FIFO group. `sort_at > 0`
-excludes messages that have no position, and are ordered only by `seq`.
+`head = 1` excludes a message that must wait for an earlier message of its FIFO group. `sort_at > 0`
+excludes messages that were never given a position.
 """
 MOVE_AHEAD: Final = Sql.write(
     "UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE seq IN (SELECT value FROM json_each(?))"
@@ -56,11 +58,14 @@ SortAtBySeq = dict[int, int]
 def choose_entry_positions(
     entering_jobs: Mapping[QueueIdAndPriority, SortAtBySeq],
 ) -> OperationSteps[defaultdict[int, list[int]]]:
-    """Chooses the entry position for each queue and priority.
+    """Chooses where jobs enter their queues. This generator yields SQL statements, and its caller
+    sends back the resulting rows.
 
-    `entering_jobs` has the jobs' current positions. The result maps each entry position to the
-    sequence numbers of the jobs that enter there. An entry position is a minimum: the caller must
-    raise each job's `sort_at` to it, and leave a later `sort_at` as it is.
+    `entering_jobs` has the current `sort_at` of each job, grouped by queue and priority.
+
+    The result maps a position to the sequence numbers of the jobs that enter there. For example,
+    `{100: [7, 8]}` tells the caller to raise the `sort_at` of jobs 7 and 8 to 100. A job never
+    moves forward: if job 8 has `sort_at` 120, it keeps that value.
     """
     now: int = yield GET_TIME
     seqs_by_min_sort_at: defaultdict[int, list[int]] = defaultdict(list)
@@ -72,14 +77,14 @@ def choose_entry_positions(
         ]
         entry_sort_at = now  # the end of the queue, if it has too few unlimited jobs
         if len(unlimited_indexes) > _UNLIMITED_JOBS_AHEAD:
-            # Enter just ahead of the next unlimited job.
+            # Take the position of the first unlimited job that need not stay ahead.
             entry_index = unlimited_indexes[_UNLIMITED_JOBS_AHEAD]
             _, overtaken_sort_at, _ = front[entry_index]
             entry_sort_at = min(overtaken_sort_at, now)
-            # Jobs that were enqueued together have the same `sort_at`. Suppose that all the
-            # unlimited jobs have 100. An entering job that had 100 or less now gets 100 too. `seq`
-            # breaks the tie, so an older entering job would come before all of them. To prevent
-            # that, the jobs that must stay ahead move to 99.
+            # Jobs that were enqueued together have the same `sort_at`. Suppose that the queue is `U
+            # U U U`, all at position 100. The entering job is then placed at 100 too. If it has the
+            # lowest `seq`, it wins the tie and overtakes all four jobs. To prevent that, move the
+            # first two jobs to position 99.
             tie_is_possible = min(sort_at_by_seq.values()) <= entry_sort_at
             if tie_is_possible:
                 seqs_to_move_ahead += [
@@ -87,7 +92,8 @@ def choose_entry_positions(
                 ]
         seqs_by_min_sort_at[entry_sort_at] += sort_at_by_seq.keys()
     if seqs_to_move_ahead:
-        # Lock the messages first. Those that another transaction has locked are not moved.
+        # Lock the messages before moving them. The statement skips any message that another
+        # transaction has locked, so that message keeps its position.
         locked_rows = yield Statement(LOCK_DEFERRED_OR_ACTIVE, (json.dumps(seqs_to_move_ahead),))
         yield ExecuteMany(MOVE_AHEAD, [(json.dumps([seq for seq, _, _, _ in locked_rows]),)])
     return seqs_by_min_sort_at

@@ -1,11 +1,13 @@
 """Wakes this process's waiters when another process commits something that they wait for.
 
-A waiter is a thread or task that waits on a numeric id. The id stands for a queue, or for another
-event such as the end of a job. Processes tell each other which ids to wake with PostgreSQL's
-NOTIFY, and each id maps to one LISTEN channel.
+A *waiter* is a thread or task that waits on a numeric id. The id stands for a queue, or for an
+event such as the end of a job. A *receiver* is a waiter that waits for a queue's messages.
 
-This module runs two threads. The sender notifies other processes of our commits. The listener
-receives their notifications, and also polls the database, in case a notification is lost.
+Processes use PostgreSQL's NOTIFY and LISTEN to tell each other which ids to wake. The ids are
+spread over many NOTIFY channels, so that a process can listen to only the channels that it needs.
+
+This module runs two threads. The *sender* notifies other processes of this process's commits. The
+*listener* receives notifications, and also polls the database in case a notification is lost.
 """
 
 from __future__ import annotations
@@ -55,8 +57,9 @@ it is looked up in `pg_settings`, and nothing happens on an older server."""
 class Wakeups:
     """Starts and stops both threads, and implements the listener.
 
-    Until this process has its first waiter, the listener only polls, on pooled connections. It then
-    opens a connection of its own, and runs LISTEN there.
+    Until this process has its first waiter, the listener only polls, and borrows a pooled
+    connection for each poll. When the first waiter arrives, the listener opens its own connection
+    and runs LISTEN.
     """
 
     def __init__(
@@ -77,9 +80,10 @@ class Wakeups:
         self._waiters = waiters
         self._logger = logger
         self._common_channel = common_channel(schema)
+        """The channel that every process listens to, whatever its waiters wait for."""
         self._private_channel = f"{self._common_channel}_own_{secrets.token_hex(8)}"
-        """The channel on which this process notifies itself. That ends the listener's wait early,
-        so that it can subscribe to a new channel or stop."""
+        """A channel that only this process listens to. The sender uses it to interrupt the
+        listener, when the listener must stop or subscribe to a new channel."""
         self._wanted_channels: set[str] = set()
         """The channels of all ids that have had a waiter. The listener subscribes to them."""
         self._first_waiter_arrived = InterruptibleEvent()
@@ -125,11 +129,11 @@ class Wakeups:
                 thread.join(_POLL_S)
 
     def on_commit(self, effects: Sequence[Effect]) -> None:
-        """Tells other processes to wake all their waiters on an id, if the commit requires that.
-        `effects` lists what the transaction asked to happen after its commit.
+        """Notifies other processes of a commit that concerns all waiters on an id, such as the
+        deletion of a queue. `effects` lists the actions that the transaction requested for after
+        its commit.
 
-        A new message wakes only one receiver, and goes through `waiters.notify_other_processes`
-        instead.
+        New messages are not handled here, because a new message wakes only one receiver.
         """
         for effect in effects:
             if isinstance(effect, QueuePaused | QueueDeleted):
@@ -138,10 +142,10 @@ class Wakeups:
                 self._sender.wake_all_waiters(queue_or_signal_id=effect.channel)
 
     def _subscribe_for_waiter(self, id_: int) -> None:
-        """Has the listener subscribe to the channel that a new waiter needs.
+        """Asks the listener to subscribe to the channel for a new waiter's id.
 
-        The listener may be blocked while it waits for notifications. The sender then interrupts
-        that wait, by notifying this process's private channel.
+        The listener may be blocked, waiting for notifications. In that case the sender interrupts
+        the listener through the private channel.
         """
         channel = channel_for(self._common_channel, id_)
         if channel not in self._wanted_channels:
@@ -165,8 +169,9 @@ class Wakeups:
                     self._outages.disconnected_threads.discard("listener")
                     self._listen(connection)
             except psycopg.Error as error:
-                # A connection that has worked may only have hit an idle timeout, which is routine.
-                # So pause before reconnecting only if this connection never completed a poll.
+                # If the connection completed a poll, the server may only have closed it for being
+                # idle, so reconnect immediately. Otherwise treat the error as an outage, and pause
+                # first.
                 if not self._has_polled_since_connect:
                     self._outages.pause_after_failure("listener", error)
 
@@ -183,8 +188,9 @@ class Wakeups:
             self._fall_back_to_polling(connection)
         self._is_polling_only = not gets_notifications
         subscribed_channels = {self._common_channel}
-        # Notifications that were sent before a LISTEN are lost, so a poll must make up for them.
-        # Most polls look only for messages. A "full" poll also wakes the waiters on other events.
+        # The listener has missed any notification that was sent before its LISTEN. A "full" poll
+        # makes up for that. It wakes the waiters on events too, while a normal poll wakes only
+        # receivers.
         self._poller.make_next_poll_full()
         while not self._stopped.is_set():
             new_channels = self._wanted_channels - subscribed_channels
@@ -206,13 +212,13 @@ class Wakeups:
     def _can_receive_notifications(self, connection: Connection) -> bool:
         """Whether notifications reach this connection.
 
-        A connection pooler that gives each transaction a different session accepts LISTEN, but
-        delivers no notifications. So behind a pooler, this sends a test notification and waits for
-        it.
+        A proxy such as PgBouncer may give each transaction a different server session. LISTEN then
+        succeeds, but no notifications arrive. So if the connection goes through a proxy, this
+        method sends a test notification and waits for it.
         """
         if is_direct_connection(connection):
             return True
-        # Send it on a new connection, because a pooled one might be dead.
+        # Send the test on a new connection, because a pooled connection might be broken.
         with self._connect(_CONNECT_TIMEOUT_S) as test_connection:
             parameters = build_notify_parameters(
                 self._common_channel, wake_codes=(), always_notify=[self._private_channel]
@@ -230,9 +236,11 @@ class Wakeups:
         while (remaining_s := deadline - monotonic()) > 0 and not self._stopped.is_set():
             notifications = [*connection.notifies(timeout=remaining_s, stop_after=1)]
             wake_codes = {code for each in notifications for code in each.payload.split(",")}
-            if FOLLOW_UP_WAKE_CODE in wake_codes:  # a transaction has left work for maintenance
+            if FOLLOW_UP_WAKE_CODE in wake_codes:
+                # An application's transaction has left work for mqlite to do after the commit.
                 self._poller.schedule_follow_ups()
-            for id_ in self._waiters.active_channels():  # the awaited ids, not LISTEN channels
+            # Despite their names, these methods of `Waiters` deal with ids, not NOTIFY channels.
+            for id_ in self._waiters.active_channels():
                 if f"-{id_}" in wake_codes:
                     self._waiters.wake_channel(id_)
                 elif str(id_) in wake_codes:
@@ -242,7 +250,8 @@ class Wakeups:
         return False
 
     def _fall_back_to_polling(self, connection: Connection) -> None:
-        connection.execute("UNLISTEN *")  # or the session's next client would get the notifications
+        # The proxy will lend this session to other clients, which must not get our notifications.
+        connection.execute("UNLISTEN *")
         if not self._is_polling_only and not self._stopped.is_set():
             self._logger.warning(
                 "the database's notifications do not arrive, as through a pooler in transaction "

@@ -1,13 +1,16 @@
 """Sets disk space aside, so that consumers can drain the queues on a full disk.
 
-Receiving and completing a message are writes, too. So a reserve file next to the database occupies
-some space, and is deleted ("released") when such a write finds the disk full. Sending new messages
-is then refused until the file is restored.
+A consumer writes to the database when it receives or completes a message, so it needs disk space.
+The *reserve* is a file next to the database that only occupies space. When a consumer finds the
+disk full, mqlite *releases* the reserve by deleting that file. mqlite then refuses to send new
+messages until the reserve is restored.
 
-A commit only appends to SQLite's write-ahead log (WAL). The database file grows later, when a
-checkpoint copies the WAL into it. This module also keeps space for that *pending growth*. For
-example, 12 MiB of a 16 MiB reserve may serve for it: the reserve *absorbs* that much. If 20 MiB of
-growth are pending, the other 8 MiB must be free on the disk.
+The database also needs space for data that is already committed. A commit only appends to SQLite's
+write-ahead log (WAL). The database file grows later, when a checkpoint copies the WAL into the
+file. The space that the next checkpoint will need is called the *pending growth*.
+
+Three quarters of the reserve may be used for pending growth. For example, a reserve of 16 MiB can
+*absorb* 12 MiB of growth. If 20 MiB are pending, the remaining 8 MiB must be free on the disk.
 """
 
 from __future__ import annotations
@@ -40,9 +43,9 @@ class DiskReserve:
     """Manages a database's reserve file, and decides which writes still fit on the disk."""
 
     refuses_sends: bool
-    """Whether consumers need all of the remaining space."""
+    """Whether new messages are refused, because consumers need all of the remaining space."""
     is_disk_low: bool
-    """Whether the disk is nearly full, so that every commit must measure it."""
+    """Whether the disk is nearly full. The free space must then be measured for every commit."""
     _pending_growth_bytes: int
     """How much the database file will grow at the next checkpoint."""
     _send_budget_bytes: int
@@ -59,10 +62,11 @@ class DiskReserve:
         self._file = ReserveFile(database)
         self._file_lock = new_lock()
         self._is_released = False
-        # Opening the database may need the space of a leftover reserve file. All processes share
-        # that file, so only a process that is alone may delete it.
+        # An earlier process may have left its reserve file behind, and opening the database may
+        # need that space. So delete the file, unless another process still relies on it.
         self.had_leftover_file = is_only_process and self._file.delete()
-        """If True, the store must call `restore` as soon as the database is open."""
+        """Whether a leftover reserve file was deleted. If so, the caller must call `restore` as
+        soon as the database is open."""
         self._disk = DiskMeter(database)
         self._target_bytes = min(RESERVE_BYTES, self._disk.capacity_bytes() // 8)
         """The size that the reserve file should have: at most an eighth of the disk."""
@@ -80,8 +84,9 @@ class DiskReserve:
         # The disk must hold the whole reserve, and the growth that the reserve cannot absorb.
         excess_growth = max(0, self._pending_growth_bytes - self.max_absorbable_growth_bytes)
         needed_on_disk = self._target_bytes + excess_growth + _NEVER_ALLOCATED_BYTES
-        # Releasing the reserve does not raise the process's file size limit (`ulimit -f`). So that
-        # limit must leave room for all of the growth, and for the consumers' writes.
+        # The operating system may also limit the size of each file (`ulimit -f`), and releasing the
+        # reserve does not help with that limit. So the database must be able to grow by all of the
+        # pending growth, plus the reserve's size for the consumers' writes.
         needed_below_size_limit = self._target_bytes + self._pending_growth_bytes
         return min(
             self._free_and_reserved_bytes() - needed_on_disk,
@@ -94,8 +99,8 @@ class DiskReserve:
     # Admitting sends
 
     def needs_measurement_for(self, send_bytes: int) -> bool:
-        """Whether to call `measure_disk` before this send, because the send exceeds the estimated
-        budget. False while sends are refused anyway."""
+        """Whether this send exceeds the estimated budget, so that the caller should run
+        `measure_disk` first. Returns False while all sends are refused."""
         return not self.refuses_sends and _COPIES_ON_DISK * send_bytes > self._send_budget_bytes
 
     def charge_send(self, send_bytes: int) -> None:
@@ -143,25 +148,28 @@ class DiskReserve:
         return self.is_disk_low and self._pending_growth_bytes > self.max_absorbable_growth_bytes
 
     def has_room_for_growth(self, growth_bytes: int, *, deleting: bool) -> bool:
-        """Whether a commit may make the database file grow by this much. A commit that is
-        `deleting` data may also use the space that is kept for deletions."""
+        """Whether a commit may make the database file grow by this much.
+
+        Even a deletion needs some space in the WAL. So a little space is kept back, which only a
+        commit that is `deleting` data may use.
+        """
         reserved_bytes = self._file.size_bytes()
         free_bytes = self._disk.free_bytes()
         kept_for_deletions = (
             0 if deleting else min(_KEPT_FOR_DELETIONS_BYTES, self._target_bytes // 2)
         )
-        # The growth must fit into each of three limits. First, new data is also written to the WAL,
-        # so only half of the free space counts.
+        # New data is written to both the WAL and the database file, so only half of the free space
+        # is available for growth.
         room_if_written_twice = reserved_bytes + free_bytes // _COPIES_ON_DISK
-        # Second and third, the space for deletions must remain: both on the disk, and below the
-        # process's file size limit.
+        # The space for deletions must remain free on the disk.
         room_on_disk = reserved_bytes + free_bytes - kept_for_deletions
+        # The space for deletions must also remain below the limit on file sizes.
         room_below_size_limit = self._disk.bytes_below_size_limit() - kept_for_deletions
         return growth_bytes <= min(room_if_written_twice, room_on_disk, room_below_size_limit)
 
     def would_keep_half_of_reserve(self, growth_bytes: int) -> bool:
-        """Whether half of the reserve's space would remain after this growth. A job's large result
-        or error is stored only then."""
+        """Whether the space left after this growth would be at least half the size of the reserve.
+        mqlite stores a job's large result or error only if this is true."""
         wal_bytes = self._disk.wal_bytes()  # counts as available, because the WAL can be truncated
         available_bytes = min(
             self._free_and_reserved_bytes() + wal_bytes, self._disk.bytes_below_size_limit()

@@ -1,15 +1,17 @@
 """Keeps the write-ahead log (WAL) small while an application writes on its own connections.
 
-SQLite can reuse the WAL only after a checkpoint has copied it into the database file. Some SQLite
-versions can lose pages if two connections write and checkpoint (the WAL-reset bug). So
-`mqlite.configure` turns off a connection's automatic checkpoints, and leaves them to the
-maintenance thread of some mqlite process.
+The WAL grows until a *checkpoint* copies its pages into the database file. Normally each connection
+runs checkpoints automatically. But some SQLite versions can lose pages if two connections both
+write and run checkpoints. This is known as the *WAL-reset bug*. So `mqlite.configure` turns off
+automatic checkpoints on the application's connection, and mqlite's maintenance thread runs the
+checkpoints instead.
 
-This module is the fallback for when the WAL grows large anyway, as it does if no process has such a
-thread. What it does depends on the connection:
+If no process runs a maintenance thread, the WAL keeps growing. This module then takes over, in one
+of two ways:
 
-- A configured ORM has hooks, which call `checkpoint_large_wals` between transactions.
-- Any other connection gets an `_InTransactionWalLimiter`.
+- In SQLAlchemy and Django, `mqlite.configure` installs hooks. The hooks call
+  `checkpoint_large_wals` between the application's transactions.
+- A connection without such hooks gets an `_InTransactionWalLimiter`.
 """
 
 from __future__ import annotations
@@ -35,13 +37,14 @@ from mqlite.stores.sqlite.maintenance.wal_file import wal_has_reached
 from mqlite.stores.sqlite.processes.wakeups import announce_outbox
 
 _LARGE_WAL_BYTES: Final = 3 * CHECKPOINT_BYTES
-"""The size at which this module takes over. A maintenance thread would have checkpointed
-earlier."""
+"""The WAL size at which this module takes over. A maintenance thread keeps the WAL well below this
+size."""
 _BLOCK_WRITERS_AT_BYTES: Final = 2 * _LARGE_WAL_BYTES
 """From this size on, a checkpoint may block the writers so that the WAL can be reused."""
 _MQLITE_AUTOCHECKPOINT_PAGES: Final = _LARGE_WAL_BYTES // 4096
-"""The `wal_autocheckpoint` that this module sets. The value is unusual, which lets
-`delegates_checkpoints_to_mqlite` tell it from an application's own setting."""
+"""When this module turns automatic checkpoints back on, it sets `PRAGMA wal_autocheckpoint` to this
+number of pages. An application is unlikely to choose the same number, so the value also shows that
+mqlite made the setting."""
 
 _SIZE_CHECK_INTERVAL_S: Final = 0.05
 """The normal pause between two checks of a WAL's size."""
@@ -74,20 +77,25 @@ def announce_send_and_limit_wal(app_connection: CallerConnection) -> None:
 
 
 def delegates_checkpoints_to_mqlite(connection: sqlite3.Connection) -> bool:
-    """Whether the connection's automatic checkpoints are off, or were turned on by this module."""
+    """Whether mqlite decides when this connection runs checkpoints.
+
+    That is the case if `wal_autocheckpoint` is 0 (off), or has the value that this module sets. Any
+    other value means that the application manages its own checkpoints.
+    """
     return _run_pragma(connection, "wal_autocheckpoint") in (0, _MQLITE_AUTOCHECKPOINT_PAGES)
 
 
 class _InTransactionWalLimiter:
     """Limits the WAL for a connection without ORM hooks.
 
-    On such a connection, mqlite's code runs only inside the application's transactions, where no
-    checkpoint can finish. So this class has the checkpoints run elsewhere:
+    Without hooks, mqlite is called only while the application's transaction is open, and a
+    checkpoint cannot finish at that time. So this class arranges for checkpoints in one of two
+    other ways:
 
-    - If this connection is the only writer, SQLite's automatic checkpoints are turned back on. That
-      is safe, because the WAL-reset bug needs a second writer.
-    - If there are other writers, a background thread runs the checkpoints. This is the second
-      choice, because that thread may have to block the application's writes.
+    - If no other connection writes, the class turns SQLite's automatic checkpoints back on. That is
+      safe, because the WAL-reset bug needs a second writer.
+    - Otherwise a background thread runs the checkpoints. The drawback is that the thread may have
+      to block the application's writes.
     """
 
     def __init__(self) -> None:
@@ -120,8 +128,8 @@ def _run_pragma(connection: sqlite3.Connection, pragma: str) -> int:
 
 
 def watch_wal_size(database: Path) -> None:
-    """Includes the database in `checkpoint_large_wals`. If too many are included, the oldest one is
-    dropped."""
+    """Adds the database's WAL to the WALs that `checkpoint_large_wals` checks. If the list is full,
+    the WAL that was added first is dropped."""
     if database not in _watched_wals:
         if len(_watched_wals) >= _MAX_WATCHED_WALS:
             oldest = next(iter(_watched_wals.copy()))  # another thread may change the original
@@ -132,8 +140,9 @@ def watch_wal_size(database: Path) -> None:
 def checkpoint_large_wals(*, in_background: bool = False) -> None:
     """Checkpoints the watched WALs that have grown too large.
 
-    Call it between transactions, so that the next transaction reuses the WAL from its start. If
-    that is not possible, pass `in_background` to use another thread.
+    Call this between transactions, so that the next transaction can overwrite the WAL from its
+    start. If the calling thread is inside a transaction, or must not wait for the disk, pass
+    `in_background=True`. Another thread then runs the checkpoints.
     """
     now = monotonic()
     for wal in _watched_wals.copy().values():
@@ -158,10 +167,11 @@ class _WatchedWal:
         """How many of the WAL's frames (pages) were copied as of the last checkpoint."""
 
     def checkpoint(self) -> None:
-        """Runs a checkpoint, and blocks the writers only if it cannot otherwise catch up with them.
+        """Copies the WAL into the database file. If writers keep appending to a very large WAL,
+        this method blocks them so that the copying can finish.
 
-        Blocking is a last resort, because it can make the application fail. If a connection with an
-        unfinished read finds the write lock taken, SQLite raises an error instead of waiting.
+        Blocking is a last resort, because it can make the application's writes fail. SQLite does
+        not let a connection wait for the write lock while that connection has an unfinished read.
         """
         location = SqliteLocation(self.database)
         with (
@@ -171,16 +181,16 @@ class _WatchedWal:
             closing(open_extra_writer(location)) as lock_connection,
             closing(open_extra_writer(location)) as checkpoint_connection,
         ):
-            # Each checkpoint returns the WAL's length in frames, and how many frames are copied.
-            # Both are -1 if another connection is running a checkpoint. The first call does the
-            # bulk of the copying. The second shows whether writers made the WAL longer meanwhile.
+            # Run two checkpoints. The first does most of the copying, and the second shows whether
+            # the WAL grew meanwhile. Each call returns the number of frames in the WAL, and the
+            # number of copied frames. Both numbers are -1 if another checkpoint is running.
             frames_before, _ = checkpoint_without_write_lock(lock_connection, checkpoint_connection)
             frames_after, copied_frames = checkpoint_without_write_lock(
                 lock_connection, checkpoint_connection
             )
             writers_keep_appending = frames_before >= 0 and frames_after > frames_before
-            # A checkpoint cannot copy past the snapshot of an open read transaction. If such a
-            # reader holds the copying back, blocking the writers would not help.
+            # While a read transaction is open, a checkpoint cannot copy frames that were written
+            # after the read began. Blocking the writers would not help in that case.
             copying_is_unhindered = copied_frames >= frames_before
             if (
                 writers_keep_appending
@@ -199,7 +209,8 @@ def _checkpoint_with_write_lock(
 ) -> None:
     """Checkpoints with all writers blocked, which is the only way to catch up with a busy WAL. The
     lock is released when `lock_connection` closes."""
-    # With a longer timeout, SQLite would back off and miss the gaps between other transactions.
+    # Retry every millisecond. With a longer `busy_timeout`, SQLite would sleep longer between
+    # attempts, and miss the short moments when the write lock is free.
     lock_connection.execute("PRAGMA busy_timeout = 1")
     retry_while_busy(lambda: lock_connection.execute("BEGIN IMMEDIATE"), _WRITE_LOCK_TIMEOUT_S)
     checkpoint_connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
