@@ -1,7 +1,10 @@
 """The handles that `mqlite.open` and `mqlite.open_async` return.
 
-A handle is the object on which users call `send`, `receive` and so on. Those inherited methods
-build a request and pass it to `do`, which here runs it on a database that this process has opened.
+A handle is the object on which users call `send`, `receive` and so on. It inherits these methods
+from `MQ` or `AsyncMQ`. Each method builds a request object and passes it to the handle's `do`.
+
+The handles in this module are *embedded*: their `do` runs the request directly on a database that
+this process has opened, instead of sending it to a broker (mqlite's HTTP server).
 """
 
 from __future__ import annotations
@@ -69,11 +72,11 @@ class _Handle:
 
     def __init__(self, shared_core: SharedCore) -> None:
         self.opened = shared_core
-        """Holds the open database as `opened.core`, and reopens it after a fork. Several handles
-        may share this object."""
+        """The owner of the open database, which it exposes as `opened.core`. In a forked child, it
+        opens the database again. Several handles can have the same owner."""
         self._context = LocalContext()
-        """The state that this handle does not share with others, such as its long polls in
-        progress."""
+        """The state that belongs to this handle alone. It tracks the handle's *long polls*: calls
+        that are blocked while they wait, for example for a message."""
 
     @property
     def core(self) -> OpenDatabase:
@@ -96,17 +99,18 @@ class _Handle:
         return BorrowedHandle(self.opened)
 
     def _finish_request(self, result: Any) -> Any:
-        """Converts the engine's result to the one that users get.
+        """Prepares a request's result for the user, by adding a deadline to each lease in it.
 
-        Only results with leases change. The engine gives the end of a lease in wall-clock time,
-        which can jump. So each lease also gets a deadline on the monotonic clock.
+        A *lease* reserves a message for one receiver for a limited time. The database stores the
+        end of a lease as wall-clock time. The wall clock can jump, so the receiver also needs that
+        time on the monotonic clock. A result without leases is returned unchanged.
         """
         # Only the results of receives and renewals have this method. An `isinstance` check is
         # avoided, because it would load the lazily imported modules of their classes.
         has_leases = hasattr(result, "check_leases_after_commit")
         if not has_leases:
             return result
-        if isinstance(result, RenewResult):  # A single renewal returns None, as it does over HTTP.
+        if isinstance(result, RenewResult):  # Renewing a single lease returns nothing to the user.
             return None
         clock = self.opened.clock
         # Adding this offset converts a wall-clock time to a monotonic one.
@@ -155,15 +159,15 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
     @property
     def _needs_round_trips(self) -> bool:
         """Whether the database is on a server."""
-        # Only a store that talks to a server merges concurrent operations, so that flag tells us.
+        # The store is the layer that runs SQL. It merges concurrent operations to save network
+        # round trips, so `merges_operations` is true only for a database server.
         return self.core.store.merges_operations
 
     def _watch_queues(self, wake: Callable[[], object]) -> tuple[Embedded, StoreWakeups]:
-        """Sets up a worker's notifications, and returns two objects:
+        """Arranges for `wake` to be called when one of a worker's queues may have new messages.
 
-        - The handle through which the worker's loop must receive. It tells the second object which
-          queues to watch.
-        - A `StoreWakeups`, which calls `wake` when one of those queues may have new messages.
+        Returns a new handle, and the `StoreWakeups` object that calls `wake`. The worker must
+        receive through the new handle, because a queue is watched only after such a receive.
         """
         from mqlite.embedded.worker_wakeups import StoreWakeups  # only workers need it
 
@@ -188,10 +192,12 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
                 raise
 
     def transaction(self) -> AbstractContextManager[Transaction]:
-        """Commit the caller's SQL, sends and settlements together, on mqlite's connection.
+        """Return a context manager for a transaction on mqlite's own connection.
 
-        An exception in the block rolls everything back. On SQLite and libSQL it blocks all other
-        writes. Inside the block, calls on this handle raise InTransaction.
+        The block can run SQL, and send and settle messages. All its changes are committed together,
+        or rolled back if the block raises. On SQLite and libSQL, all other writes wait for the
+        transaction. Inside the block, use the transaction object: calls on this handle raise
+        InTransaction.
         """
         return TransactionContextManager(self.core.store, self.core.send_builder)
 
@@ -200,7 +206,7 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
     @overload
     def join(self, connection: Any) -> Joined: ...
     def join(self, connection: Any) -> Joined | AsyncJoined:
-        """Send and settle inside the caller's transaction on this handle's database.
+        """Return an object that sends and settles messages inside the caller's own transaction.
 
         `connection` is a SQLAlchemy `Connection` or `Session`, Django's connection, or one of
         `sqlite3`, aiosqlite, psycopg or asyncpg. For an async connection or session, await the
@@ -227,8 +233,8 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
     def serving(
         self, addr: str = "127.0.0.1:0", *, tokens: Tokens, **options: Unpack[ServeOptions]
     ) -> AbstractContextManager[str]:
-        """Serve this database over HTTP in a thread, for the duration of a `with` block that is
-        given the URL. Needs `mqlite[broker]`."""
+        """Serve this database over HTTP in a thread, for the duration of a `with` block. The `as`
+        variable gets the server's URL. Needs `mqlite[broker]`."""
         from mqlite.broker.serve import serving
 
         return serving(self, addr, tokens=tokens, **options)
@@ -254,14 +260,14 @@ class BorrowedHandle(Embedded):
 
 
 class _WorkerHandle(BorrowedHandle):
-    """The handle through which a worker's loop receives. It reports each claim (a receive's attempt
-    to lease messages) to the worker's `StoreWakeups`."""
+    """The handle through which a worker receives. It reports each receive to the worker's
+    `StoreWakeups`, which thereby learns which queues to watch."""
 
     def __init__(self, shared_core: SharedCore, wakeups: StoreWakeups) -> None:
         super().__init__(shared_core)
         self._wakeups = wakeups
         self._current_queue = ""
-        """The name of the queue of the claim in progress."""
+        """The name of the queue that the worker is receiving from."""
 
     def _claim(self, request: Any, deliver: Callable[[T], R]) -> R:
         self._current_queue = request.queue
@@ -269,7 +275,7 @@ class _WorkerHandle(BorrowedHandle):
         return super()._claim(request, deliver)
 
     def _finish_request(self, result: Any) -> Any:
-        # This handle runs only claims, so every `result` has a `queue_id`.
+        # The worker only receives on this handle, so every `result` has a `queue_id`.
         self._wakeups.after_claim(self._current_queue, result.queue_id)
         return super()._finish_request(result)
 
@@ -277,8 +283,8 @@ class _WorkerHandle(BorrowedHandle):
 class AsyncEmbedded(_Handle, AsyncMaintenanceMethods, AsyncMQ):
     """A handle on a database that this process has opened, for async callers.
 
-    Share it between tasks, of several event loops too. Close it, or use it as a context
-    manager. After a fork it opens the database again at the child's first call.
+    Tasks can share the handle, even if they run in different event loops. Close it, or use it as a
+    context manager. After a fork it opens the database again at the child's first call.
     """
 
     async def do(self, request: Request[T], /) -> T:
@@ -287,10 +293,12 @@ class AsyncEmbedded(_Handle, AsyncMaintenanceMethods, AsyncMQ):
         return self._finish_request(result)  # type: ignore[no-any-return]
 
     def transaction(self) -> AbstractAsyncContextManager[AsyncTransaction]:
-        """Commit the caller's SQL, sends and settlements together, on mqlite's connection.
+        """Return a context manager for a transaction on mqlite's own connection.
 
-        An exception in the block rolls everything back. On SQLite and libSQL it blocks all other
-        writes. Inside the block, calls on this handle raise InTransaction.
+        The block can run SQL, and send and settle messages. All its changes are committed together,
+        or rolled back if the block raises. On SQLite and libSQL, all other writes wait for the
+        transaction. Inside the block, use the transaction object: calls on this handle raise
+        InTransaction.
         """
         return transaction_async(self.core.store, self.core.send_builder)
 
@@ -311,8 +319,8 @@ class AsyncEmbedded(_Handle, AsyncMaintenanceMethods, AsyncMQ):
 
 
 def _monotonic_deadline(locked_until_ms: int, monotonic_offset_ms: int) -> float:
-    """Converts a lease's end in epoch milliseconds to seconds on the monotonic clock. In both, 0
-    means that there is no lease."""
+    """Converts a lease's end from epoch milliseconds to seconds on the monotonic clock. Returns 0
+    if `locked_until_ms` is 0, which means that there is no lease."""
     return (locked_until_ms + monotonic_offset_ms) / 1000 if locked_until_ms else 0.0
 
 
@@ -327,20 +335,21 @@ def open_queue(
       loses none), FULL, EXTRA or OFF.
     - `max_message_bytes`: largest body, 1 MiB by default.
     - `max_result_bytes`: largest result of a job; from 64 KiB, the default, to `max_message_bytes`.
-    - `dlq_max_age`, `dlq_max_count`, `dlq_max_bytes`: dead letter retention for queues without
-      their own; unlimited by default.
+    - `dlq_max_age`, `dlq_max_count`, `dlq_max_bytes`: how long and how many failed messages (dead
+      letters) are kept, unless a queue has its own limits; unlimited by default.
     - `retain_runs`: how long finished runs of schedules are kept, 30 days by default.
     - `max_pending_messages`, `max_pending_bytes`: size of the buffer for `publish(wait=False)`;
       100,000 and 256 MiB by default.
-    - `clock`: another source of time; maintenance then runs only in `maintain`.
+    - `clock`: a replacement for the system clock. Maintenance then runs only when the application
+      calls `maintain`.
     - `logger`: where to log; `logging.getLogger("mqlite")` by default.
     - `share`: whether other processes can open the file; true by default, unless there is a
       `clock`.
     - `visit`: on libSQL, run no maintenance in this process, so that a read-only token suffices.
 
     Any number of processes on the machine may open a file, and each writes to it directly, with its
-    own options. Raises DatabaseLocked if another process does not share it, SchemaMismatch,
-    InvalidArgument, Unavailable.
+    own options. Raises DatabaseLocked if another process has opened the file with `share=False`.
+    Can also raise SchemaMismatch, InvalidArgument or Unavailable.
     """
     return run_uninterrupted(lambda: Embedded(SharedCore(database, options)), Embedded.close)
 
@@ -348,7 +357,7 @@ def open_queue(
 async def open_async(
     database: str | os.PathLike[str] = "file:./mq.db", **options: Unpack[OpenOptions]
 ) -> AsyncEmbedded:
-    """`open` for async callers: the event loop does not wait for the file."""
+    """Like `open`, for async callers. Opening the database does not block the event loop."""
 
     def open_and_start() -> SharedCore:
         shared_core = SharedCore(database, options)

@@ -1,13 +1,16 @@
 """Finds out which of a job's stored records made an attempt fail.
 
 A task can wait for something, such as a child job or a signal from outside. The job stores the
-result of each wait as a *record*. When the job runs again, the wait returns the stored result, so
-that the task takes the same branch.
+result of each wait as a *record*. When the job runs again, the task starts from the beginning. Each
+wait then returns its stored result, so that the task takes the same branch as before.
 
-Three results raise an error in the task: a timeout, a failed child job, and a signal of the wrong
-type. Suppose that a wait times out, and the task does not catch the error. Every retry would then
-read the same timeout, and fail again. So such a record is marked as `fatal`, which lets a manual
-retry or a new signal replace it.
+Three kinds of result raise an error in the task: a timeout, a failed child job, and a signal whose
+value has the wrong type. Suppose that a wait times out, and the task does not catch the error.
+Every retry would read the stored timeout, and fail again. So the record that caused a failure is
+marked as `fatal`, which allows a manual retry or a new signal to replace that record.
+
+A task can also run *steps*: function calls whose results the job stores. The class `JobStep`
+represents the stored result of either a step or a wait.
 """
 
 from __future__ import annotations
@@ -35,13 +38,12 @@ class RecordErrorTracker:
         """The latest error from a record. It is cleared when the task moves on to a step or another
         wait."""
         self._step_errors: list[BaseException] = []
-        """The errors that the task's steps have raised since the first error from a record. A step
-        is a function call whose result the job stores."""
+        """The errors that the task's steps have raised since the first error from a record."""
 
     def raise_for_record(self, error: Exception, record: JobStep) -> NoReturn:
         """Raises the error, and remembers which record it came from."""
-        # One wait can time out several times, but only its latest timeout can fail the job. So drop
-        # any earlier error of the same record, which has the same `number`.
+        # A record can raise several times, for example if its wait times out repeatedly. Only the
+        # latest error can fail the job, so drop the earlier one. `number` identifies the record.
         self._raised = [each for each in self._raised if each.record.number != record.number]
         self._raised.append(_RecordError(error, record))
         self._pending_error = error
@@ -72,9 +74,9 @@ class RecordErrorTracker:
         causes_by_id: dict[int, BaseException] = {}
         unvisited = [attempt_error]
         if isinstance(attempt_error, Reject) and self._pending_error is not None:
-            # The task has given up with `Reject`, before it moved on from the pending error. So
-            # assume that this error was the reason. Python links the two only if the `Reject` is
-            # raised inside the `except` block.
+            # A task raises `Reject` to fail its job without retries. The task has not moved on from
+            # the pending error, so assume that this error was the reason. The exception chain would
+            # miss this reason if the task raised `Reject` after its `except` block.
             unvisited.append(self._pending_error)
         while unvisited:
             cause = unvisited.pop()

@@ -7,9 +7,14 @@ In production, mqlite writes a job in the application's transaction, which the a
 - The test uses a rollback fixture: the session is bound to a connection whose transaction is rolled
   back after the test. Nothing is really committed, so no other connection would see the jobs.
 
-In both cases this module *holds* the enqueue call in memory. It *sends* the call to mqlite when the
-session commits, and drops it when the session rolls back. The same goes for calls that send a
-signal to a job, or that store the result of one of a job's steps.
+In both cases this module *holds* the enqueue call in memory, and later *sends* it, which means
+making the real call to mqlite:
+
+- Normally, a held call is sent when the transaction commits, and dropped when it rolls back.
+- If the test waits for its jobs before the commit, some calls are sent early. A rollback must then
+  delete the jobs that these calls created.
+
+Two other kinds of call are held in the same way: signaling a job, and saving a job's progress.
 """
 
 from __future__ import annotations
@@ -29,11 +34,12 @@ T = TypeVar("T")
 
 
 class _RollBackTrial(Exception):
-    """Rolls back a trial transaction, which only determines what a call would return."""
+    """Raised to roll back a *trial*: a transaction that runs a call only to find out what the call
+    would return."""
 
 
 class HeldJobs:
-    """Holds a test's uncommitted jobs, and listens for the ends of their transactions."""
+    """Holds a test's calls to mqlite until their SQLAlchemy transaction commits or rolls back."""
 
     def __init__(self, mq: Embedded) -> None:
         self._mq = mq
@@ -65,15 +71,15 @@ class HeldJobs:
         return False
 
     def hold_jobs(self, on: Any, new_jobs: list[OutJob]) -> list[Job]:
-        """Holds these jobs. Returns and raises what enqueueing them would.
+        """Holds a call that enqueues these jobs.
 
-        To find that out, it enqueues them in a trial transaction, which it then rolls back. The
-        trial first runs the held calls that could affect the result.
+        The caller needs the call's result or error now. So this method enqueues the jobs in a trial
+        transaction. The trial first runs the earlier held calls that could affect the result.
         """
         held = self._held_calls_of(_sync_session_or_connection(on))
         new_ids = {job.id for job in new_jobs}
-        # A uniqueness rule or a dependency can involve any held job. Otherwise, only held jobs with
-        # the same ids affect the result.
+        # A job with a `unique` key may duplicate any held job, and a job with `after` may wait for
+        # any held job. For other jobs, only a held job with the same id affects the result.
         may_depend_on_any_held = any(job.unique or job.after for job in new_jobs)
         with suppress(_RollBackTrial), self._mq.transaction() as trial:
             for call in held.all_calls():
@@ -87,7 +93,8 @@ class HeldJobs:
         return enqueued
 
     def hold_request(self, on: Any, request: Request[T]) -> T:
-        """Holds a signal or a job step. Returns and raises what sending it would."""
+        """Holds a call that signals a job or saves a job's progress. As in `hold_jobs`, the result
+        or error comes from a trial transaction."""
         held = self._held_calls_of(_sync_session_or_connection(on))
         with suppress(_RollBackTrial), self._mq.transaction() as trial:
             for call in held.all_calls():
@@ -99,12 +106,11 @@ class HeldJobs:
         return result
 
     def enqueue_visible_and_list_held_ids(self) -> list[str]:
-        """Sends the held calls that the test should already see, and returns the ids of the jobs
-        that are still held.
+        """Sends some held calls early, and returns the ids of the jobs that are still held.
 
-        A test can read uncommitted rows through a plain connection or a rollback fixture, and then
-        expects to see the jobs too. So those calls are sent before their commit. If the transaction
-        rolls back instead, their jobs are deleted.
+        A test that uses a rollback fixture, or a `Connection` without a session, can read the rows
+        that it has not committed yet. Such a test expects to see its uncommitted jobs too, so its
+        calls are sent now. The calls of an ordinary session stay held.
         """
         sessions = self._calls_by_session.values()
         in_fixtures = [held for held in sessions if held.fixture_connection is not None]
@@ -123,7 +129,8 @@ class HeldJobs:
             self._delete_jobs(job_ids)
 
     def _held_calls_of(self, on: Any) -> HeldCallStack:
-        """Returns the held calls of a sync session or connection. Starts watching a new one."""
+        """Returns the held calls of a sync session or connection. On the first use of `on`, this
+        also starts listening for its commits and rollbacks."""
         if hasattr(on, "get_bind"):  # a Session
             if not on.in_transaction():
                 on.begin()  # so that a rollback or `close` has a transaction to end
@@ -147,8 +154,8 @@ class HeldJobs:
             transaction = transaction.parent
         held = HeldCallStack(open_savepoints, _fixture_connection_of(session))
         self._calls_by_session[session] = held
-        # SQLAlchemy reports the end of a transaction in the same way for a commit and a rollback.
-        # It also reports a commit just before that, which sets this flag.
+        # The event `after_transaction_end` does not say whether the transaction committed. So the
+        # event `after_commit`, which comes just before it, sets this flag.
         saw_commit = False
 
         def on_begin(_: Any, transaction: Any) -> None:
@@ -161,7 +168,8 @@ class HeldJobs:
 
         def on_end(_: Any, transaction: Any) -> None:
             nonlocal saw_commit
-            # Handle only savepoints and the top-level transaction, not the internal one of a flush.
+            # SQLAlchemy also creates an internal transaction for each flush. Ignore that, and
+            # handle only savepoints and the top-level transaction.
             if transaction.nested or transaction.parent is None:
                 committed = saw_commit
                 saw_commit = False
@@ -243,15 +251,15 @@ def _sync_session_or_connection(on: Any) -> Any:
 def _fixture_connection_of(session: Any) -> Any:
     """Returns the rollback fixture's connection, or None if there is no such fixture.
 
-    With a fixture, the session is bound to a connection that is in a transaction, and the session
-    does not own that transaction.
+    A fixture opens a connection, begins a transaction, and binds the session to that connection.
+    So there is a fixture if the connection is in a transaction that the session will not commit.
     """
     connection: Any = getattr(session, "bind", None)
     if not hasattr(connection, "get_nested_transaction") or not connection.in_transaction():
         return None
-    # SQLAlchemy has no public API that says who owns the transaction.
+    # SQLAlchemy has no public API that says whether the session will commit the transaction.
     connection_entry = getattr(session.get_transaction(), "_connections", {}).get(connection)
-    if connection_entry is None:
+    if connection_entry is None:  # The session has not used the connection yet.
         return connection
     _, transaction, session_commits_it = connection_entry[:3]
     session_owns_transaction = transaction is connection.get_transaction() and session_commits_it

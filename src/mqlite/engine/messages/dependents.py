@@ -1,13 +1,20 @@
-"""Finds the dependents that a job's failure canceled, for a redrive or a retry of that job.
+"""Finds the jobs that were canceled because an earlier job did not complete.
 
-A dependent is a job that was enqueued to run after other jobs, its predecessors. Jobs that are
-connected in this way form a workflow. For example, B runs after A:
+If job B is enqueued to run after job A, then B is a *dependent* of A, and A is a *predecessor* of
+B. Jobs that are connected in this way form a *workflow*.
 
-1. A fails, which cancels B. A copy of B's message is *kept*, so that B can be restored.
-2. A *redrive* of A runs A again, but leaves B canceled. A *retry* of A also restores B.
-3. After a redrive, the application may enqueue a new job as a *replacement* for B. A later retry
-   must detect that job. So the redrive *marks* B's kept message with the highest sequence number
-   that any job has at the time. Only a job with a higher number can be a replacement.
+If A fails, B is canceled. A copy of B's message is *kept*, so that B can be restored. The user then
+has two ways to run A again:
+
+- A *retry* of A also restores B.
+- A *redrive* of A leaves B canceled.
+
+After a redrive, the application may enqueue a new job to do B's work: a *replacement*. If A is
+retried later, B must stay canceled, or the work would be done twice.
+
+To recognize a replacement, the retry must know which jobs were enqueued after the redrive. Jobs
+have increasing sequence numbers (`seq`). So the redrive *marks* B's kept message with the highest
+number so far. If that is 40, only a job numbered 41 or higher can be a replacement.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -24,7 +31,8 @@ import msgspec
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement
 
-# In this SQL, no-ops such as `+ 0` and `|| ''` keep the planner from choosing a worse index.
+# In the SQL below, `+ 0` and `|| ''` do not change a value. They keep the query planner from using
+# an index on that column, where another index is faster.
 
 _DEPENDENT_ERROR_PREFIX: Final = "it comes after job "
 """How a job's error begins if it was canceled because of a predecessor."""
@@ -34,9 +42,9 @@ _IS_CANCELED_IN_WORKFLOWS: Final = """
 """
 """The SQL condition that the job `j` is canceled and belongs to one of the given workflows.
 
-`followed + step > 0` means that the job has a dependent (`followed`) or a predecessor (`step` is
-its depth). The index of workflows covers only such jobs, so the planner needs this condition to use
-the index.
+`followed + step > 0` is true for a job that has a dependent (`followed > 0`) or a predecessor
+(`step > 0`). The index on `workflow` contains only such jobs, and the planner uses that index only
+if the query repeats this condition.
 """
 
 
@@ -61,8 +69,11 @@ SELECT_CANCELED_DEPENDENTS: Final = Sql.no_lock(f"""
      WHERE {_IS_CANCELED_IN_WORKFLOWS} AND ({_kept_message_sql("seq")} IS NOT NULL
             OR (j.attempts = 0 AND j.error LIKE '{_DEPENDENT_ERROR_PREFIX}%'))
 """)
-"""Selects the fields of `CanceledDependent` for the given workflows. Version 0.2 kept no messages,
-so the dependents that it canceled are recognized by their error."""
+"""Selects the canceled dependents in the given workflows, with the fields of `CanceledDependent`.
+
+A canceled dependent is normally recognized by its kept message. mqlite 0.2 did not keep messages,
+so the query also accepts a job that never ran and whose error names a predecessor.
+"""
 SELECT_PREDECESSORS: Final = Sql.no_lock(f"""
     SELECT j.job_id, d.after_id FROM mqlite_jobs AS j
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id WHERE {_IS_CANCELED_IN_WORKFLOWS}
@@ -100,10 +111,10 @@ class RestoreOutcome(NamedTuple):
 
 
 class CanceledDependent(msgspec.Struct):
-    """A job that was canceled because a job before it did not complete."""
+    """A job that was canceled because a predecessor did not complete."""
 
     depth: int
-    """Its level in the workflow, which is higher than that of its predecessors."""
+    """The job's level in the workflow. A job is always deeper than its predecessors."""
     seq: int
     """The sequence number of its message, which is also the key of the job's row."""
     id: str
@@ -113,12 +124,11 @@ class CanceledDependent(msgspec.Struct):
     limit_key: str
     """The key of its concurrency or rate limit."""
     former_key: str
-    """The unique key that the job held before it was canceled."""
+    """The key that prevented duplicates of this job until it was canceled."""
     group_id: str
     last_seq_at_redrive: int | None
-    """The highest sequence number of any job when a redrive left this one canceled. A job with a
-    higher number was enqueued after that redrive. The value is 0 before any redrive, and None if
-    the message is not kept."""
+    """The mark on the job's kept message: the highest sequence number of any job at the time of the
+    redrive. It is 0 if there was no redrive, and None if the message is not kept."""
     predecessor_ids: list[str] = []
     is_replaced: bool = False
     """Whether the application has enqueued a replacement since that redrive, either for this job or
@@ -135,13 +145,14 @@ class CanceledDependent(msgspec.Struct):
 
     @property
     def leaves_work_undone(self) -> bool:
-        """Whether work is lost if this job stays canceled."""
+        """Whether work is lost if this job stays canceled. A failure handler is not needed when the
+        failed job runs again, and a replaced job's work is done by its replacement."""
         return not (self.is_failure_handler or self.is_replaced)
 
 
 def find_canceled_dependents(job_ids: Collection[str]) -> OperationSteps[list[CanceledDependent]]:
-    """Returns the canceled dependents that are among these jobs, or depend on them at any depth. In
-    the list, each job comes after its predecessors."""
+    """Returns the canceled dependents of these jobs, direct and indirect. A given job is included
+    if it is a canceled dependent itself. In the list, each job comes after its predecessors."""
     candidates = yield from _load_canceled_in_workflows(job_ids)
     dependents = _reachable_from(job_ids, candidates)
     yield from _detect_replacements(dependents, job_ids)
@@ -151,8 +162,11 @@ def find_canceled_dependents(job_ids: Collection[str]) -> OperationSteps[list[Ca
 def _load_canceled_in_workflows(
     job_ids: Collection[str],
 ) -> OperationSteps[list[CanceledDependent]]:
-    """Reads all canceled dependents in the workflows of these jobs, sorted by depth. Reading only
-    the needed ones would take a statement for each level, which makes long chains slow."""
+    """Reads all canceled dependents in the workflows of these jobs, sorted by depth.
+
+    The result may include jobs that do not depend on `job_ids`. Following the dependencies in SQL
+    would avoid that, but would need one statement for each level of the workflow.
+    """
     if not job_ids:
         return []
     workflow_rows = yield Statement(SELECT_WORKFLOWS, (json.dumps([*job_ids]),))
@@ -211,8 +225,11 @@ def _detect_replacements(
 def mark_dependents_left_canceled(
     job_ids: Collection[str], *, dry_run: bool = False
 ) -> OperationSteps[RestoreOutcome]:
-    """Returns the dependents that stay canceled when these jobs are redriven. Unless this is a dry
-    run, it marks them, so that a later retry can detect replacements that were enqueued since."""
+    """Returns the dependents whose work stays undone when these jobs are redriven.
+
+    Unless this is a dry run, it also marks the kept messages of the canceled dependents, so that a
+    later retry can recognize replacements.
+    """
     found = yield from find_canceled_dependents(job_ids)
     dependents = [each for each in found if each.id not in job_ids]
     unmarked_seqs = [

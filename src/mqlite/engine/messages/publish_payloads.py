@@ -1,12 +1,17 @@
 """Stores the payloads of published messages.
 
-A publish creates one copy of the message for each subscription. The copies can share a payload: a
-separate row that holds the body and the properties.
+Publishing a message to a topic creates one copy of the message for each subscription. The copies
+can share a *payload*: a separate row that holds the body and the properties.
 
-The payload also holds the *publish options*, which are the idempotency key and the requested
-delivery time. So a message with such options always gets a payload, however small it is. Next to an
-idempotency key, the payload has a *fingerprint*: a hash that shows whether a later publish with the
-same key has the same content.
+A publish can have two *options*:
+
+- A delivery time, which may be given as a delay.
+- An idempotency key, which makes it safe to retry the publish: a retry creates no new copies.
+
+Only a payload has columns for these options, so a message with options always gets a payload.
+
+If there is an idempotency key, the payload also has a *fingerprint*: a hash of the message. A later
+publish with the same key is a retry if its fingerprint matches, and a *conflict* otherwise.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -49,11 +54,12 @@ SELECT_EARLIER_PUBLICATION: Final = Sql.with_advisory_lock(
     """,
     key=LockKeySpec(parameter_indexes=(0,)),
 )
-"""Locks a message id, and finds the payload of an earlier publish that had this id and an
-idempotency key. It searches both queued and finished messages.
+"""Finds the payload of an earlier publish that had the given message id and an idempotency key. It
+searches both queued and finished messages. It also locks the id, so that two concurrent publishes
+cannot both conclude that they are the first.
 
-A consumer may have forwarded the message under the same id, which creates a second payload. That
-payload has no fingerprint, so the query ignores it.
+A consumer may forward a message under the same id, which creates a second payload. That payload has
+no fingerprint, so the query ignores it.
 """
 COUNT_CONFLICT: Final = Sql.write("""
     UPDATE mqlite_payloads SET conflicts = coalesce(conflicts, 0) + 1 WHERE id = ?
@@ -94,8 +100,9 @@ def store_published_contents(
 ) -> OperationSteps[dict[int, ContentColumns]]:
     """Stores the body and properties of each message that has at least one copy.
 
-    Returns the payload id, properties and body to write into the copies' own rows. The result,
-    `copy_counts` and `visible_times` (the delivery times) are all indexed like `messages`.
+    `copy_counts` has the number of copies of each message, and `visible_times` has its delivery
+    time. The result has the payload id, properties and body to write into the row of each copy. All
+    three are looked up by the message's index in `messages`.
     """
     indexes = [index for index, count in copy_counts.items() if count]
     without_options = [
@@ -124,8 +131,9 @@ def store_published_contents(
 
 
 def restore_payload(message: MessageData, options_json: str) -> OperationSteps[ContentColumns]:
-    """Provides the payload for a deleted message that is being put back. It reuses the old payload
-    if another copy of the message still has it, and otherwise stores a new one.
+    """Finds or recreates the payload of a message that was deleted and is now inserted again.
+
+    If another copy of the message still refers to the old payload, that payload is reused.
 
     `options_json` is the array that `PUBLISH_OPTIONS_JSON_SQL` selected before the deletion.
     """

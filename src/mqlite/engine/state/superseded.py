@@ -1,9 +1,12 @@
-"""Cancels *superseded* jobs: those for which a later job with the same debounce key exists.
+"""Cancels debounced jobs that a newer job has made obsolete.
 
-Debouncing turns repeated enqueues with the same key into one job: each enqueue is merged into the
-job that is still waiting. If that is not possible, for example because the job is running, the
-enqueue creates a new job: the older job's *successor*. The older job must then not be retried.
-Otherwise it could run after its successor, and overwrite the successor's work using old arguments.
+Debouncing turns repeated enqueues with the same key into one job. Normally, each enqueue is merged
+into the job that is still waiting. But suppose that job A is already running:
+
+1. The enqueue cannot be merged into A, so it creates job B. B is called the *successor* of A, and
+   A is now *superseded*.
+2. A's attempt fails. A retry of A could run after B, and overwrite B's work with outdated results.
+3. So A is canceled instead of retried.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
 sequence number of its message.
@@ -32,15 +35,19 @@ SELECT_SUCCESSORS: Final = Sql.no_lock("""
       FROM mqlite_jobs AS j
      WHERE j.seq IN (SELECT value FROM json_each(?)) AND j.debounce_key || j.unique_key <> ''
 """)
-"""Selects the id of each given job `j`, with the id of its successor `n` or NULL. A debounce key is
-simply the unique key of a debounced job. So `n` can also supersede a job that was not debounced, if
-that job has the same unique key."""
+"""Selects the id of each given job `j`, and the id of its successor `n` (NULL if there is none).
+
+The successor is the next debounced job with the same queue and key. A debounced job has its key in
+`debounce_key`. If `j` is not debounced, the query compares its `unique_key` instead: the key that
+prevents duplicate jobs.
+"""
 SELECT_UNFINISHED: Final = Sql.no_lock("""
     SELECT seq, job_id FROM mqlite_jobs
      WHERE job_id IN (SELECT value FROM json_each(?)) AND forget_at + 0 = 0
 """)
-"""Selects those of the given jobs that have not ended, for which `forget_at` is still 0. The `+ 0`
-keeps the planner from choosing a worse index."""
+"""Selects the given jobs that have not finished. `forget_at` is the time at which to delete a
+finished job, so it is 0 for an unfinished job. The `+ 0` keeps the query planner from using an
+index on that column."""
 _HAS_RUN: Final = f"delivery_count > 0 OR {waits.HAS_CHECKPOINTS_SQL}"
 """SQL for whether a message's job has been delivered, or has saved progress in an earlier run."""
 LOCK_MESSAGES: Final = Sql.skip_locked(f"""
@@ -56,24 +63,25 @@ def find_successor_ids(seqs: Sequence[int]) -> OperationSteps[dict[str, str]]:
 
 
 def cancel_if_superseded(seqs: Sequence[int]) -> OperationSteps[None]:
-    """Cancels each of these jobs that is superseded. Call it when their attempts have just ended
-    without finishing them."""
+    """Cancels the superseded jobs among `seqs`, so that they do not run again. Call this when an
+    attempt has ended but its job is not finished, for example before a retry."""
     successor_by_job_id = yield from find_successor_ids(seqs)
     yield from cancel_superseded_jobs(successor_by_job_id)
 
 
 def cancel_after_enqueue(older_job_ids: Collection[str]) -> OperationSteps[None]:
-    """Cancels each of these jobs that a newly enqueued job supersedes, with two exceptions:
+    """Cancels the older jobs that a newly enqueued job supersedes, with two exceptions:
 
     - A running job finishes its attempt.
-    - A job that has never started still gets its first attempt. Such a job can have a successor if,
-      for example, it had reached its maximum debounce wait, so that the enqueue was not merged.
+    - A job that has never started still gets its first attempt. For example, a job that has waited
+      for its maximum debounce time must run now, even though a later enqueue created a successor.
     """
     if not older_job_ids:
         return
     if (yield IN_APP_TRANSACTION):
-        # The application's transaction can stay open for long, and so must not lock the messages.
-        # Store a follow-up instead: a note to call this function again after the commit.
+        # The enqueue is part of the application's own transaction, which can stay open for a long
+        # time. Locking the messages for that long would block workers. So store a *follow-up*: a
+        # row that asks background maintenance to cancel the jobs after the commit.
         yield from follow_ups.record(follow_ups.CANCEL_IF_SUPERSEDED, older_job_ids)
         return
     rows = yield Statement(SELECT_UNFINISHED, (json.dumps([*older_job_ids]),))
@@ -87,9 +95,9 @@ def cancel_superseded_jobs(
     """Cancels the jobs whose ids are the keys of the mapping. Jobs that have never started are
     canceled only if `include_unstarted` is set.
 
-    A running job is not canceled here, but when its attempt ends. To make sure of that, this
-    transaction locks the row of the job's message. The transaction that ends the attempt must wait
-    for the same lock, and so cannot miss the successor.
+    A running job is left alone. The transaction that ends its attempt looks for a successor, but
+    cannot see a successor that is not committed yet. So this function locks the message row of a
+    running job too. The other transaction must then wait until this transaction has committed.
     """
     if not successor_by_job_id:
         return
@@ -104,14 +112,15 @@ def cancel_superseded_jobs(
         is_running_or_dead = state in ("locked", "dead_lettered")
         if queue is None or is_running_or_dead:
             continue
-        # A requeued dead letter has started too, although its delivery count was reset.
+        # Moving a failed message back to its queue resets its delivery count. In that case, only
+        # `dead_lettered_at` shows that the job has run before.
         has_started = has_run or ref.dead_lettered_at
         if has_started or include_unstarted:
             successor_id = successor_by_job_id[ref.job_id]
             reason = f"superseded by job {successor_id}, a later call with its debounce key"
             yield from removal.finish_messages(queue, [ref], "canceled", reason)
             yield CountMessageEvent("canceled", queue_id)
-    # Another transaction has locked the messages of the remaining jobs, so try again shortly.
+    # `LOCK_MESSAGES` skipped the remaining jobs. Ask background maintenance to try them again.
     yield from follow_ups.record_retry(
         follow_ups.CANCEL_IF_SUPERSEDED, unhandled_id_by_seq.values()
     )

@@ -1,9 +1,14 @@
 """The SQL that reads, checks and increments the catalog version.
 
-The version is a counter in the table `mqlite_catalogue`. Every change to a queue or topic
-increments it, so a process can tell whether its cached queues and topics are still current. Every
-transaction reads the version in the same round trip as its BEGIN, so this module also builds the
-SQL that begins a transaction.
+The *catalog* is the set of queues and topics, with their settings. Each process caches it. The
+catalog version is a counter in the table `mqlite_catalogue`. Every change to a queue or topic
+increments the counter, so a process can tell whether its cache is still current.
+
+The table also serves as a lock. Writers normally hold a shared lock on it. A transaction that must
+keep all other writers out, for example to delete a queue, locks the table exclusively.
+
+Every transaction reads the version in the same round trip as its BEGIN. So this module also builds
+the SQL that begins a transaction.
 """
 
 from __future__ import annotations
@@ -23,11 +28,11 @@ CHECK_VERSION: Final = (
     f"{_SELECT_VERSION} WHERE version = $1 AND {catalog_lock.LOCK_SHARED_AS_CONDITION}"
     f" AND {settings.IS_READ_COMMITTED_SQL}"
 )
-"""A subquery for a write that runs outside a transaction. It takes the shared lock that keeps
-queues from being deleted, and returns a row if the version is `$1`.
+"""A subquery that checks the version for a write that is a single statement, without BEGIN. It
+takes the shared lock, and returns a row if the version is `$1`.
 
-It also requires the isolation level READ COMMITTED. A stricter level would read the version from a
-snapshot that is older than the lock, so a match would prove nothing.
+It returns no row unless the isolation level is READ COMMITTED. At a stricter level, PostgreSQL
+would read the version as it was before the wait for the lock, and miss a change during that wait.
 """
 INCREMENT_VERSION: Final = "UPDATE mqlite_catalogue SET version = version + 1 RETURNING version"
 

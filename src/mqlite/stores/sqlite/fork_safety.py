@@ -1,11 +1,12 @@
 """Keeps open databases safe across a fork.
 
-SQLite records which locks its process holds on a file. A forked child inherits that record, but not
-the locks. Its new connections would then write without locks, and other processes could reset the
-write-ahead log under them.
+SQLite keeps a record in memory of the file locks that its process holds. A forked child inherits
+that record, but not the file locks themselves. So even a new connection in the child would write
+without file locks, which can corrupt the database.
 
-So our connections are paused during a fork, and the child closes its copies, which clears SQLite's
-record. If a transaction is open at the fork, the child can never use the file.
+To clear the record, the child closes the connections that it has inherited. That is safe only if
+they were idle at the fork, so the parent first waits for them to become idle. If a transaction is
+still open at the fork, the child can never use that file.
 """
 
 from __future__ import annotations
@@ -29,9 +30,9 @@ from mqlite.runtime.locks import new_rlock
 from mqlite.stores.sqlite.inode import duplicate_sqlite_locks
 
 _LOCK_WAIT_S: Final = 1.0
-"""How long a fork waits for the locks of each `ForkGuard`."""
+"""How long a fork waits for the connections to one file to become idle."""
 _WRITER_SLEEP_WAIT_S: Final = 0.01
-"""How much longer a fork waits for a moment in which the writer sleeps."""
+"""The extra wait for a writer that is blocked by another process; see `ForkGuard.pause`."""
 _MAX_FORK_DELAY_S: Final = 30.0
 """The longest time that a fork waits for each running `delay_forks` block."""
 _fork_lock = new_rlock()
@@ -48,7 +49,11 @@ using."""
 
 
 class ForkGuard:
-    """Keeps this process's connections to one file idle during a fork, by taking their locks."""
+    """Keeps this process's connections to one file idle during a fork.
+
+    A thread must hold a `threading.Lock` while it uses a connection. The guard takes all these
+    locks before the fork, and the parent releases them afterwards.
+    """
 
     def __init__(
         self,
@@ -57,7 +62,7 @@ class ForkGuard:
         locks: Sequence[threading.Lock],
         writer_is_waiting: Callable[[], bool],
     ) -> None:
-        """`locks` has the readers' locks, followed by the writer's."""
+        """`locks` has the locks of the read connections, and last that of the write connection."""
         self.file = file
         self.connections = connections
         self._all_locks = locks
@@ -74,9 +79,11 @@ class ForkGuard:
 
     @property
     def was_idle_at_fork(self) -> bool:
-        """In a forked child: whether the connections were idle at the fork. They were if `pause`
-        took each lock, or nobody held it. The lock of a writer that was only waiting does not
-        count."""
+        """In a forked child: whether all connections were idle at the fork.
+
+        A connection was idle if `pause` took its lock, or if no thread held the lock. The write
+        connection was also idle if its thread was only waiting for another process.
+        """
         locks = self._reader_locks if self._writer_is_waiting() else self._all_locks
         return all(lock in self._acquired or not lock.locked() for lock in locks)
 
@@ -86,11 +93,11 @@ class ForkGuard:
         deadline = monotonic() + _LOCK_WAIT_S
         for lock in self._all_locks:
             if not try_acquire(lock, max(deadline - monotonic(), 0)):
-                # The lock's holder may be a writer that is waiting for another process. Such a
-                # writer keeps its lock, and sleeps briefly between its tries. It has no transaction
-                # open while it sleeps, so wait for that moment and let the fork proceed. This
-                # thread then keeps the GIL, so the writer cannot wake up before the fork (unless a
-                # later fork hook releases the GIL).
+                # The lock's holder may be a writer that is blocked by another process. Such a
+                # writer keeps the lock while it retries, and sleeps between its tries. No
+                # transaction is open during that sleep, so wait until the writer sleeps.
+                # The writer needs the GIL to continue, and this thread normally keeps the GIL from
+                # here until the fork.
                 while (
                     not self._writer_is_waiting()
                     and lock.locked()
@@ -129,7 +136,8 @@ def delay_forks() -> Iterator[None]:
 
 
 def _before_fork() -> None:
-    # If C code created this process by a fork that skipped Python's hooks, run them now.
+    # This process may itself be the child of a fork by C code, which skips Python's fork hooks.
+    # In that case, do the cleanup for that earlier fork first.
     forks.reset_if_forked_and_get_pid()
     _fork_lock.acquire()
     for done in _delay_end_events.copy():
@@ -161,8 +169,9 @@ def _after_fork_in_child() -> None:
 def _close_inherited(guard: ForkGuard) -> None:
     """Closes the child's copies of the connections.
 
-    If the parent has exited, SQLite could take these for the file's last connections, and delete a
-    write-ahead log that has changed since the fork. Duplicating SQLite's locks prevents that.
+    When a file's last connection closes, SQLite deletes the write-ahead log. If the parent has
+    exited, SQLite could treat these copies as the last connections, and delete a log that holds
+    commits made after the fork. So the child first takes file locks that mark the file as in use.
     """
     with ExitStack() as duplicate_locks:
         duplicate_sqlite_locks(guard.file, duplicate_locks)

@@ -1,9 +1,14 @@
-"""Periodic care of a SQLite store's files, which also works without background threads.
+"""Does the periodic maintenance of a SQLite database's files.
 
-`FileUpkeep` checks that the database is still in place, and checkpoints the write-ahead log (WAL).
-It also restores the *reserve*: disk space that is set aside so that consumers can still finish
-messages on a full disk. Until the store starts its background threads, this work runs *inline*: on
-the application's threads, before their own operations.
+`FileUpkeep` has three duties:
+
+- It checks that the database file has not been moved or deleted.
+- It runs *checkpoints*, which copy commits from the write-ahead log (WAL) into the database file.
+- It restores the *reserve*: disk space that is set aside so that consumers can still finish
+  messages on a full disk.
+
+The store (the object that runs operations on the database) does not always have background threads.
+Without them, this work runs *inline*: on an application's thread, before that thread's operation.
 """
 
 from __future__ import annotations
@@ -28,11 +33,12 @@ from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 
 _INLINE_INTERVAL_S: Final = 0.05
 _SLOW_INTERVAL_S: Final = 1.0
-"""The interval for the expensive checks, and for all checks while threads compete for the GIL."""
+"""The interval for restoring the reserve and deleted files. While threads compete for the GIL, it
+also replaces `_INLINE_INTERVAL_S` as the interval for all inline work."""
 _INLINE_CHECKPOINT_TIMEOUT_S: Final = 0.5
 _INLINE_CHECKPOINT_BYTES: Final = CHECKPOINT_BYTES * 3 // 2
-"""The WAL size that causes an inline checkpoint. It is above the background threads' threshold, so
-that a process with such threads does the work first, without delaying any application."""
+"""The WAL size that causes an inline checkpoint. Background threads checkpoint at a smaller size.
+So if another process has such threads, it checkpoints first, and no application has to wait."""
 
 
 class FileUpkeep:
@@ -65,7 +71,7 @@ class FileUpkeep:
         self._logger = logger
         self._runs_inline = False
         self._next_file_restore_at = monotonic() + _SLOW_INTERVAL_S
-        """When to look next for deleted files that mqlite keeps beside the database."""
+        """When next to recreate any deleted helper files, such as mqlite's lock files."""
         # If the disk was full, try at once to restore the reserved space.
         self._next_reserve_restore_at = 0 if reserve.refuses_sends else self._next_file_restore_at
 
@@ -77,8 +83,8 @@ class FileUpkeep:
         """Accounts for the disk space that a growing WAL needs, and makes an inline checkpoint due
         if the WAL is too large.
 
-        The writer calls this after a commit, once enough has been written since the previous call.
-        It still holds its connection then.
+        The thread that writes calls this after a commit, if enough has been written since the
+        previous call. That thread still holds the write connection during the call.
         """
         if self._checkpointer is None or self._disk_space is None:
             return
@@ -107,7 +113,8 @@ class FileUpkeep:
                 return
             if started >= self._next_reserve_restore_at:
                 self._next_reserve_restore_at = started + _SLOW_INTERVAL_S
-                for _ in self._disk_space.restore_reserve():  # run it, skipping its pauses
+                # This generator yields wherever its caller could pause. Run it without pausing.
+                for _ in self._disk_space.restore_reserve():
                     pass
             if self._checkpointer.is_checkpoint_urgent(_INLINE_CHECKPOINT_BYTES):
                 self._checkpointer.checkpoint(_INLINE_CHECKPOINT_TIMEOUT_S)
@@ -124,7 +131,7 @@ class FileUpkeep:
         return not self._file_monitor.problem
 
     def _on_database_gone_or_back(self) -> None:
-        """Reports the change. If the database is gone, it also empties the WAL."""
+        """Logs that the database file is gone or back. If it is gone, this also empties the WAL."""
         if not self._file_monitor.problem:
             self._logger.warning("%s is back in its place, and in use again", self._location)
             return
