@@ -24,7 +24,8 @@ _RECORD_TYPES: Final = ("model-fields", "dataclass-args", "typed-dict")
 """The types of core schemas that have named fields. This module calls such a schema a *record*."""
 _NON_SCHEMA_KEYS: Final = ("default", "metadata", "serialization", "expected")
 """The keys of a schema that hold other data, which is not searched for nested schemas."""
-# Floats are kept as raw JSON, so that a field of type Decimal loses no digits in the translation.
+# Floats keep their original text (`msgspec.Raw`), so that a field of type Decimal loses no digits
+# in the translation.
 _parse: Final = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
 
 
@@ -32,8 +33,9 @@ def build_json_decoder(adapter: Any) -> Callable[[bytes], Any]:
     """Returns a function that decodes JSON with a pydantic `TypeAdapter`."""
     validate: Callable[..., Any] = adapter.validate_json
     schemas = [*_nested_schemas(adapter.core_schema)]
-    # Skip the translation if the type does not need it. Also skip it before pydantic 2.11, which
-    # lacks the `by_name` option that the translated document relies on.
+    # Skip the translation if the type does not need it. The translation also needs the option
+    # `by_name`, which lets validation find a field by its name as well as by its alias. pydantic
+    # has that option only since version 2.11.
     if not any(map(_is_asymmetric, schemas)) or "by_name" not in validate.__annotations__:
         return validate
     translator = _Translator({schema["ref"]: schema for schema in schemas if "ref" in schema})
@@ -122,8 +124,9 @@ class _Translator(NamedTuple):
     def translate(self, schema: Schema, data: Any, *, in_union: bool = False) -> Any:
         """Translates `data` into the form that validation with `by_name` accepts.
 
-        `in_union` means that `schema` is one member of a union, so another member may have written
-        the data. An object is then translated only if `_could_have_written` accepts it.
+        `in_union` means that `schema` is one member of a union, such as `Cat` in `Cat | Dog`. The
+        data might then be a `Dog`. So a JSON object is translated only if it has the fields that
+        `Cat` writes.
         """
         schema_type = schema["type"]
         if schema_type == "definition-ref":
@@ -150,7 +153,8 @@ class _Translator(NamedTuple):
         return self.translate(inner, data, in_union=in_union) if inner else data
 
     def _translate_union(self, choices: dict[Any, Any] | list[Any], data: Any) -> Any:
-        """Returns the translation by the first member of the union that changes the data."""
+        """Tries each member of the union, and returns the first translation that differs from
+        `data`. If none differs, returns `data`."""
         members = choices.values() if isinstance(choices, dict) else choices
         for member in members:
             # A member is either a schema, or a tuple of a schema and its label.
@@ -197,8 +201,9 @@ class _Translator(NamedTuple):
             # Find the key that validation will read: it tries the field's input keys in order,
             # and then the field's name.
             read_key = next((key for key in field.input_keys if key in data), field.name)
-            # If `data` lacks that key, move the value there from the key that it was written under.
-            # But leave the value in place if some field is read from the written key.
+            # If `data` lacks `read_key`, move the value from `output_key` to `read_key`. Do not
+            # move it if validation also reads `output_key`, because another field may need the
+            # value there.
             can_move = field.output_key in translated and field.output_key not in all_input_keys
             if read_key not in data and can_move:
                 translated[read_key] = translated.pop(field.output_key)
@@ -217,7 +222,8 @@ def _could_have_written(
     if not data.keys() >= written_keys:
         return False
     for field in written_fields:
-        # The schema of a `Literal` lists its values under "expected". It may be inside a wrapper.
+        # The schema of a `Literal` lists its values under "expected". That schema may be nested in
+        # another, for example if the field has a default.
         allowed_values = field.schema.get("schema", field.schema).get("expected")
         if allowed_values and data[field.output_key] not in allowed_values:
             return False

@@ -1,8 +1,10 @@
-"""Records the runs of a job that do not count as attempts, for example because the job asked to run
-again later (it "snoozed"), or was interrupted.
+"""Records the runs of a job that do not count as attempts.
 
-Such a run gets a row in `mqlite_failures`, although it is no failure. Only the job's timeline
-(`timeline.py`) lists these rows.
+A *run* is one call of a job's handler. A run does not use up an attempt if, for example, it was
+interrupted, or the job asked to run again later (it "snoozed").
+
+The job's timeline should still show such a run. So the run gets a row in the table
+`mqlite_failures`, with a code that distinguishes it from a real failure.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -79,7 +81,8 @@ def wrap_to_record_runs(
     reports: Mapping[Lease, AttemptReport | None],
 ) -> Operation[T]:
     """Returns an operation that records the runs in `reports`, and then runs `operation` in the
-    same transaction. `reports` has the worker's details of the run under each lease."""
+    same transaction. `reports` maps a message's lease to the worker's report on the run, such as
+    how long it took."""
     usable_reports = {
         (seq, lock_token): report
         for (seq, lock_token), report in reports.items()
@@ -95,8 +98,9 @@ def wrap_to_record_runs(
             yield from _record_runs(queue.id, outcome, usable_reports)
         return (yield from operation.create_steps())
 
-    # With the extra statements, the operation is too slow for an event loop's thread (`is_quick`).
-    # Batching it with others (`merge_spec`) would skip those statements.
+    # Turn off two optimizations. `is_quick` would let the operation run on an event loop's thread,
+    # but it now has too many statements for that. `merge_spec` would let the store replace several
+    # operations by one batch operation, which would not record the runs.
     return replace(operation, create_steps=record_and_run, is_quick=False, merge_spec=None)
 
 
@@ -143,16 +147,17 @@ def _record_runs(
 def _repeats_latest_row(
     message: _MessageWithLatestRun, outcome: AttemptOutcome, reason: str, report_json: str
 ) -> bool:
-    """Whether the message's latest row already covers this run."""
+    """Whether this run needs no new row, because it repeats the message's latest row."""
     if _is_unknown_task(reason):
-        # Of consecutive runs that end this way, only the first is recorded. Its time shows how long
-        # the job has waited for a worker that knows the task.
+        # Workers that do not know the job's task may give the job back many times in a row. Only
+        # the first time is recorded, which shows since when the job has been waiting.
         return (
             _is_unknown_task(message.latest_reason or "")
             and message.latest_code == _CODE_BY_OUTCOME[outcome]
         )
-    # A worker reports an interruption when it renews the lease. The lease stays valid, so a retry
-    # of that request gets here again, with the same report.
+    # A worker may send a request twice if the response was lost. Most requests end the lease, so
+    # `_record_runs` ignores the second copy. But an interruption is reported with a lease renewal,
+    # after which the lease is still valid. So that duplicate is recognized by its identical report.
     return outcome == "interrupted" and report_json == message.latest_report_json
 
 

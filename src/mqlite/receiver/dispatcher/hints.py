@@ -1,10 +1,12 @@
 """The base class of the objects that tell a worker when to look at its queues.
 
-A worker's dispatcher receives messages for its handlers, and should not poll empty queues. So it
-waits for *hints*: notices that a queue might have messages, or that a job was canceled.
-`StoreHints` gets them from a database that this process has opened, and `BrokerHints` from a broker
-over HTTP. The base class tracks what both need: the queues that do not exist, and the canceled
-jobs.
+The *dispatcher* is the part of a worker that receives messages for the handlers. To avoid polling
+empty queues, it waits for *hints*: notices that a queue might have messages, or that a job was
+canceled.
+
+There are two subclasses. `StoreHints` gets the hints from a database that this process has opened,
+and `BrokerHints` from a broker over HTTP. The base class tracks what both need: the queues that do
+not exist, and the canceled jobs.
 """
 
 from __future__ import annotations
@@ -22,16 +24,13 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 RECHECK_MS: Final = 1000
-"""How often to poll for the changes that cause no hint:
-
-- A missing queue is created.
-- A message is released in a queue that the broker has already reported as ready.
-"""
+"""How often to poll for changes that produce no hint, such as the creation of a queue that the
+worker is waiting for."""
 
 
 class QueueHints(ABC):
-    """A source of hints. The code that sends receive requests reports their results to the `on_`
-    methods.
+    """A source of hints. The dispatcher calls the `on_` methods to report the result of each
+    receive request.
 
     A `QueueLane` holds the dispatcher's state for one queue. A `Claim` is a message that the
     dispatcher has received (*claimed*), and now holds a lease on.
@@ -51,7 +50,8 @@ class QueueHints(ABC):
         self._missing_queues: set[str] = set()
         self._canceled_job_ids: frozenset[str] = frozenset()
         self._has_received_jobs = False
-        """Only jobs can be canceled, so cancellations are not watched until this is set."""
+        """Whether any message so far was a job. Other messages cannot be canceled while they are
+        handled, so the watch for cancellations starts with the first job."""
 
     def on_queue_missing(self, lane: QueueLane) -> None:
         """Records that a receive request failed because the lane's queue does not exist."""
@@ -86,12 +86,13 @@ class QueueHints(ABC):
     def _read_cancellations(self, mq: BaseMQ, wait_ms: int) -> None:
         """Updates the ids of canceled jobs, waiting up to `wait_ms` for a change.
 
-        Subclasses do not report this method's errors. Noticing a cancellation only saves work,
-        because the store refuses to renew or complete a canceled job anyway.
+        Subclasses need not report this method's errors, because a missed cancellation only wastes
+        the handler's work. The store refuses to renew or complete a canceled job anyway.
         """
         request = CanceledJobs(known=[*self._canceled_job_ids], wait_time_ms=wait_ms)
         if len(self._lanes) == 1 and mq.remote:
-            # Name the only queue in `queue`, because an older broker does not accept `queues`.
+            # An older broker accepts only the request's `queue` field, and not the list `queues`.
+            # So use `queue` whenever one name is enough.
             [request.queue] = self._lanes
         else:
             request.queues = [*self._lanes]
@@ -106,8 +107,9 @@ class QueueHints(ABC):
         """Called after a receive request has left its queue empty, or found it missing."""
 
     def forward_unused_wakeups(self) -> None:  # noqa: B027
-        """Passes on the hints that this worker has not acted on. A database wakes only one receiver
-        for a new message, so a busy worker must let another receiver have that hint."""
+        """Passes the hints that this worker has not acted on to another receiver. A new message
+        wakes only one receiver. If that receiver is busy and kept the hint, the message would wait
+        although other receivers are idle."""
 
     @abstractmethod
     def stop_claiming(self) -> None:
@@ -115,4 +117,4 @@ class QueueHints(ABC):
 
     @abstractmethod
     def stop(self, timeout: float) -> None:
-        """Ends the remaining watches, and waits up to `timeout` seconds for that."""
+        """Stops all watching, and waits up to `timeout` seconds until it has stopped."""

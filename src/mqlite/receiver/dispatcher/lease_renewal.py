@@ -1,9 +1,13 @@
 """Implements `mq.keeping`, which renews the leases of messages until its `with` block ends.
 
-It serves applications that receive and complete messages themselves, without a worker. The
-application gets each message back as a `Delivery`. `make_deliveries` creates these, and returns a
-`Claim` for each, which tracks the lease and holds the delivery as `claim.message`. A `Renewer`
-extends the leases of all the claims on its own thread.
+It serves applications that receive and complete messages themselves, without a worker. Three kinds
+of objects take part:
+
+- A `Delivery` is what the application gets for each message. Its `lost` attribute tells whether the
+  lease was lost.
+- A `Claim` tracks one lease, and holds the `Delivery` as `claim.message`. `make_deliveries` creates
+  both objects, and returns the claims.
+- A `Renewer` extends the leases of all the claims, on its own thread.
 """
 
 from __future__ import annotations
@@ -66,8 +70,8 @@ def _renewing_leases(
         raise InvalidArgument("messages must be locked; receive_and_delete locks none")
 
     def mark_lost(lost_claims: Sequence[Claim], how: str) -> None:
-        """Called for leases that no longer exist. This reports no error, because the application
-        might have ended them itself, for example by completing a message with its lock token."""
+        """Marks the claims whose leases no longer exist. That is not reported as an error, because
+        the application might have ended a lease itself, for example by completing the message."""
         for claim in lost_claims:
             claim.mark_lost()
 

@@ -1,11 +1,12 @@
 """Renews the leases of received messages, so that they stay locked while their handlers run.
 
 The renewals run on a dedicated thread, so a handler that blocks its event loop or is busy computing
-does not lose its lease. A `Claim` is one leased message. Its `deadline` (the end of the lease) and
-`renew_at` are in milliseconds of `clock.elapsed()`.
+does not lose its lease. A `Claim` tracks one leased message: `deadline` is when its lease ends, and
+`renew_at` is when to renew it next. Both are in milliseconds of `clock.elapsed()`.
 
-While the database is locked, a renewal may grant much less time than usual. Such a *partial*
-renewal is repeated soon.
+A renewal normally grants a full lease duration. But the store cannot write a renewal while another
+writer has locked the database. It may then only postpone the lease's expiry for a short time. This
+module calls that result a *partial* renewal, and soon tries again.
 """
 
 from __future__ import annotations
@@ -29,10 +30,11 @@ if TYPE_CHECKING:
 
 _EARLIEST_RENEWAL_FRACTION: Final = 0.25
 _LATEST_RENEWAL_FRACTION: Final = 0.33
-"""A lease is renewed when a random fraction of it, between these two, has passed."""
+"""A lease is renewed after 25% to 33% of its duration. The exact point is chosen at random."""
 _BATCH_FRACTION: Final = 0.1
-"""To save requests, leases of one queue are renewed together. When one is due, another joins it if
-its own renewal is due within this fraction of its remaining time."""
+"""To save requests, leases of one queue are renewed together. So a lease may be renewed early, by
+up to this fraction of its remaining time. For example, a lease with 20 s left may be renewed up to
+2 s early."""
 _RETRY_MS: Final = 100
 _MAX_PARTIAL_RETRY_MS: Final = 500
 """The longest pause before repeating a partial renewal."""
@@ -42,7 +44,8 @@ _SUSPEND_CHECK_MS: Final = 1000
 GetHeldClaims = Callable[[], Sequence[Claim]]
 """Returns the claims that are currently held."""
 ReportLost = Callable[[Sequence[Claim], str], None]
-"""Receives the claims whose leases are gone, and a phrase for the log, such as "expired"."""
+"""A callback for claims whose leases are lost. Its second argument tells the log how they ended,
+such as "was lost"."""
 
 
 class Renewer:
@@ -113,8 +116,8 @@ class Renewer:
     def _retry_partial_renewals(self, now: int) -> None:
         """Makes the partially renewed leases due again.
 
-        Unlike the main timer, the timer that calls this method runs on real time. A test may have
-        stopped `mq.clock`, but the database still becomes unlocked in real time.
+        A test may have stopped `mq.clock`, on which the main timer runs. The database still becomes
+        unlocked in real time, so this method has its own timer, which runs on real time.
         """
         while self._partially_renewed:
             claim = self._partially_renewed.pop()
@@ -135,9 +138,10 @@ class Renewer:
         renewed, refused = [], []
         for claim, result in zip(claims, results, strict=True):
             if not result.ok:
-                # A refusal normally ends the renewals. The exception is a canceled job whose
-                # handler still runs, which is renewed again at `retry_at`. The store will refuse
-                # again, but each request keeps the job counted in its concurrency limit.
+                # The lease is lost, so the claim is normally not renewed again. `retry_at` matters
+                # only if the job was canceled and its handler is still running. Such a job must
+                # still count toward its concurrency limit. The store counts it for as long as
+                # renewal requests keep arriving, even though it refuses them.
                 retry_at = requested_at + max(claim.lease_ms // 3, _RETRY_MS)
                 claim.record_renewal_refused(retry_at)
                 refused.append(claim)
@@ -154,11 +158,11 @@ class Renewer:
             else:
                 renewed.append(claim)
         self.schedule_renewals(renewed)
-        self._report_lost(refused, "was lost")  # skips claims whose outcome is being stored
+        self._report_lost(refused, "was lost")
         return True
 
     def _request_renewals(self, queue: str, leases: list[Lease]) -> list[RenewResult]:
-        """Renews the leases in one request, or one at a time on an older broker."""
+        """Renews the leases in one request, or one at a time if the broker is too old for that."""
         if self._supports_batches:
             try:
                 return self._mq.renew_batch(queue, leases)
@@ -202,7 +206,8 @@ class Renewer:
             # Never wait for more than half of the remaining lease.
             pause_ms = min(max(remaining_ms // 4, _RETRY_MS), remaining_ms // 2)
             if claim.canceled:
-                # A canceled job is renewed even after its deadline, so avoid a busy loop.
+                # Requests for a canceled job continue after its deadline. The pause is then
+                # negative, which would cause a busy loop.
                 pause_ms = max(pause_ms, _RETRY_MS)
             claim.renew_at = now + pause_ms
             self._timer.schedule_by(claim.renew_at)

@@ -33,8 +33,9 @@ _SELECT_TABLES: Final = Query("SELECT name FROM sqlite_master WHERE type = 'tabl
 _WORKERS_MIGRATION: Final = 11
 """The migration that created the table of workers."""
 _SHARING_MIGRATION: Final = 13
-"""The migration that lets several processes share a database. An mqlite from before it assumes that
-it is the only user, so `migrate` refuses to apply it while such a worker runs."""
+"""The migration that lets several processes share a database. Older versions of mqlite assume that
+they are the database's only user. So `migrate` refuses to apply this migration while a worker of
+such a version is running."""
 _SELECT_HEARTBEATS: Final = f"""
     SELECT worker_id, seen_at FROM mqlite_workers
      WHERE stopped = 0 AND abs(seen_at - {SERVER_TIME_MS_SQL}) < ?
@@ -55,8 +56,9 @@ def migrate(
 ) -> tuple[Migration, ...]:
     """Applies the pending migrations in one transaction, and returns them.
 
-    `allow_unfinished_copy` accepts the target of an interrupted `mqlite copy`, so that the copy can
-    be resumed. Raises SchemaMismatch, DatabaseLocked, and the errors of `Stream.execute`.
+    A database that an interrupted `mqlite copy` has only partly filled is normally refused.
+    `allow_unfinished_copy` accepts it, so that the copy can be resumed. Raises SchemaMismatch,
+    DatabaseLocked, and the errors of `Stream.execute`.
     """
 
     def find_pending() -> tuple[Migration, ...]:
@@ -109,8 +111,8 @@ def read_applied_migrations(
     allow_unfinished_copy: bool = False,
 ) -> list[Row]:
     """Returns a row for each applied migration, or an empty list if the database has no mqlite
-    tables. Raises SchemaMismatch if it belongs to the Go program of the same name, or if it is an
-    unfinished copy and `allow_unfinished_copy` is not set."""
+    tables. Raises SchemaMismatch if the database belongs to the Go implementation of mqlite, or if
+    it is an unfinished copy and `allow_unfinished_copy` is not set."""
     [result] = Stream(server).execute([_SELECT_TABLES], deadline, close_stream=True)
     tables = {name for (name,) in result.rows()}
     if UNFINISHED_COPY_TABLE in tables and not allow_unfinished_copy:
@@ -137,8 +139,8 @@ def read_recent_heartbeats(server: HranaClient, applied_count: int, deadline: fl
 
 
 def _worker_is_running(server: HranaClient, applied_count: int, deadline: float) -> bool:
-    """Whether a worker is alive. A recent heartbeat does not prove that, because its process may
-    have just stopped. So this waits for a new one."""
+    """Whether a worker is alive. A recent heartbeat does not prove that, because the worker may
+    have stopped just after sending it. So this function waits for a new heartbeat."""
     initial_heartbeats = read_recent_heartbeats(server, applied_count, deadline)
     heartbeats = initial_heartbeats
     give_up_at = monotonic() + HEARTBEAT_WAIT_S
@@ -155,7 +157,9 @@ def _migration_queries(pending: tuple[Migration, ...], now: int) -> Iterator[Que
     yield Query("BEGIN IMMEDIATE", returns_rows=False)
     yield from _split_script(migration_ledger.CREATE_LEDGER_TABLES)
     for each in pending:
-        # Record the migration first, so that the primary key keeps its script from running twice.
+        # Insert the migration's row before running its script. If another process has already
+        # applied the migration, the insert fails on the primary key, and the script does not run
+        # again.
         row = (each.version, each.name, each.checksum, now)
         yield Query(migration_ledger.INSERT_APPLIED, row, returns_rows=False)
         yield from _split_script(each.script)

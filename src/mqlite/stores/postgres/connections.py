@@ -1,7 +1,7 @@
 """Opens connections to PostgreSQL, and configures their types and timeouts.
 
-Nothing here relies on a session: there are no start-up options, and no settings that outlive a
-transaction. So it all works through a pooler that gives every transaction a different session.
+A connection may lead to a pooler such as PgBouncer, which can run each transaction in a different
+server session. So this module sets no options that must last for a whole session.
 """
 
 from __future__ import annotations
@@ -36,9 +36,10 @@ _TCP_TIMEOUTS: Final = {
     "keepalives_count": 3,
     "tcp_user_timeout": 60_000,
 }
-"""TCP settings that detect a vanished server within about a minute. Without the keepalive settings,
-the system would wait for two hours. It sends no keepalives while data is unacknowledged, so
-`tcp_user_timeout` covers that case, which would otherwise take 15 minutes."""
+"""TCP settings that detect a vanished server within about a minute. The keepalive settings cover an
+idle connection, for which the operating system would otherwise wait two hours. `tcp_user_timeout`
+covers a connection whose sent data is not acknowledged, for which it would otherwise wait 15
+minutes."""
 
 Connection = psycopg.Connection[Row]
 
@@ -76,7 +77,8 @@ class _AsyncCommitConnection(WatchedConnection):
 
     def commit(self) -> None:
         if self.info.transaction_status == TransactionStatus.INTRANS:
-            # The setting ends with the transaction, and costs no round trip.
+            # `SET LOCAL` lasts only for this transaction. Sending it together with the COMMIT saves
+            # a round trip.
             self.execute("SET LOCAL synchronous_commit TO off; COMMIT", prepare=False)
         else:
             super().commit()
@@ -91,8 +93,9 @@ def connect(
     commits do not wait for the server's disk.
     """
     connection = _open(location, timeout, synchronous_commit=synchronous_commit)
-    # If a response is overdue, the connection calls this to open a second connection, over which it
-    # asks the server about its own session: see `silence.py`.
+    # When a response is overdue, the statement may only be slow, or the connection may be dead. To
+    # find out, `WatchedConnection` opens a second connection with this function, and queries the
+    # state of the first.
     connection.open_check_connection = partial(_open_same_server, location)
     return connection
 
@@ -115,7 +118,8 @@ def _open(
     application_name = f"{location.application_name_prefix}{os.getpid()}@{gethostname()}"
     parameters: dict[str, Any] = {
         **_TCP_TIMEOUTS,
-        # A URL can name several hosts, or a host name that moves. Only a writable server is useful.
+        # A URL can name several hosts, some of which may be read-only replicas. We need a server
+        # that accepts writes.
         "target_session_attrs": os.environ.get("PGTARGETSESSIONATTRS", "read-write"),
         "fallback_application_name": application_name,
     }
@@ -143,9 +147,9 @@ def _open(
 def _wait_cooperatively() -> None:
     """Makes psycopg choose again how it waits for the server, now that gevent has patched `select`.
 
-    psycopg chooses when it is imported. If that was before the patch, it waits in C, which blocks
-    all greenlets. A statement could then wait forever for a database lock that a blocked greenlet
-    holds.
+    psycopg makes that choice when it is imported. If the import came before the patch, psycopg
+    waits in C code, which blocks all greenlets. A statement could then wait forever for a database
+    lock that a blocked greenlet holds.
     """
     reload(psycopg.waiting)
 

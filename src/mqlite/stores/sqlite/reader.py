@@ -1,7 +1,8 @@
 """Runs read-only operations on their own connection, concurrently with the writer.
 
-An operation reads from a snapshot: a read transaction, which sees no later commits. SQLite cannot
-reuse the write-ahead log while a snapshot is open, so a long operation renews its snapshot.
+An operation reads from a snapshot: a read transaction, which sees no later commits. While a
+snapshot is open, SQLite cannot reuse its write-ahead log, so the log keeps growing. A long
+operation therefore switches to a new snapshot between two statements.
 """
 
 from __future__ import annotations
@@ -63,8 +64,8 @@ class Reader:
         clock: Clock,
         get_expiry_postponed_until: Callable[[], int],
     ) -> None:
-        """`get_expiry_postponed_until` returns the time before which no worker's lease counts as
-        expired."""
+        """Workers cannot renew their leases while the database is locked, so the store gives them
+        extra time. `get_expiry_postponed_until` returns when that extra time ends."""
         self.connection = connection
         self._file_monitor = file_monitor
         self._runner = _SnapshotRunner(connection.cursor(), clock)
@@ -82,7 +83,7 @@ class Reader:
         return self.with_connection(lambda _: self._run_in_snapshot(operation), deadline)
 
     async def run_async(self, operation: Operation[T], deadline: float) -> T:
-        """Like `run`, for a task. The operation runs on the reader's own thread."""
+        """The async version of `run`. The operation runs on the reader's own thread."""
         if not self._pending_read_slots.acquire(blocking=False):
             raise _overloaded_error()
         try:
@@ -94,11 +95,14 @@ class Reader:
         return await asyncio.wrap_future(future)
 
     async def run_inline_if_idle(self, operation: Operation[T], deadline: float) -> T:
-        """Like `run_async`, for a read that is cheaper than a thread switch. It runs directly on
-        the event loop if the connection is free, unless recent reads have stalled the loop."""
+        """Like `run_async`, for a read so quick that handing it to a thread would take longer.
+
+        The read runs directly on the event loop. It uses the thread only if the connection is busy,
+        or if recent reads have blocked the loop for too long.
+        """
         if not (self.busy or self._stall_detector.is_stall_likely):
             began = monotonic()
-            with suppress(Unavailable):  # such as a busy connection; the thread tries again
+            with suppress(Unavailable):  # `run_async` below then tries again
                 result = self.run(operation, began + _INLINE_LOCK_TIMEOUT_S)
                 self._stall_detector.record_duration(monotonic() - began)
                 return result
@@ -121,7 +125,8 @@ class Reader:
             self.lock.release()
 
     def call_between_reads(self, work: Callable[[], T], timeout_s: float) -> T:
-        """Calls `work` between two reads. If a read outlasts `timeout_s`, calls it anyway."""
+        """Calls `work` while no read is running. If the current read does not end within
+        `timeout_s`, this calls `work` anyway."""
         has_lock = try_acquire(self.lock, timeout_s)
         try:
             return work()

@@ -1,17 +1,22 @@
 """Moves the slots of a concurrency or rate limit to a queue whose worker is ready to use them.
 
-Jobs with the same limit key share a number of *slots*, and a job needs one to run. A worker starts
-a job by *claiming* (receiving) its message. Suppose that there is only one slot:
+A limit applies to all jobs with the same *limit key*, even in different queues. These jobs share a
+number of *slots*, and a job needs a slot to run. A worker starts a job by *claiming* (receiving)
+its message. The message of a job without a slot is normally *deferred*: hidden from workers.
+
+A slot is wasted on a job whose workers are all busy, so a slot can move until its job starts.
+Suppose that there is only one slot:
 
 1. A job in queue A has the slot, but has not started. A job in queue B waits for the slot, although
    B has an idle worker.
-2. `admission` makes B's job a *standby*: claims can see it although it has no slot. It sets the
-   `standby` flag on the messages of both jobs.
-3. B's worker claims first. It finds the flag and calls `reassign_slots`, which moves the slot from
-   A's job to B's job. Had A's worker claimed first, A's job would have kept the slot.
+2. The `admission` module makes B's job a *standby*: workers can see its message although it has no
+   slot. The messages of both jobs get the `standby` flag, which means that the slot may move.
+3. B's worker claims first. The claim finds the flag and calls `reassign_slots`, which moves the
+   slot from A's job to B's job. Had A's worker claimed first, A's job would have kept the slot.
 
-If a worker finds no slot for a job, the job's next slot is *reserved* for its queue for a short
-time. That keeps the workers of other queues from always taking the slot first.
+A's workers could win that race every time, and B's job would never run. So a job remembers that a
+worker tried to claim it in vain. When the job later gets a slot, that slot is *reserved* for a
+short time: workers that do not serve the job's queue cannot take it away.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
 sequence number of its message.
@@ -39,11 +44,11 @@ class Claimant(NamedTuple):
     """The worker or other receiver that is claiming messages."""
 
     is_worker: bool = False
-    """False for a plain receive."""
+    """False if the application itself calls `receive`."""
     queues: Sequence[str] = ()
-    """The names of its queues, if it has several."""
+    """The names of the queues that the claimant serves, if it serves several."""
     strict_order: bool = False
-    """Whether it always tries its queues in that order."""
+    """Whether the claimant prefers the queues that come earlier in `queues`."""
 
     def prefers(self, other_queue: Queue | None, own_queue: Queue) -> bool:
         """Whether the claimant would claim from `other_queue` before `own_queue`. It never prefers
@@ -57,9 +62,9 @@ class Claimant(NamedTuple):
 def reassign_slots(
     queue: Queue, flagged_seqs: Sequence[int], max_messages: int, claimant: Claimant
 ) -> OperationSteps[None]:
-    """Decides which jobs get the slots. A claim of up to `max_messages` from `queue` calls this
-    when it finds messages with the `standby` flag. The claim has locked them, and passes them as
-    `flagged_seqs`.
+    """Decides which jobs get the slots, during a claim of up to `max_messages` from `queue`.
+
+    `flagged_seqs` are the messages with the `standby` flag that the claim has found and locked.
 
     Afterwards none of these messages has the flag, and each either has a slot or is deferred
     (hidden from claims). Other waiting jobs with the same limit keys may get slots too.
@@ -86,14 +91,16 @@ def reassign_slots(
             revocable = [job for job in unstarted_jobs if job.queue_id == queue.id]
         if candidates := candidates_by_key[key]:
             free_slots = key.free_slot_count(candidates[0])
-            # `free_slots` is negative if the limit is exceeded, so revoking may free no slot.
+            # `free_slots` is negative if the limit is exceeded. If it is -2, for example, revoking
+            # two slots still leaves none for a candidate.
             revoking_can_help = free_slots + len(revocable) > 0
             if revoking_can_help:
                 shortage = max(len(candidates) - free_slots, 0)
                 to_revoke += [(key, job) for job in revocable[:shortage]]
     yield from slot_changes.revoke_slots(to_revoke, make_standbys=True)
 
-    # Give slots to as many candidates as now fit. They keep their positions in the queue.
+    # Give slots to as many candidates as the limit now allows. Their messages keep their positions
+    # in the queue.
     to_admit = [
         (key, job) for key, jobs in candidates_by_key.items() for job in key.jobs_that_fit(jobs)
     ]
@@ -106,13 +113,13 @@ def reassign_slots(
     yield from admission.assign_slots(changed_key_names, claiming_queue_id=queue.id)
     key_names_without_slot = yield from _clear_flags_and_defer_waiting(flagged_seqs, claimant)
 
-    # Leave two kinds of work to background maintenance, as `follow_ups`. First, retry the keys that
-    # have a job whose message could not be locked.
+    # A follow-up is work that background maintenance does later. A job was skipped if its message
+    # could not be locked, so a follow-up must assign that key's slots again.
     yield from follow_ups.record_retry(
         follow_ups.ASSIGN_SLOTS, [key.name for key in keys if key.skipped_seqs]
     )
-    # Second, a slot that this claim could not take may be reserved for another queue. Check again
-    # when the reservation has ended, in case no worker has used the slot.
+    # A job may have got no slot because the slot is reserved for an unstarted job in another queue.
+    # That job might never start, so assign the slots again when the reservation has ended.
     key_names_with_unstarted = {
         key.name for key, unstarted_jobs in unstarted_by_key.items() if unstarted_jobs
     }
@@ -156,8 +163,10 @@ def _revocable_in_other_queues(
 ) -> OperationSteps[list[UnstartedJob]]:
     """Returns the jobs in other queues whose slots this claim may take.
 
-    A slot can be reserved for its job's queue for a short time. Only a claimant that also serves
-    that queue may take such a slot. A claimant never takes a slot from a queue that it prefers.
+    The claimant may not take a slot in two cases:
+
+    - The slot is reserved, and the claimant does not serve the job's queue.
+    - The claimant prefers the job's queue to `own_queue`.
     """
     revocable = []
     for job in unstarted_jobs:
@@ -176,15 +185,16 @@ def _clear_flags_and_defer_waiting(
     """Clears the `standby` flag of these messages, and defers those whose jobs got no slot. Returns
     the limit keys of the deferred ones."""
     rows = yield Statement(SELECT_LIMIT_KEYS, (json.dumps(seqs),))
-    standby = 0
-    yield ExecuteMany(slot_changes.SET_STANDBY, [(standby, json.dumps(seqs))])
+    flag_off = 0
+    yield ExecuteMany(slot_changes.SET_STANDBY, [(flag_off, json.dumps(seqs))])
     # The phase "limited" means that the job still waits for a slot.
     key_by_waiting_seq = {seq: limit_key for seq, limit_key, phase in rows if phase == "limited"}
     if key_by_waiting_seq:
         seqs_json = json.dumps([*key_by_waiting_seq])
         yield ExecuteMany(slot_changes.DEFER, [(seqs_json,)])
         if claimant.is_worker:
-            # A worker was ready to run these jobs, so their next slot is reserved for their queue.
+            # Record that a worker tried to claim these jobs in vain, by setting `missed_claim`.
+            # When such a job gets a slot, the slot will be reserved.
             missed_claim = 1
             yield ExecuteMany(slot_changes.SET_PHASE, [("limited", missed_claim, seqs_json)])
     return {*key_by_waiting_seq.values()}

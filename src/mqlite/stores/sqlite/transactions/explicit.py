@@ -1,10 +1,11 @@
 """Implements `mq.transaction()` for SQLite: a transaction that the application holds open.
 
-It runs on the store's only writer connection, and holds that connection's lock until it ends. So
-there is one such transaction at a time, and all other writes wait for it. The base class,
-`BackendTransaction`, has the public methods, and calls the private ones that are defined here.
+The store has only one connection for writing, which a lock protects. The transaction holds that
+lock until it ends, so all other writes wait for it. `Writer` owns the lock, and `Committer` begins,
+commits and rolls back.
 
-Two parts of the store help: `Writer` owns the lock, and `Committer` begins, commits and rolls back.
+mqlite's operations have *effects*, such as waking a receiver after a send. The effects are
+*published* (carried out) only after the commit.
 """
 
 from __future__ import annotations
@@ -38,15 +39,20 @@ LONG_TRANSACTION_S: Final = 1.0
 
 
 class SqliteTransaction(BackendTransaction):
-    """A transaction on the writer connection, whose lock `lock_handle` already holds."""
+    """A transaction on the store's writing connection. The caller has already acquired the
+    connection's lock through `lock_handle`.
+
+    The base class has most of the public methods. They call the private methods that are defined
+    here.
+    """
 
     def __init__(
         self, factory: SqliteTransactionFactory, lock_handle: TransactionLockHandle, deadline: float
     ) -> None:
         super().__init__(factory.store, factory.meter)
         self.connection = factory.connection
-        # The base class calls this to release the lock. It is a C function, so that Ctrl-C cannot
-        # stop it before it starts.
+        # The base class calls this to release the lock. It is implemented in C, because Ctrl-C
+        # could interrupt a Python function before the lock is released.
         self.release_resources = lock_handle.undo_and_release
         self._enable_check_constraints = factory.enable_check_constraints
         self._committer = factory.committer
@@ -107,11 +113,12 @@ class SqliteTransaction(BackendTransaction):
         return self.connection.executemany(sql, rows)
 
     def _commit(self, collect_effects: Operation[None] | None) -> Sequence[Effect]:
-        """Commits, and publishes the transaction's effects, such as waking receivers. So it leaves
-        no effects for the base class to publish.
+        """Commits, and publishes the effects. Returns an empty tuple, which tells the base class
+        that no effects are left to publish.
 
-        `collect_effects` is given if savepoints were used. That operation reads back the effects
-        that were stored in the database.
+        Effects are normally kept in memory. If the application uses savepoints, they are kept in a
+        table instead, so that a rollback to a savepoint discards them too. In that case the base
+        class passes `collect_effects`, an operation that reads the effects back from the table.
         """
         self._close_cursors()
         if collect_effects is not None:
@@ -124,14 +131,14 @@ class SqliteTransaction(BackendTransaction):
         try:
             self._close_cursors()
         finally:
-            # This rolls back. If an interrupted commit has already succeeded, it publishes that
-            # commit's effects instead.
+            # This call normally rolls back. But an exception such as KeyboardInterrupt may have
+            # arrived just after a successful COMMIT. The call then publishes the effects instead.
             self._committer.finish_interrupted_attempt()
         self.warn_if_open_too_long()
 
     def _close_cursors(self) -> None:
-        """Closes the application's cursors. An unfinished SELECT would keep its snapshot after the
-        transaction, and hide later commits."""
+        """Closes the application's cursors. While a SELECT has unread rows, the connection keeps
+        seeing the old state of the database, even after the transaction has ended."""
         while self._app_cursors:
             self._app_cursors.pop().close()
 
@@ -166,9 +173,11 @@ class SqliteTransactionFactory:
         self._check_constraints_enabled = False
 
     def enable_check_constraints(self) -> None:
-        """Turns CHECK constraints on before the application's own SQL runs; the store skips them
-        for its own statements. They then stay on, because each change of this setting recompiles
-        all statements."""
+        """Turns CHECK constraints on, because the application's SQL may rely on them.
+
+        The store starts with them turned off. Once on, they stay on, because each change of this
+        setting makes SQLite recompile all statements.
+        """
         if not self._check_constraints_enabled:
             set_ignore_check_constraints(self.connection, ignore=False)
             self._check_constraints_enabled = True
@@ -191,7 +200,7 @@ class SqliteTransactionFactory:
         return transaction
 
     async def begin_async(self, deadline: float) -> HeldAsyncTransaction:
-        """Like `begin`, for a task."""
+        """The async version of `begin`."""
         lock_handle = self._writer.new_lock_handle()
         await self._writer.acquire_lock_async(lock_handle, deadline)
         async_wrapper = await HeldAsyncTransaction.begin(

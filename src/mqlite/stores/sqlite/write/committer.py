@@ -3,16 +3,17 @@
 An operation is one unit of database work, such as a send. One *attempt* at it has three stages:
 
 1. Run its statements, normally inside `BEGIN IMMEDIATE`, which takes SQLite's write lock. An
-   operation that may only read, or write with one statement, is first tried without a transaction.
+   operation that might need no write, or only one statement, is first tried without a transaction.
 2. Commit.
 3. Publish the *effects* that the operation has collected, such as wake-ups for receivers.
 
 A signal handler's exception, such as KeyboardInterrupt, can arrive at almost any point, even
 between stages 2 and 3. So the `Committer` records how far each attempt got, and
-`finish_interrupted_attempt` then either publishes or rolls back.
+`finish_interrupted_attempt` completes stage 3 if the commit succeeded, and otherwise rolls back.
 
-Operations look up queues and topics in the *name cache*. Another process's commit can make that
-cache stale, so an attempt must validate it against the database.
+Operations look up queues and topics in an in-memory *name cache*. Another process can change a
+queue or topic at any time, so an attempt must *validate* the cache: check that it still matches the
+database.
 """
 
 from __future__ import annotations
@@ -71,15 +72,16 @@ _MAX_PUBLISH_FAILURES: Final = 5
 
 
 class Committer:
-    """Runs operations, commits them, and publishes their effects. It is not thread-safe: a caller
-    must hold `Writer.mutex`.
+    """Runs operations, commits them, and publishes their effects. It is not thread-safe, so a
+    caller must hold the lock of the connection (`Writer.mutex`).
 
-    An operation with a nonzero `estimated_bytes` is a send. Sends get special treatment, mainly on
-    a nearly full disk.
+    An operation that adds messages is a *send*. Only a send has a nonzero `estimated_bytes`. On a
+    nearly full disk, sends are refused first, so that consumers can still empty the queues.
 
-    Some private methods return a sentinel in place of the operation's result. `BUSY` means that
-    another writer has the write lock or goes first. `NEEDS_TRANSACTION` means that the operation
-    must run again inside a transaction.
+    Some private methods return a sentinel in place of the operation's result:
+
+    - `BUSY`: another connection holds the write lock, or has waited for it longer than we have.
+    - `NEEDS_TRANSACTION`: the operation must run again inside a transaction.
     """
 
     def __init__(
@@ -103,15 +105,16 @@ class Committer:
         self._shared_state = coordinator.shared_state
         self._file_monitor = file_monitor
         self._reserve = reserve
-        """Keeps disk space free so that consumers can still write on a nearly full disk. Each send
-        is charged against the remaining space, and is refused if it does not fit."""
+        """Keeps disk space free so that consumers can still write on a nearly full disk. It
+        subtracts each send's size from the remaining space, and refuses a send that does not
+        fit."""
         self._clock = clock
 
         def earliest_due_time(kind: str) -> int:
-            """Returns when maintenance of this kind is next due. That is unknown after another
-            connection's commit, which may have added earlier work."""
-            # `detection_count` grows when such a commit is detected. The other count catches up
-            # once `due_times` has been told to discard its old times.
+            """Returns when background work of this kind, such as expiring leases, is next due."""
+            # `due_times` caches these times, but a commit by another connection may have added
+            # earlier work. So the cached times are valid only if no such commit has been detected
+            # since they were last invalidated.
             due_times_are_current = (
                 external_commits.detection_count_at_invalidation == external_commits.detection_count
             )
@@ -128,8 +131,8 @@ class Committer:
         self.wal = WalTracker(connection, external_commits)
         self.disk_full_recovery = DiskFullRecovery(reserve, self.wal)
         self.next_file_check_at_s = inf
-        """When (monotonic) an operation must next check that the database was not moved or deleted.
-        It is infinite while operations need not check."""
+        """The monotonic time of the next check that the database file was not moved or deleted.
+        Infinity turns these checks off."""
 
         # Waiting for SQLite's write lock, and holding it.
         self.lock_wait = LockWait(coordinator.shared_state, connection)
@@ -140,8 +143,8 @@ class Committer:
         """Called for each retry, to count it in the metrics."""
         self.release_write_lock = connection.rollback
         """Rolls back a transaction that an exception left open, which would block other processes.
-        It is a single C call, so it cannot be interrupted. The next `finish_interrupted_attempt`
-        does the remaining cleanup."""
+        This is a single call into C, so a signal handler cannot interrupt it. The next
+        `finish_interrupted_attempt` does the remaining cleanup."""
 
         # How far the current attempt got.
         self._attempt_in_progress = False
@@ -149,10 +152,11 @@ class Committer:
         self._commit_started = False
         """Set just before COMMIT. If it is set and no transaction is open, the commit succeeded."""
         self._changes_before_autocommit: int | None = None
-        """The connection's `total_changes` before a statement that may autocommit."""
+        """The connection's count of changed rows (`total_changes`) before an operation runs without
+        a transaction. If the count has grown since then, the operation has committed."""
         self.has_partial_operation = False
-        """Whether the transaction might hold only some of an operation's writes. It stays set if an
-        exception interrupts the undoing of a failed operation."""
+        """Whether the transaction might hold only some of an operation's writes. The flag stays set
+        if an operation fails and its writes are not undone."""
         self._has_savepoint = False
         self._cache_version_at_start = name_cache.version
         """The name cache's version when the attempt started. If the version differs at a rollback,
@@ -204,8 +208,8 @@ class Committer:
 
     def run_nonblocking(self, operation: Operation[T]) -> T:
         """Runs and commits one operation, or raises WouldWait rather than wait for lock or disk."""
-        # The first commit after a complete checkpoint restarts the write-ahead log, and then waits
-        # for the disk even under `synchronous=NORMAL`.
+        # A checkpoint copies the write-ahead log into the database file. After a complete
+        # checkpoint, the next commit restarts the log, and must wait for the disk to do so.
         commit_restarts_wal = self.wal.commit_count == self.wal.commit_count_at_checkpoint
         if commit_restarts_wal or self.wal.is_syncing or self._reserve.needs_checkpoint:
             raise WouldWait
@@ -232,8 +236,8 @@ class Committer:
         if (
             operation.try_without_write_lock
             and not needs_space_check
-            # Only a receive has a `claim_queue_name`. It needs a transaction if it finds messages,
-            # so open one at once if messages are expected.
+            # A receive (an operation with a `claim_queue_name`) needs a transaction to lease
+            # messages. So skip this shortcut if its queue probably has messages.
             and not (operation.claim_queue_name and self._consume_messages_expected_hint(operation))
         ):
             result = self._run_without_transaction(operation)
@@ -247,13 +251,14 @@ class Committer:
         return result
 
     def expect_messages(self, queue_id: int) -> None:
-        """Makes the next receive on this queue open a transaction at once, instead of first looking
-        for messages without one. Thread-safe."""
+        """Makes the next receive on this queue open a transaction immediately. Normally a receive
+        first checks, without a transaction, whether the queue has messages. Thread-safe."""
         self._name_cache.ready_queue_ids.add(queue_id)
 
     def _consume_messages_expected_hint(self, receive: Operation[Any]) -> bool:
         """Returns whether the receive's queue is expected to have messages, and clears that
-        expectation. `expect_messages` sets it, and so does a commit that makes messages ready."""
+        expectation. Messages are expected after a call of `expect_messages`, and after a commit
+        that makes messages ready."""
         queue = self._name_cache.get_by_name(receive.claim_queue_name)
         if isinstance(queue, Queue) and queue.id in self._name_cache.ready_queue_ids:
             self._name_cache.ready_queue_ids.discard(queue.id)
@@ -265,10 +270,10 @@ class Committer:
 
         The name cache is validated in one of two ways:
 
-        - Most operations are preceded by a query that validates it.
-        - A send normally skips that query, because its INSERT writes nothing if the cache is stale.
-          Only a send that fails or writes nothing needs the query, afterwards. If the cache was
-          stale, the send runs again with an empty cache.
+        - For most operations, an extra query validates the cache before the operation runs.
+        - A send normally saves that query: its INSERT has a condition that makes it write nothing
+          if the cache is stale. The query runs afterwards, and only if the send failed or wrote
+          nothing. If the cache was stale, the send runs again with an empty cache.
         """
         is_send = operation.estimated_bytes != 0
         # A send's INSERT takes the write lock, so give way to a process that has waited longer.
@@ -332,8 +337,9 @@ class Committer:
         """Runs an operation in a transaction that it may share with others. If the operation fails,
         only its own writes are undone.
 
-        Several writes need a savepoint for that; a single statement is atomic by itself. Raises
-        TransactionLost if the whole transaction must be rolled back.
+        Undoing several statements needs a savepoint, whereas SQLite undoes a single failed
+        statement automatically. Raises TransactionLost if the whole transaction must be rolled
+        back.
         """
         if operation.estimated_bytes:
             self._reserve.charge_send(operation.estimated_bytes)
@@ -383,7 +389,11 @@ class Committer:
 
     def finish_interrupted_attempt(self) -> None:
         """Publishes the last attempt's effects if it has committed, and otherwise rolls it back.
-        Call it after an exception, even one in the thread that used the connection before."""
+
+
+        Call it after an exception. The interrupted attempt may belong to another thread, which used
+        the connection earlier.
+        """
         changes_before = self._changes_before_autocommit
         # If rows have changed outside a transaction, the statement has autocommitted.
         if changes_before is not None and self._connection.total_changes != changes_before:
@@ -405,13 +415,14 @@ class Committer:
     def rollback(self) -> None:
         """Rolls back the open transaction, if any, and discards its effects."""
         self._changes_before_autocommit = None
-        # Roll back first, because other writers are blocked until then. If that fails, the original
-        # error is the more useful one.
+        # Roll back first, because other writers are blocked until then. Ignore errors here, so that
+        # they do not hide the error that caused the rollback.
         with suppress(sqlite3.Error):
             self._connection.rollback()
-            # An exception before a fetch leaves a statement active, which a rollback does not end.
-            # SQLite would then postpone the commit of later sends that have no transaction.
-            # Executing an empty statement resets each cursor.
+            # If an exception arrived before a statement's rows were fetched, the statement is still
+            # active, even after the rollback. SQLite does not autocommit while it is active, so
+            # later sends would stay uncommitted. Executing an empty string on each cursor ends the
+            # statement.
             self._execute("")
             self._autocommit_runner.execute("")
         if self._gil_switch_interval.saved_interval_s:
@@ -427,18 +438,18 @@ class Committer:
             self._gil_switch_interval.restore()
         effects = self.runner.effects
         if effects:
-            needs_wakeups = False
+            has_effects_for_others = False
             for effect in effects:
-                if type(effect) is MessagesReady:  # the publisher wakes other processes for these
+                if type(effect) is MessagesReady:  # `publish` below wakes other processes
                     self._name_cache.ready_queue_ids.add(effect.queue_id)
                 elif type(effect) is CatalogChanged:  # a queue or topic has changed
                     self._name_cache.publish_shared_version()
-                elif type(effect) is not CountMessageEvent:  # no process waits for these counts
-                    needs_wakeups = True
+                elif type(effect) is not CountMessageEvent:  # such an event only updates metrics
+                    has_effects_for_others = True
             self._publisher.publish(effects)
             if (
                 wake_other_processes
-                and needs_wakeups
+                and has_effects_for_others
                 and self._shared_state.numbers[OTHER_PROCESS_JOINED]
             ):
                 self._coordinator.wake_other_processes(effects)
@@ -448,8 +459,9 @@ class Committer:
         self._publish_failures_in_a_row = 0
 
     def recheck_leases(self, result: T) -> T:
-        """Lets a result that holds leases on messages check that they have not expired during the
-        commit. Any other result is returned unchanged."""
+        """Returns the result, updated for any leases that have expired during a slow commit. For
+        example, a receive's result loses the messages whose leases have expired. A result without
+        leases is returned unchanged."""
         recheck = getattr(result, "check_leases_after_commit", None)
         return result if recheck is None else recheck(self._clock.now())
 
@@ -473,8 +485,9 @@ class Committer:
             return BUSY
         self._start_attempt()
         has_other_processes = self._shared_state.numbers[OTHER_PROCESS_JOINED]
-        # Shorten the GIL's switch interval, so that this process's busy threads do not prolong the
-        # time for which other processes wait for the write lock. (A broker does not do this.)
+        # Other processes wait while this thread holds the write lock, and this thread may in turn
+        # wait for Python's GIL. A shorter thread switch interval gets it the GIL sooner. A broker
+        # (`is_server`) keeps the normal interval.
         if has_other_processes and not self._coordinator.is_server:
             self._gil_switch_interval.shorten()
         try:
