@@ -48,14 +48,18 @@ MAX_BATCH_BYTES: Final = 256 * 1024 * 1024
 
 
 class _BatchLine(PeekedMessage, forbid_unknown_fields=True):
-    """One line of a batch file: a JSON message object without unknown fields. Fields that only the
-    broker sets are ignored, so that the output of `peek` or `receive` can be sent again."""
+    """One line of the file for `send --batch`: a message as a JSON object.
+
+    Users can pass the JSON output of `peek` or `receive` as that file. So a line may have fields
+    that a sender cannot set, such as the sequence number, and these fields are ignored. An unknown
+    field is an error.
+    """
 
 
 _send_options: Final = combine_parameters(
     message_options,
-    option("--message-id", default="", help="dedup and idempotency key"),
-    option("--ttl", type=DURATION, help="time to live, from when it is visible"),
+    option("--message-id", default="", help="id by which a duplicate send is detected"),
+    option("--ttl", type=DURATION, help="time to live, counted from when the message is due"),
 )
 
 
@@ -95,8 +99,11 @@ def send(
 
 
 def _warn_if_dropped(queue: str, seq: int) -> None:
-    """Warns if `seq` is 0, which `send` returns when no subscription of a topic accepts the
-    message."""
+    """Warns if a sent message was not stored.
+
+    A topic stores a message only for the subscriptions whose filters accept it. If there are none,
+    `mq.send` returns 0 instead of the message's sequence number.
+    """
     if not seq:
         streams.warn(f"not stored: no subscription of {queue!r} takes this message")
 
@@ -133,7 +140,7 @@ def _parse_batch(data: bytes) -> list[OutMessage]:
     except ValueError as error:
         raise CommandError(f"the batch cannot be read: {error}") from None
     messages: list[OutMessage] = []
-    # Iterating over a stream avoids building a list of all lines.
+    # Unlike `splitlines`, a stream does not build a list of all lines in memory.
     lines = io.BytesIO(data.replace(b"\r\n", b"\n").replace(b"\r", b"\n"))
     for number, line in enumerate(lines, 1):
         if not line.strip():
@@ -172,8 +179,13 @@ def schedule(
 @session_command("cancel", help="Delete a scheduled message that was never delivered.")
 @positional("queue", "<queue>")
 @positional("seq", "<seq>", type=POSITIVE_INTEGER)
-@flag("--force", help="in any state but dead-lettered, even locked")
-@option("--reason", default="", help="reason, with --force; stored if the queue retains messages")
+@flag("--force", help="cancel a message in any state except dead-lettered, even while it is locked")
+@option(
+    "--reason",
+    default="",
+    help="why the message is canceled; requires --force, and is stored if the queue retains"
+    " finished messages",
+)
 def cancel(session: CommandSession, queue: str, seq: int, force: bool | None, reason: str) -> None:
     if reason and not force:
         raise CommandError("--reason requires --force")
@@ -187,7 +199,9 @@ def cancel(session: CommandSession, queue: str, seq: int, force: bool | None, re
     help="Deliver scheduled messages or pending retries now.",
 )
 @positional("queue", "<queue>")
-@option("--seq", "seq_text", required=True, metavar="n,n", help="their sequence numbers")
+@option(
+    "--seq", "seq_text", required=True, metavar="n,n", help="the sequence numbers of the messages"
+)
 def deliver_now(session: CommandSession, queue: str, seq_text: str) -> None:
     seq_numbers = parse_seq_numbers(seq_text)
     with session.connect() as mq:
@@ -197,8 +211,8 @@ def deliver_now(session: CommandSession, queue: str, seq_text: str) -> None:
 
 @session_command(
     "peek",
-    help="List the messages that match all given flags, without locking them. Shows what holds"
-    " each one back, and its last error.",
+    help="List the messages that match all given flags, without locking them. Shows why each"
+    " message is not being delivered, and its last error.",
 )
 @positional("queue", "<queue>")
 @option(
@@ -219,7 +233,12 @@ def deliver_now(session: CommandSession, queue: str, seq_text: str) -> None:
 @option("--prop", multiple=True, metavar="k=v,k=v", help="only with these properties")
 @option("--expr", default="", help="only those that match this filter")
 @option("--error", default="", metavar="text", help="only if the latest error contains this")
-@option("--failure-group", default="", metavar="id", help="only this group of failure-groups")
+@option(
+    "--failure-group",
+    default="",
+    metavar="id",
+    help="only in this failure group; the failure-groups command lists the ids",
+)
 def peek(session: CommandSession, queue: str, newest: bool | None, **option_values: Any) -> None:
     filters = {
         "state": option_values["state"],
@@ -264,7 +283,10 @@ def _peek_pages(
 
 
 def _positive_ttl(option_values: dict[str, Any]) -> str | None:
-    """Returns the `--ttl` value, or None if it is zero or negative. Existing scripts use such
-    values to mean that the message has no TTL of its own."""
+    """Returns the `--ttl` (time to live) value, or None if it is missing, zero or negative.
+
+    Zero and negative values are not errors, because users' scripts pass them to mean "no TTL for
+    this message".
+    """
     ttl: str | None = option_values["ttl"]
     return ttl if ttl and parse_duration(ttl) > 0 else None

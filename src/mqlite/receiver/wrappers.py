@@ -1,8 +1,11 @@
 """Analyzes how a decorator's wrapper calls the function that it wraps.
 
-`functools.wraps` makes a wrapper report the signature of the wrapped function, even if the wrapper
-supplies or consumes arguments. The only way to find those arguments without calling the wrapper is
-to parse its source.
+A worker reads a handler's signature to learn which arguments to pass. A decorator can make that
+signature misleading, because `functools.wraps` makes a wrapper report the signature of the wrapped
+function. For example, a wrapper might call `handler(session, *args)`. The signature then lists
+`session`, although the wrapper supplies that argument.
+
+The only way to find such arguments without calling the wrapper is to parse its source.
 """
 
 from __future__ import annotations
@@ -77,8 +80,8 @@ def python_function_of(wrapper: Any) -> Any:
 
 
 def analyze_wrapper(wrapper: Any) -> Forwarding | None:
-    """Returns what the wrapper passes on; None if it has no source or no recognizable call of its
-    `__wrapped__`."""
+    """Returns what the wrapper passes to the wrapped function. Returns None if the wrapper's source
+    is not available, or has no recognizable call of the wrapped function."""
     wrapper_function = python_function_of(wrapper)
     if wrapper_function is None:
         return None
@@ -117,7 +120,8 @@ def analyze_wrapper(wrapper: Any) -> Forwarding | None:
 def _parse_definition(code: CodeType, filename: str) -> _Definition | None:
     """Returns the syntax tree of a function; None if its source is missing or ambiguous.
 
-    `filename` is only part of the cache key: equal code objects can come from different files.
+    The body does not use `filename`. The parameter is there for the cache key, because code objects
+    from different files can compare equal.
     """
     try:
         lines, first_line_number = inspect.getsourcelines(code)
@@ -178,8 +182,8 @@ def _explicit_keywords(call: _WrappedCall) -> dict[str, str]:
 
 
 def _unpacks_only_own_arguments(definition: _Definition, call: _WrappedCall) -> bool:
-    """Returns whether the call unpacks exactly the wrapper's own `*args` and `**kwargs`, with
-    `*args` unchanged and as the last positional argument."""
+    """Returns whether the call forwards the wrapper's own `*args` and `**kwargs`, and unpacks
+    nothing else. The wrapper must not reassign `args`, or pass a positional argument after it."""
     star_args, star_kwargs = definition.args.vararg, definition.args.kwarg
     own_names = [parameter.arg for parameter in (star_args, star_kwargs) if parameter]
     unpacked = [node.value for node in call.positional if isinstance(node, ast.Starred)]

@@ -1,7 +1,11 @@
 """Requests that retry, cancel or delete all jobs and messages that match a filter.
 
-Such an action is split into *steps*. Each step is one `BulkStep` request, which processes a bounded
-number of messages.
+A filter can match very many messages, and one long transaction would block other writers. So a bulk
+action is split into *steps*. Each step is one `BulkStep` request, which processes a bounded number
+of messages.
+
+The functions here are generators. They yield each request, and their caller executes it and sends
+back the response.
 """
 
 from __future__ import annotations
@@ -18,9 +22,13 @@ from mqlite.types.jobs import MAX_JOBS_PER_PAGE
 
 
 class BulkStep(Request[BulkProgress]):
-    """One step of an `action`: "retry", "cancel" or "delete". The client repeats the request with
-    the `cursor` of each response, until a response has an empty cursor. `retry_matching` describes
-    the filters and options."""
+    """One step of a bulk action. `action` is "retry", "cancel" or "delete".
+
+    Each response has a `cursor`, which marks where the step stopped. The client passes that cursor
+    in the next request. An empty cursor in a response means that the action is finished.
+
+    `retry_matching` describes the other fields.
+    """
 
     action: str = ""
     queue: str = ""
@@ -59,25 +67,34 @@ class BulkOptions(TypedDict, total=False):
 
 
 def retry_matching(**options: Unpack[BulkOptions]) -> RequestGenerator[int]:
-    """Retry the matching failed jobs, and redrive the matching dead letters; returns how many.
-    Matching jobs and messages that are waiting for a retry become due immediately.
+    """Retry the failed jobs and messages that match the filters, and return how many there were.
 
-    All given filters must match, and at least one is required:
+    A failed message is a dead letter, and retrying it (a *redrive*) returns it to its queue.
+    Matching jobs and messages that are still waiting for an automatic retry become due immediately.
 
-    - `queue` and `task`.
-    - `group`: a result of `failure_groups`, or its id.
-    - `error`: text in the latest error, ignoring case.
-    - `state`: one or more states of jobs or messages.
-    - `jobs_only`: ignore plain messages.
-    - `workflow`: the jobs that are connected to this job.
-    - `message_id`, `group_id`, `properties` and `expr`, as in `peek`.
+    Give at least one filter. A job or message must match all the given filters:
 
-    With `restore`, it also restores the dependents that a job's failure canceled, as `retry_job`
-    does. Otherwise they stay canceled, and `progress` gets their ids.
+    - `queue`: the name of its queue.
+    - `task`: the name of its task.
+    - `group`: a group of similar failures. Pass an item from `failure_groups`, or the item's id.
+    - `error`: text that its latest error contains, ignoring case.
+    - `state`: its state, or a list of allowed states.
+    - `jobs_only`: if true, messages that carry no job never match.
+    - `workflow`: a job. The filter selects the jobs that are linked to this job by dependencies.
+    - `message_id`, `group_id` and `properties`: the values that the message was sent with.
+      `group_id` is the message's FIFO group, and is unrelated to `group`.
+    - `expr`: a filter expression, as in `peek`.
 
-    It works in transactions of up to 500 messages, oldest first, and ignores messages that arrive
-    meanwhile. `progress` is called with the totals after each step. A `dry_run` only counts. Raises
-    NotFound.
+    The other options are:
+
+    - `restore`: when a job fails, the jobs that depend on it are canceled. If `restore` is true,
+      the retry also undoes these cancellations. Otherwise the dependent jobs stay canceled.
+    - `dry_run`: if true, count the matches and change nothing.
+    - `progress`: a function that is called with the totals so far after each transaction. The
+      totals include the ids of the dependent jobs that were restored or are still canceled.
+
+    Each transaction processes up to 500 messages, oldest first. Messages that arrive during the
+    call are ignored. Raises NotFound.
     """
     return (yield from _run_steps("retry", options))
 
@@ -115,9 +132,9 @@ def _run_steps(action: str, options: BulkOptions) -> RequestGenerator[int]:
 def _add_progress(total: BulkProgress, step: BulkProgress) -> BulkProgress:
     """Adds a step's progress to the total.
 
-    A job that depends on several failed jobs is restored only by the step that retries the last of
-    them. Earlier steps have listed that job in `still_canceled`, so it is removed from the list
-    here.
+    Suppose that job C was canceled because it depends on the failed jobs A and B. The step that
+    retries A lists C in `still_canceled`. A later step retries B, and lists C in `restored`. The
+    total must then no longer list C in `still_canceled`.
     """
     restored = {*step.restored}
     unrestored = (id_ for id_ in total.still_canceled + step.still_canceled if id_ not in restored)

@@ -1,8 +1,11 @@
 """The handle through which a worker's supervisor process talks to one child process.
 
-The supervisor sends the child batches. A batch holds the leased messages (`claims`) for one handler
-call, and the handle tracks it as an `Assignment` until the child has reported on it. The two
-processes exchange frames (the structs in `protocol`) over a socket, and also share some memory.
+The supervisor receives messages, and its children run the application's handlers. A *batch* holds
+the leased messages (`claims`) for one handler call. The supervisor sends a batch to a child, and
+tracks it as an `Assignment` until the child reports the outcome.
+
+The two processes exchange *frames* (the structs in `protocol`) over a socket. They also share some
+memory, in which each batch has a small record, called its *slot*.
 
 Times are milliseconds of the monotonic clock.
 """
@@ -33,8 +36,8 @@ class ChildOptions(NamedTuple):
     arguments: Any
     """The worker command's arguments, which the child gets in its first frame."""
     environment: Mapping[str, str]
-    """The environment of the worker command, before the application could change it. Each child
-    therefore reads the application's settings afresh."""
+    """The environment variables that the worker command was started with. They are copied before
+    the application is imported, so a child does not inherit the application's changes to them."""
     max_jobs: int = 0
     """The child is replaced after this many handler calls; 0 means no limit."""
     max_memory_bytes: int = 0
@@ -59,26 +62,26 @@ class Assignment:
         self.batch = batch
         self.child = child
         self.slot_index = child.shared_slots.allocate(lease_deadline(batch))
-        """The index of the batch's slot, its record in shared memory. Frames use this index as the
-        batch's id."""
+        """The index of the batch's slot. Frames use this index as the batch's id."""
         self.sent_at_ms = now
         self.prior_failure: Exception | None = None
-        """If set, the attempt has already failed with this error in another child. The batch was
-        sent to this child only because the supervisor does not have the application's retry rules.
-        The child applies those rules to the error, and does not call the handler."""
+        """The error with which the batch has already failed in another child, or None.
+
+        Only children have the application's retry rules. So the supervisor sends the failed batch
+        to this child, which applies the rules to the error and does not call the handler."""
         self.grace_deadline_ms = NEVER
         """The time by which a handler that was asked to stop must have done so. It is NEVER until
         the handler is asked."""
         self.timeout_ack_deadline_ms = NEVER
-        """When the child must have acknowledged a `TimeOut` frame, or NEVER if none is pending. If
-        the child misses this time, the supervisor assumes that a handler blocks the whole child by
-        holding the GIL."""
+        """When a handler runs too long, the supervisor sends the child a `TimeOut` frame. This is
+        the time by which the child must acknowledge the frame, or NEVER if no frame is pending. If
+        the child is late, the supervisor assumes that a handler blocks it by holding the GIL."""
         self.deferred_report: protocol.AttemptEnded | None = None
-        """The report of an interrupted handler that left threads or processes running. The
-        supervisor applies it only after the child has ended."""
+        """The child's report on the batch, if the handler was interrupted and left threads or
+        processes running. The supervisor acts on the report only after the child has ended."""
 
     def is_waiting_for_handler(self) -> bool:
-        """Returns whether the child is to call the handler, and has not done so yet."""
+        """Returns whether the child still has to start the batch's handler."""
         return self.prior_failure is None and not self.child.shared_slots.started_at(
             self.slot_index
         )
@@ -112,9 +115,10 @@ class ChildHandle(ChildLifecycle):
     ) -> None:
         """Starts the process. Raises OSError.
 
-        `joins_running_worker` means that the worker has already started up. Such a child does not
-        write the application's schedules to the database, because a newer release of the
-        application may have updated them since.
+        `joins_running_worker` is true for a child that is started after the worker's own startup,
+        for example to replace another child. Such a child does not write the application's cron
+        schedules to the database. A newer release of the application may have updated the schedules
+        meanwhile, and the child must not overwrite them.
         """
         super().__init__(now)
         self.shared_slots = SharedBatchSlots()
@@ -133,8 +137,8 @@ class ChildHandle(ChildLifecycle):
         self.assignments: dict[int, Assignment] = {}
         """The batches that the child has not reported on yet, by slot index, oldest first."""
         self.claims_being_settled: dict[str, Claim] = {}
-        """The leased messages that handlers are settling (for example, completing) themselves, by
-        lock token."""
+        """A handler can settle its own message, for example by completing it. This dict holds the
+        messages for which that is in progress, by lock token (the id of the lease)."""
         self.remaining_batches = options.max_jobs or NEVER
         """How many more batches the child may be sent before it is replaced. Without a limit, this
         starts at the huge number NEVER."""

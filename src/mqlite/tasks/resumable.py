@@ -1,13 +1,19 @@
 """Tracks one run of a resumable job: which steps it skips, and where it stops.
 
-A resumable job runs its task from the top each time, and skips finished work by looking up named
-*records* in the database. A record holds the result of a step (a function call that need not be
-repeated), a checkpoint (a value that the task saves), or the state of a wait. A task can sleep,
-wait for a signal, or gather child jobs, which means waiting for them to end. During a wait the job
-is *parked*: it gives up its worker until the wait is over.
+A job is one call of a task, which is a function of the application. A resumable job can stop, and
+later continue without repeating finished work. Each *run* calls the task from the top, and the task
+skips finished work by looking up named *records* in the database. A record holds one of these:
 
-Methods that need the database are generators that yield requests, so that sync and async tasks can
-share them.
+- The result of a *step*, a function call that should not be repeated.
+- A *checkpoint*, a value that the task saves and may overwrite.
+- The state of a *wait*. A task can sleep, wait for a *signal* (a named value sent to the job from
+  outside), or *gather* child jobs (wait for them to end).
+
+During a wait, the job is *parked*: the exception `Parked` ends the run, which frees the worker. A
+new run starts when the wait is over.
+
+Methods that need the database are generators. They yield a request, and their caller executes it
+and sends back the result. Sync and async tasks can therefore share these methods.
 """
 
 from __future__ import annotations
@@ -53,8 +59,8 @@ def is_only_parked(error: BaseException) -> bool:
 
 def save_with_retries(request: SaveCheckpoint) -> RequestGenerator[None]:
     """Sends a save request, and retries it after a transient error, so that the job need not repeat
-    finished work. It does not sleep between tries, because each request already waits for the
-    database."""
+    finished work. There is no sleep between tries, because each request already waits
+    for an unavailable database."""
     for _ in range(_SAVE_RETRIES):
         with suppress(Unavailable, OutcomeUnknown):
             yield request
@@ -71,7 +77,8 @@ class JobRecordCache:
         self._lock = new_lock()
         self._records: dict[tuple[str, str], JobStep] | None = None
         self._counted_keys: set[tuple[str, str]] = set()
-        """The (kind, name) of each record that counts toward `MAX_STEPS`. Signals do not count."""
+        """A job may have at most `MAX_STEPS` records, apart from signals. This set holds the
+        (kind, name) of each record that counts toward the limit."""
 
     @property
     def is_loaded(self) -> bool:
@@ -126,15 +133,17 @@ class JobRun:
         """The fields with which a request identifies the leased message."""
         self.records = JobRecordCache(message.job_id)
         self.errors = RecordErrorTracker()
-        """Remembers which records have raised errors in the task, for `mark_fatal_records`."""
+        """Remembers the errors that came from records, such as a wait's stored timeout."""
         self.timeouts_raised: Counter[str] = Counter()
-        """How many timeouts this run has raised, by signal name."""
+        """For each signal name, how many waits for that signal have timed out in this run."""
         self.park_outcome: ParkOutcome | None = None
-        """Set when the run must stop. The job is then parked even if the task catches `Parked`."""
+        """Says how to park the job, or is None if the run may continue. Keeping this here lets the
+        worker park the job even if the task catches `Parked`."""
         self.unstorable_result_error: BaseException | None = None
         """The error that was raised because a step's result is invalid or too large to store."""
         self.has_warned_of_unstored_step = False
-        """Whether this run has warned that a directly called task's step is not stored."""
+        """If the task calls another task as a plain function, the other task's steps are not
+        stored. This flag limits the warning about such steps to once per run."""
 
         self._lock = new_lock()
         self._used_names: set[str] = set()
@@ -143,7 +152,8 @@ class JobRun:
         self._async_step_futures: set[Any] = set()
         """One future for each async step in progress, which resolves when the step ends."""
         self._transactions: list[StepTransaction] = []
-        """The task's own transactions in which this run has stored records."""
+        """A task can store a record in a transaction that the task has opened on its own database
+        connection. This list holds those transactions."""
 
     # Steps and checkpoints
 
@@ -159,7 +169,8 @@ class JobRun:
         record = yield from self.records.find(kind, name)
         self.records.count_toward_limit(kind, name)
         self.errors.clear_pending_error()
-        may_repeat_name = kind == "wait"  # a task may wait for the same signal again
+        # The kind "wait" means a wait for a signal. A task may wait for the same signal repeatedly.
+        may_repeat_name = kind == "wait"
         if not may_repeat_name:
             with self._lock:
                 if name in self._used_names:
@@ -171,8 +182,10 @@ class JobRun:
         return record
 
     def begin_step(self, name: str) -> RequestGenerator[JobStep | None]:
-        """Returns the step's record, or None if its function must run now. Raises Parked and
-        LockLost."""
+        """Returns the step's record, or None if the step's function must run now.
+
+        Raises Parked if the run must stop, and LockLost if the worker has lost the job's lease.
+        """
         record = yield from self.begin("step", name)
         if record is None:
             self._message.claim.raise_if_lost()  # `claim` is the worker's record of the lease
@@ -209,7 +222,7 @@ class JobRun:
 
     def build_checkpoint_request(self, name: str, value: Any) -> RequestGenerator[SaveCheckpoint]:
         """Returns the request that stores a checkpoint."""
-        # `find` validates the name and loads the records, which the limit needs.
+        # `find` validates the name. It also loads the records, so that they can be counted below.
         yield from self.records.find("checkpoint", name)
         self.records.count_toward_limit("checkpoint", name)
         self._written_checkpoint_names.add(name)
@@ -226,16 +239,18 @@ class JobRun:
         """Returns the last committed checkpoint of this name, or None."""
         record = yield from self.records.find("checkpoint", name)
         if name in self._written_checkpoint_names:
-            # This run wrote it, perhaps in a transaction that was rolled back, so read it again.
+            # This run has written the checkpoint, but perhaps in a transaction that was then rolled
+            # back. Only the database knows the committed value.
             yield from self.records.refresh(name)
             return (yield from self.records.find("checkpoint", name))
         return record
 
     def mark_fatal_records(self, attempt_error: BaseException) -> RequestGenerator[None]:
-        """Marks the records that caused the attempt's error as `fatal`, and unmarks the others.
+        """Marks the records that made this run fail as `fatal`, and unmarks the other records.
 
-        A record such as a stored timeout would fail every later run in the same way. The mark
-        allows a manual retry or a new signal to replace it.
+        Suppose that a wait times out, and the task does not catch the error. The timeout is stored
+        in a record, so every later run would fail in the same way. The mark breaks this cycle: a
+        manual retry of the job, or a new signal, may replace a `fatal` record.
         """
         for record, is_fatal in self.errors.classify_records(attempt_error):
             if record.fatal != is_fatal:
@@ -249,14 +264,15 @@ class JobRun:
     def park(self, request: Park | Gather, *, waiting_for: str) -> NoReturn:
         """Stops the run by raising `Parked`.
 
-        The worker sends `request` only after the task's function and hooks have returned. Their
-        `finally` blocks and transactions therefore end while the lease is still held.
+        `request` tells the database what the job waits for, and gives up the job's lease. The
+        worker sends the request only after the task has exited. So the task's `finally` blocks and
+        transactions end while the worker still holds the lease.
         """
         self._raise_parked(ParkOutcome(request, f"waiting for {waiting_for}"))
 
     def park_if_worker_is_stopping(self) -> None:
-        """Raises `Parked` if the worker is shutting down. The request names nothing to wait for, so
-        another worker can continue the job immediately."""
+        """Raises `Parked` if the worker is shutting down. The job is parked without anything to
+        wait for, so another worker can continue it immediately."""
         if self._message.claim.draining:
             self._raise_parked(ParkOutcome(Park(**self.lease_fields), "the worker is draining"))
 
@@ -266,8 +282,8 @@ class JobRun:
         raise Parked(self.park_outcome)
 
     def track_transaction(self, connection: Any) -> None:
-        """Remembers the transaction that is open on the task's own connection, so that it can be
-        rolled back if it is still open when the job is parked."""
+        """Remembers the task's open transaction on `connection`. If the task leaves the transaction
+        open when the job is parked, the worker rolls it back."""
         with self._lock:
             self._transactions = [
                 each
@@ -289,8 +305,9 @@ class JobRun:
 
     @asynccontextmanager
     async def finish_steps_before_parking(self) -> AsyncGenerator[None]:
-        """Lets concurrent async steps finish before `Parked` unwinds the task. Otherwise a task
-        group would cancel them, and `asyncio.gather` would leave them behind."""
+        """Lets concurrent async steps finish before `Parked` unwinds the task. Otherwise an
+        `asyncio.TaskGroup` would cancel the steps, and `asyncio.gather` would leave them running
+        after the run has ended."""
         try:
             yield
         except Parked:

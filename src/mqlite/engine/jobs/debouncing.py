@@ -1,10 +1,13 @@
-"""Merges a debounced job into the earlier, unstarted job that has the same unique key.
+"""Debouncing: turns a burst of equivalent jobs into one job, which runs with the latest arguments.
 
-The earlier job (the original) takes the content of its duplicate, and is postponed. So a burst of
-enqueues runs once, with the latest arguments. `unique_jobs` decides which jobs are duplicates.
+A debounced job waits for a delay before it runs. During the delay, the application may enqueue
+another job with the same unique key. The waiting job is then called the *original*, and the new job
+its *duplicate*. The original takes over the duplicate's content, and its delay starts again.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
+For example, with a delay of 10 s, jobs enqueued at 0 s and at 4 s become one job that runs at 14 s.
+
+Each job is carried by a message, and both are identified by the sequence number `seq`. The
+generators here yield SQL statements. Their caller runs each statement, and sends back the rows.
 """
 
 from __future__ import annotations
@@ -30,34 +33,40 @@ REPLACE_CONTENT: Final = Sql.write("""
        SET content_type = ?, body_size = ?, payload_id = ?, properties = ?, body = ? WHERE seq = ?
 """)
 SET_DEBOUNCE_KEY: Final = Sql.write("UPDATE mqlite_jobs SET debounce_key = ? WHERE seq = ?")
+"""Marks a job as debounced, by storing the unique key under which it was debounced."""
 POSTPONE: Final = Sql.write("""
     UPDATE mqlite_messages
        SET state = 'scheduled', visible_at = ?1, sort_at = ?1, standby = 0,
            expires_at = CASE WHEN expires_at > 0 THEN ?1 + ttl_ms ELSE 0 END
      WHERE seq = ?2
 """)
-"""Schedules the message `?2` for the time `?1`, and counts its time to live from then. It also
-clears `standby`, the flag of a message that competes with others for a concurrency or rate
-limit."""
+"""Schedules the message `?2` for the time `?1`. If the message has a time to live, that time now
+starts at `?1`.
+
+`standby = 1` marks a job that is competing for a free slot under a concurrency or rate limit. A
+postponed job is not ready to run, so the flag is cleared."""
 STOP_WAITING_FOR_LIMIT: Final = Sql.write(f"""
     UPDATE mqlite_jobs SET phase = 'open' WHERE {_SEQ_IN_LIST}
     RETURNING seq, limit_key, (SELECT m.expires_at FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq)
 """)
 """Makes postponed jobs wait only for their new time, and no longer for a concurrency or rate limit.
-The phase "open" means that a job can run as soon as its message is due. Returns each job's sequence
-number and limit key, and the time at which its message expires."""
+The phase "open" means that a job can run as soon as its message is due.
+
+Returns each job's `seq`, the key that identifies its limit, and when its message expires."""
 
 
 def debounce_delay_ms(job: OutJob, waited_ms: int = 0) -> int:
     """Returns how many milliseconds from now a debounced job waits, given that it was first
-    enqueued `waited_ms` ago. The result is 0 once the job has reached its maximum wait."""
+    enqueued `waited_ms` ago. `max_debounce_ms` caps the total wait, so that a steady stream of
+    duplicates cannot postpone the job forever."""
     if not job.max_debounce_ms:
         return job.debounce_ms
     return max(min(job.debounce_ms, job.max_debounce_ms - waited_ms), 0)
 
 
 def merge_into_new_job(original: OutJob, duplicate: OutJob) -> OutJob:
-    """Returns `original`, which is not stored yet, with the content and delay of `duplicate`."""
+    """Merges two jobs that are both not in the database yet. Returns a copy of `original` with the
+    content and delay of `duplicate`."""
     message = replace(
         original.message,
         body=duplicate.message.body,
@@ -79,8 +88,11 @@ def merge_into_stored_jobs(
 ) -> OperationSteps[None]:
     """Gives each stored job the content and the due time of its debounced duplicate.
 
-    `duplicates` maps each stored job to its duplicate. `old_payload_ids` has, by sequence number,
-    the id of the separate row that holds a stored job's body, if the body is large.
+    `duplicates` maps each stored original to its duplicate.
+
+    A large body is stored in a separate row, called a *payload*. `old_payload_ids` maps each
+    original's `seq` to the id of its payload, or to None. Payloads that are no longer used after
+    the merge are deleted.
     """
     if not duplicates:
         return
@@ -106,7 +118,8 @@ def merge_into_stored_jobs(
 
 
 def _postpone(due_at_by_seq: Mapping[int, int]) -> OperationSteps[None]:
-    """Schedules jobs for their new times, and sets the maintenance timers for those times."""
+    """Schedules jobs for their new times. The `WorkDue` values tell the background maintenance when
+    the first of these jobs becomes due, and when the first one expires."""
     yield ExecuteMany(POSTPONE, [(due_at, seq) for seq, due_at in due_at_by_seq.items()])
     job_rows = yield Statement(STOP_WAITING_FOR_LIMIT, (json.dumps([*due_at_by_seq]),))
     # A postponed job cannot run yet, so it gives up its share of a concurrency or rate limit.

@@ -1,11 +1,13 @@
 """Lists the maintenance passes: a store's background work, such as expiring leases, activating
 scheduled messages and deleting old rows.
 
-A pass is a generator of operations, each of which is one transaction. Each operation handles a
-bounded chunk of rows, so that a backlog never blocks other writers for long.
+A pass is a generator that yields operations, and the store runs each operation in its own
+transaction. An operation handles a bounded *chunk* of rows, so that a backlog never blocks other
+writers for long.
 
-Every pass has an interval. A pass with a `due_kind` also runs as soon as work of that kind is due,
-for example at the moment when a lease expires. Its interval is then only a fallback.
+Every pass runs at a fixed interval. A pass with a `due_kind` also runs as soon as work of that kind
+is due. For example, the "locks" pass runs at the moment when a lease expires. The interval of such
+a pass is only a fallback.
 """
 
 from __future__ import annotations
@@ -87,8 +89,11 @@ def build_passes(
 
 
 def _run_follow_ups_and_free_slots() -> TransactionPlan[None]:
-    """Runs follow-ups: work that transactions left for after their commit. Then frees expired
-    slots, the places that jobs occupy under concurrency and rate limits."""
+    """Runs follow-ups, and then frees expired slots.
+
+    A *follow-up* is work that a transaction has left to be done after its commit. A *slot* is the
+    place that one job occupies under a concurrency or rate limit.
+    """
     yield from _run_until_done(
         follow_up_runner.run_due, follow_up_runner.MAX_FOLLOW_UPS_PER_TRANSACTION
     )
@@ -96,15 +101,18 @@ def _run_follow_ups_and_free_slots() -> TransactionPlan[None]:
 
 
 def _delete_dedup_and_lock_rows() -> TransactionPlan[None]:
-    """Deletes the old records by which duplicate sends are detected, and the unused rows that
-    PostgreSQL transactions have created to lock a key."""
+    """Deletes two kinds of row that are no longer needed: records for detecting duplicate sends,
+    and rows that PostgreSQL transactions created only in order to lock them."""
     yield from _run_until_done(janitor.forget_duplicates, janitor.CHUNK_ROWS)
     yield from _run_until_done(janitor.forget_locks, janitor.CHUNK_ROWS)
 
 
 def _delete_receipts_and_receive_attempts() -> TransactionPlan[None]:
-    """Deletes expired records of requests that received or settled (completed, abandoned, ...)
-    messages. The engine keeps those records to recognize a retry of the same request."""
+    """Deletes expired records by which the engine recognizes a retried request.
+
+    A *receipt* records a request that settled a message, for example by completing it. A *receive
+    attempt* records a request that received messages.
+    """
     yield from janitor.delete_expired_receipts()
     yield from _run_until_done(janitor.forget_attempts, janitor.CHUNK_ROWS)
 
@@ -135,7 +143,11 @@ def _run_until_done(
     make_operation: Callable[[int], Operation[int]], chunk_rows: int
 ) -> TransactionPlan[None]:
     """Repeats an operation that takes a row limit and returns how many rows it handled, until it
-    handles fewer than the limit. If a full disk lowers the limit, the lower one stays in use."""
+    handles fewer than the limit.
+
+    On a full disk, a large chunk can fail where a smaller one succeeds. The operation is then
+    retried with a lower limit, and later chunks keep that limit.
+    """
     while True:
         handled_count, chunk_rows = yield from chunks.run_chunk_shrinking_on_full_disk(
             make_operation, chunk_rows

@@ -8,7 +8,9 @@ repeats these steps:
    handler call, which may be running or waiting to start.
 2. Send a receive request, and create a `Claim` to track the lease of each message it returns.
 3. Group the claims into one `Batch` for each handler call, and start those calls.
-4. If the queue seems empty now, leave it alone until `QueueHints` reports new messages.
+4. If the queue seems empty now, skip it until `QueueHints` reports that it has new messages.
+
+The worker keeps the settings and state of each queue in an object called a *lane*.
 
 Most handlers take one message, so their batches have one claim. A batch handler takes a list, and
 filling that list can take several requests. Until then, the list is a *partial batch*.
@@ -39,9 +41,10 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 _POLL_HEAD_START_S: Final = 0.2
-"""How long a long poll is given to reach the broker before a shutdown interrupts it."""
+"""How long a shutdown lets a receive request travel to the broker before interrupting it. See
+`Claimer._interrupt_poll` for the reason."""
 _MAX_LISTED_QUEUES: Final = 100
-"""A receive request to a broker lists the worker's queues only if there are at most this many."""
+"""A worker with more queues than this does not send the list of its queues to a broker."""
 
 
 class _PendingReceive:
@@ -72,11 +75,14 @@ class _PendingReceive:
             self.max_messages = min(batch_size - len(self.partial_batch.claims), MAX_RECEIVE_BATCH)
             self.wait_ms = min(max(partial_batch_deadline(lane) - now, 0), lane.settings.wait_ms)
 
-        # A queue delivers a message only a limited number of times. If this process dies while it
-        # holds a message on its last delivery, the message becomes a dead letter, even if its
-        # handler never ran. So `max_last_deliveries` limits the number of such messages in the
-        # response to those that can start immediately.
+        # A queue delivers a message only a limited number of times, and then makes it a dead
+        # letter. Suppose that a message on its last delivery waits here for a free handler, and
+        # this process dies. The message would become a dead letter although its handler never ran.
+        # So the request sets `max_last_deliveries`, the most messages in the response that may be
+        # on their last delivery. With two idle handlers, for example, the limit is at most 2.
         self.crash_kills_dispatcher = lane.group.executor.runs_in_dispatcher_process
+        """Whether the handlers run in this process. A handler that crashes then also kills the
+        dispatcher, the part of the worker that receives messages and renews their leases."""
         if batch_size:
             self.max_last_deliveries = self.max_messages  # a batch handler accepts any number
         elif self.crash_kills_dispatcher:
@@ -114,7 +120,7 @@ class Claimer:
         self._hints = hints
         """Notices when an empty queue gets messages."""
         self._track_claims = track_claims
-        """Has the dispatcher renew and watch the new leases."""
+        """Passes new claims to the dispatcher, which renews their leases."""
         self._start_or_release = start_or_release
         """Starts the handlers of batches. During a shutdown, it releases their messages instead."""
         self._stop_with_error = stop_with_error
@@ -126,13 +132,14 @@ class Claimer:
         others."""
         too_many_to_list = mq.remote and len(queues) > _MAX_LISTED_QUEUES
         self._served_queues = queues if len(queues) > 1 and not too_many_to_list else []
-        """The worker's queues, which each request lists. If their jobs share a concurrency limit,
-        the database uses the list to decide which queue's job runs next."""
+        """The list of the worker's queues to send with each request, or an empty list. Jobs in
+        several queues can share a concurrency limit. The list helps to decide which of these jobs
+        runs next."""
         self._pending: _PendingReceive | None = None
         self._is_old_broker = False
-        """Set once the broker has rejected the newer fields of `Receive`."""
+        """Whether the broker runs an older version, which rejects some fields of `Receive`."""
         self._in_outage = False
-        """Set from a reported failure until the next successful request."""
+        """Whether a failed request was reported, and no request has succeeded since."""
         self._stopped = False
         self._request_began_s = 0.0
         """When the latest receive request began, in monotonic seconds."""
@@ -158,10 +165,10 @@ class Claimer:
         """Interrupts the long poll by closing `claim_handle`, the client that sends the receive
         requests. This runs in its own thread, because closing may wait for a connection attempt.
 
-        The broker may lease messages to the poll although we never read its response. To get those
-        messages, `_recover_claimed` repeats the request afterwards. That works only if the poll
-        reaches the broker before its repetition does, so this method first gives the poll time to
-        arrive.
+        The broker may still lease messages for the interrupted poll, and nobody would handle them.
+        So `_recover_claimed` later retries the request to get these messages. The retry finds them
+        only if the poll has reached the broker first. This method therefore waits briefly before
+        it closes the client.
         """
         self._responded.wait(max(self._request_began_s + _POLL_HEAD_START_S - time.monotonic(), 0))
         self._hints.claim_handle.close()
@@ -174,6 +181,8 @@ class Claimer:
         request_finished = False
         if pending is not None and (self._stopped or pending.retry_at <= now):
             request_finished = self._receive_and_start(pending)
+        # The database wakes only one worker for a new message. If this worker was woken but has not
+        # acted on the wake-up, let another worker take the message.
         self._hints.forward_unused_wakeups()
         if self._pending is not None:  # the request has failed, and waits for its retry
             return 0 if self._stopped else self._pending.retry_at
@@ -215,11 +224,13 @@ class Claimer:
         self._start_or_release(batches)
 
     def _collect_into_batch(self, pending: _PendingReceive, claims: list[Claim]) -> None:
-        """Adds the claims to the queue's batch, and starts it unless it should wait for more."""
+        """Adds the claims to the queue's partial batch. Then calls the batch handler, unless the
+        batch should wait for more messages."""
         lane = pending.lane
         now = self._now()
         batch = pending.partial_batch
-        # Create a new batch if there is none, or if a shutdown has released it.
+        # Start a new batch if there is no partial batch, or if a shutdown has returned the partial
+        # batch's messages to the queue.
         if batch is None or not self._inflight.add_to_partial_batch(batch, claims):
             batch = Batch(lane, claims, now) if claims else None
             self._inflight.assign_slots(
@@ -260,13 +271,13 @@ class Claimer:
             lane.reporter.write_log(logging.WARNING, "receiving from %r again", lane.queue)
         self._hints.on_queue_found(lane)
 
-        # Receive from this queue again if it may have more messages. Otherwise leave it until
-        # `_hints` reports new ones. A full response suggests that there are more. But after a
-        # request for one message from a local database, there is no need to guess, because
-        # `_hints` reports any that are left.
+        # Decide whether to receive from this queue again, or to wait until `_hints` reports new
+        # messages. A response with as many messages as requested suggests that the queue has more.
+        # The exception is a request for a single message from a database that this process has
+        # opened. After such a request, `_hints` reports any remaining messages.
         got_full_response = len(messages) == pending.max_messages
         more_are_likely = got_full_response and (self._remote or pending.max_messages > 1)
-        # With a limit of 0, the request has passed over any messages on their last delivery.
+        # If the request accepted no messages on their last delivery, the queue may have some.
         may_have_skipped_messages = pending.max_last_deliveries == 0
         if self._uses_long_polls or more_are_likely or may_have_skipped_messages:
             self._inflight.mark_queues_ready([lane.queue])
@@ -277,7 +288,8 @@ class Claimer:
     def _send_request(self, pending: _PendingReceive) -> list[Message]:
         """Sends the receive request. If an older broker rejects the newer fields, it is sent again
         without them."""
-        # Do not wait during an outage, so that the recovery is logged immediately.
+        # During an outage, ask for an immediate response. A long poll would delay the log line
+        # which says that the outage is over.
         should_wait = self._uses_long_polls and not self._in_outage
         request = Receive(
             queue=pending.lane.queue,
@@ -289,7 +301,7 @@ class Claimer:
             request.report_due = True  # include when each message became due
             request.served_queues = self._served_queues
             request.strict_order = bool(self._served_queues) and self._inflight.strict_order
-            # Ask for a worker's kind of lease only if the leases will be renewed automatically.
+            # `worker` promises that the leases will be renewed for as long as the handlers run.
             request.worker = pending.lane.settings.auto_renew
             if pending.max_last_deliveries < pending.max_messages:
                 request.max_last_deliveries = pending.max_last_deliveries
@@ -304,8 +316,8 @@ class Claimer:
     def _schedule_retry_or_raise(self, pending: _PendingReceive, error: MqliteError) -> None:
         """Schedules a retry, or raises a permanent error.
 
-        The first retry to a local database is immediate. For a broker, the HTTP client has already
-        made that retry.
+        With a database that this process has opened, the first retry is immediate. With a broker,
+        even the first retry is delayed, because the HTTP client has already retried the request.
         """
         pending.failures += 1
         if self._stopped:
@@ -318,8 +330,8 @@ class Claimer:
             pending.lane.reporter.report_queue_error("cannot receive from", error)
 
     def _recover_claimed(self, pending: _PendingReceive) -> list[Message]:
-        """Repeats the interrupted poll to get the messages that it leased, so that they can be
-        released."""
+        """Retries a failed or interrupted request during a shutdown. Returns the messages that the
+        broker leased for that request, so that the worker can return them to the queue."""
         lane = pending.lane
         try:
             return self._mq.receive(

@@ -1,7 +1,11 @@
 """Logs a warning for each skipped run of a cron function or periodic task.
 
-Any process may skip a run, but the warning belongs in the log of the worker that runs the function.
-So that worker polls the schedule's history while the function runs, and once more afterwards.
+A schedule sends one message for each run. A run can be skipped, for example because the previous
+run has not finished. Any process that uses the database may make that decision, and records it in
+the schedule's history.
+
+Users look for the warning in the log of the worker that runs the function. So that worker polls the
+history while the function runs, and once more afterwards.
 """
 
 from __future__ import annotations
@@ -29,8 +33,11 @@ _ScheduleKey = tuple[str, str]
 
 
 def _schedule_of(claim: Claim) -> _ScheduleKey | None:
-    """Returns the schedule that sent a leased message, or None. A cron function has a queue of its
-    own, and a periodic task's message has a marker property."""
+    """Returns the schedule that sent the leased message `claim`, or None if no schedule sent it.
+
+    Each cron function has its own queue, so the queue's name identifies the schedule. Periodic
+    tasks share their queue with other tasks, so their messages are marked with a property.
+    """
     if claim.queue.startswith(CRON_QUEUE_PREFIX):
         return claim.queue, claim.queue.removeprefix(CRON_QUEUE_PREFIX)
     message = claim.message
@@ -65,7 +72,7 @@ class SkippedRunLogger:
         for key, since_ms in watched.items():
             if key not in running_schedules:
                 del self._watched_since_ms[key]
-            with suppress(MqliteError):  # failing receive requests already report an outage
+            with suppress(MqliteError):  # the worker logs an outage when it fails to receive
                 self._log_new_skips(key, since_ms)
         return now + _POLL_MS if self._watched_since_ms else NEVER
 

@@ -1,12 +1,16 @@
 """Runs the engine's operations on a libSQL server, in as few round trips as possible.
 
-An operation is a generator that yields steps, such as SQL statements. The base class `Driver`
-passes each step to a method here. It also collects the operation's effects, such as wake-ups for
-waiting threads, which the store publishes after the commit.
+An operation, such as a send, is a generator that yields steps, such as SQL statements. The base
+class `Driver` passes each step to a method here. `Driver` also collects the operation's *effects*:
+things that must happen after the commit, such as waking a waiting receiver.
 
-Operations look up queues and topics in the *catalog cache*, which another process can make
-outdated. So the runner adds a *version check* to a request: a query that compares the cache's
-version with the database's. If they differ, the store runs the operation again.
+The *store* is the object that creates a runner for each operation, and retries the operation if
+necessary.
+
+To save round trips, each process keeps the settings of queues and topics in a *catalog cache*. The
+cache becomes outdated when another process changes a queue. So the runner adds a *version check* to
+a request: a query that compares the cache's version with the database's. If the versions differ,
+the runner raises OutdatedCatalogCache, and the store runs the operation again.
 """
 
 from __future__ import annotations
@@ -76,9 +80,9 @@ class LibsqlRunner(Driver):
 
         With `use_catalog_cache=False`, the runner reads queues and topics from the database.
 
-        The store sets `row_limit` after a response was too large; 0 means no limit. Queries then
-        fetch their rows in pages. A claim, the statement that takes messages for a receiver, takes
-        fewer messages instead.
+        The server limits the size of a response. After a response was too large, the store retries
+        with a `row_limit`; 0 means no limit. The runner then fetches a query's rows in pages. A
+        claim (the statement that takes messages for a receiver) takes fewer messages instead.
         """
         self.row_limiter = RowLimiter(row_limit)
         self._read_only = operation is not None and operation.read_only
@@ -86,7 +90,7 @@ class LibsqlRunner(Driver):
             shared_catalog_cache, read_only=self._read_only, use_shared_cache=use_catalog_cache
         )
         super().__init__(clock, self.catalog_cache, get_due_time)
-        # This step asks for the text that identifies this process in its lease tokens.
+        # An operation yields `GetProcessMark` to get the id that marks this process's leases.
         self._handlers[GetProcessMark] = lambda _: get_lease_holder_id()
         self.is_safe_to_retry = operation is not None and operation.is_safe_to_retry
         self._is_app_transaction = operation is None
@@ -106,8 +110,9 @@ class LibsqlRunner(Driver):
     def run_and_commit(self, operation: Operation[T]) -> T:
         """Runs and commits the operation. Raises OutdatedCatalogCache if it used an outdated cache.
 
-        The cache is verified even if the operation ran no statement. For example, a receive returns
-        immediately if the cache says that its queue is paused, which might no longer be true.
+        The runner checks the cache's version even if the operation ran no statement. For example, a
+        receive returns immediately if the cache says that the queue is paused. But another process
+        may have resumed the queue.
         """
         try:
             result = self.run(operation)
@@ -122,8 +127,8 @@ class LibsqlRunner(Driver):
         """Sends the version check on its own, if no request has included it yet. Raises
         OutdatedCatalogCache if the cache is outdated.
 
-        That error makes the store run the operation again, which must not happen after a commit.
-        Any request of a writing operation might have committed, so the check is skipped after one.
+        This method does nothing if the operation writes and has already sent a request. The request
+        may have committed, and the error would then make the store repeat the committed write.
         """
         if self.catalog_cache.needs_version_check and (
             self._read_only or not self._has_sent_request
@@ -131,9 +136,11 @@ class LibsqlRunner(Driver):
             self._send(queries=[], close_stream=True)  # sends only the version check
 
     def probe_transaction_ended(self) -> bool:
-        """Whether the server has ended the transaction. Some errors roll back the whole
-        transaction, and not only their statement. This tests it by sending BEGIN, which fails
-        inside a transaction."""
+        """Returns whether the server has ended the transaction.
+
+        Some errors roll back the whole transaction, and others only the failed statement. To find
+        out which happened, this method sends BEGIN, which fails if a transaction is still open.
+        """
         try:
             self._stream.execute([_BEGIN_READ], self._deadline)
         except sqlite3.Error:
@@ -154,9 +161,9 @@ class LibsqlRunner(Driver):
         effects_after_commit = self.effects[self._effect_count_at_commit :]
         late_wakeup_queries = signals.queries_to_record_signals(effects_after_commit)
         if late_wakeup_queries:
-            # Other processes learn of wake-ups (signals) through the database. The operation
-            # yielded these after COMMIT was sent, so store them now. If that fails, waiters merely
-            # sleep until their timeout.
+            # To wake receivers in other processes, the runner writes *signals* to the database,
+            # normally just before COMMIT. These wake-ups were yielded too late for that, so they
+            # need an extra request. If the request fails, the receivers wait until their timeout.
             with suppress(sqlite3.Error, *TRANSACTION_LOST_ERRORS):
                 self._stream.execute(late_wakeup_queries, self._deadline, close_stream=True)
         self.catalog_cache.on_commit()
@@ -179,12 +186,16 @@ class LibsqlRunner(Driver):
             raise
 
     def buffer(self, query: Query) -> None:
-        """Buffers a statement that cannot fail, to be sent with the next request."""
+        """Buffers a statement for the next request. Use this only for a statement that is not
+        expected to fail, such as SAVEPOINT, because its error would be raised too late."""
         self._buffered.append(query)
 
     def buffer_or_flush(self, query: Query) -> None:
-        """Like `buffer`, but if statements are already buffered, sends them all now, so that their
-        errors are raised here."""
+        """Buffers `query` if the buffer is empty. Otherwise sends the buffer and `query` now.
+
+        The buffer may hold writes from `_execute_many`, which can fail. Sending them now raises
+        their errors in the operation that made the writes, and not in a later operation.
+        """
         if self._buffered:
             self._flush([query])
         else:
@@ -193,8 +204,9 @@ class LibsqlRunner(Driver):
     def roll_back_to_savepoint(self, savepoint: Query, *, if_already_sent: Sequence[Query]) -> None:
         """Undoes everything since the statement `savepoint`.
 
-        If that statement is still buffered, this drops it and the later ones. Otherwise the server
-        must roll back, so this replaces the buffer with the statements in `if_already_sent`.
+        If `savepoint` is still in the buffer, dropping it and the later statements is enough.
+        Otherwise the server must roll back. `if_already_sent` holds the statements for that
+        rollback, and they replace the buffer's contents.
         """
         if savepoint in self._buffered:
             del self._buffered[self._buffered.index(savepoint) :]
@@ -208,7 +220,7 @@ class LibsqlRunner(Driver):
             return []
         buffered = self._buffered
         self._buffered = []
-        # A read needs no transaction between requests, unless it fetches its rows in pages.
+        # A read keeps a transaction open across requests only if it fetches rows in pages.
         if self._read_only and not self.row_limiter.limit:
             return self._send_standalone_read(queries)
         if self._is_app_transaction or self._stream.is_open:
@@ -310,9 +322,12 @@ class LibsqlRunner(Driver):
         ]
 
     def _delete_with_receipts(self, step: DeleteWithReceipts) -> int:
-        """Deletes messages that a receiver has finished with. It writes a receipt for each, so that
-        a retried request is recognized. If this request begins the transaction, it also commits, to
-        save a round trip."""
+        """Deletes messages that a receiver has finished with, and returns how many.
+
+        For each message, this method also writes a *receipt*: a row by which the engine recognizes
+        a retry of the same request. If no transaction is open yet, the request includes both BEGIN
+        and COMMIT, to save a round trip.
+        """
         queries = [
             Query(sql.text, step.params, returns_rows=False) for sql in (step.receipt_sql, step.sql)
         ]

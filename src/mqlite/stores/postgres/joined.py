@@ -119,11 +119,11 @@ class PostgresJoinedTransaction:
         self._clock = clock
         self._schema = schema
         self._expected_identity = expected_identity
-        """The tables to which the connection must lead, or None if any will do."""
+        """The queue's tables, which the connection must reach. None turns this check off."""
         self._check_store_usable = check_store_usable
         """Called before every operation. It raises if, for example, the store is closed."""
         self._on_follow_up = on_follow_up
-        """Called when an operation has recorded a follow-up: work that is left until after the
+        """Called when an operation has recorded a *follow-up*: work that must wait until after the
         commit, because doing it now would lock rows that other writers need."""
 
     @cached_property
@@ -133,8 +133,8 @@ class PostgresJoinedTransaction:
         return adapt_connection(self._connection)
 
     def run(self, operation: Operation[T], *, is_retry: bool = False) -> T:
-        """Runs the operation in a savepoint. If it violates a unique index because another
-        transaction has just inserted the same value, it is retried once."""
+        """Runs the operation in a savepoint. If the operation violates a unique index because
+        another transaction has just inserted the same value, this method retries it once."""
         self._check_store_usable()
         self.app_connection.check_in_transaction()
         # The runner expects a psycopg connection, but calls only its `cursor` method.
@@ -197,11 +197,11 @@ class PostgresJoinedTransaction:
             )
 
     def _notify_on_commit(self, runner: PostgresRunner) -> None:
-        """Has the server wake other threads and processes when the transaction commits.
+        """Makes the server wake waiting threads and processes when the transaction commits.
 
         The operation has recorded its consequences, such as new messages in a queue, as *effects*.
-        Those that need a wake-up become *wake codes*: short texts in the notification that say whom
-        to wake.
+        This method turns the effects into *wake codes*: short texts in the notification that say
+        whom to wake. For example, the code "7" wakes one receiver of the queue with id 7.
         """
         effects = runner.take_effects()
         wake_codes = set()
@@ -215,7 +215,8 @@ class PostgresJoinedTransaction:
                 wake_codes.add(str(-effect.channel))  # a negative code wakes all waiters
             elif isinstance(effect, FilterFailed):
                 log_filter_failure(logging.getLogger("mqlite"), effect)
-        # A two-phase transaction sends nothing, because PREPARE TRANSACTION fails after NOTIFY.
+        # Skip the notification if the application uses two-phase commit, because PostgreSQL refuses
+        # PREPARE TRANSACTION after a NOTIFY.
         if wake_codes and not self.app_connection.is_two_phase():
             parameters = build_notify_parameters(common_channel(self._schema), wake_codes)
             runner.execute(NOTIFY, parameters)
@@ -254,9 +255,10 @@ class AsyncPostgresJoinedTransaction(AsyncJoinedTransaction):
 def _roll_back_to_savepoint(runner: PostgresRunner) -> None:
     """Rolls back to the operation's savepoint.
 
-    After an interruption such as Ctrl-C, that savepoint might not exist yet, or not any more. A
-    rollback to a missing savepoint would abort the application's whole transaction. So this first
-    sets a second savepoint, and returns to that one if the rollback fails.
+    An interruption such as Ctrl-C can come before that savepoint is set, or after it is released. A
+    rollback to a missing savepoint would abort the application's whole transaction. So this
+    function first sets a second savepoint. If the rollback fails, rolling back to the second
+    savepoint makes the transaction usable again.
     """
     with suppress(psycopg.Error):
         runner.execute("SAVEPOINT undone_by_mqlite")

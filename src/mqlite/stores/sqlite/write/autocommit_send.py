@@ -1,14 +1,20 @@
 """The SQL that sends messages in a single statement, outside any transaction.
 
-SQLite then takes and releases the write lock inside one call into C. A transaction would hold the
-lock while Python runs, which takes many milliseconds in a process with busy threads.
+Only one connection at a time can hold SQLite's write lock, so a send should hold it briefly. A
+transaction holds the lock while Python code runs between its statements. In a process with busy
+threads, that can take many milliseconds. A single statement takes and releases the lock without
+running any Python code.
 
-A send that writes only to `mqlite_messages` uses `insert_if_catalog_current`. A send may also need
-a row for a job, or for a *payload*: a body and properties that are stored apart from the message.
-Such a send uses `INSERT_THROUGH_TRIGGER`.
+There are two such statements:
 
-Both rely on cached queue settings, which may be stale. So the sender passes the *catalog version*
-of its cache, a number that changes with any queue or topic. If the database has a different
+- `insert_if_catalog_current` builds a plain INSERT, for a send that writes only `mqlite_messages`.
+- `INSERT_THROUGH_TRIGGER` can also write to two other tables. If the message carries a job, the job
+  gets a row in `mqlite_jobs`. If the message is large, its body and properties get a row in
+  `mqlite_payloads`, which is called a *payload*.
+
+The sender computes the values for either statement from cached queue settings, which may be stale.
+The *catalog version* detects this: it is a number in the database that changes whenever a queue or
+topic changes. The sender passes the version that it has cached. If the database has a different
 version, the statement writes nothing.
 """
 
@@ -38,7 +44,8 @@ def insert_if_catalog_current(insert_prefix: str, row_placeholders: str, row_cou
 
 
 # One statement can write to several tables only through a trigger. So the send inserts into a view,
-# whose trigger writes the real rows. All these objects are temporary, and do not change the file.
+# whose trigger writes the real rows. The view, the trigger and the result table below are
+# temporary: they belong to the connection, and are not stored in the database file.
 
 _MESSAGE_COLUMN_LIST: Final = (
     f"{insertion.STATE_AND_TIME_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST}"
@@ -47,7 +54,7 @@ _MESSAGE_COLUMNS: Final = _MESSAGE_COLUMN_LIST.split(", ")
 _VIEW_COLUMNS: Final = [
     *_MESSAGE_COLUMNS,
     "apart",  # whether the body and properties go into a separate row of `mqlite_payloads`
-    "line",  # the message's FIFO group, or NULL
+    "line",  # the id of the message's FIFO group (messages delivered in order), or NULL
     "job_id",  # '' unless the message is a job
     "job_subject",
     "job_retain_ms",
@@ -60,18 +67,21 @@ _CREATE_VIEW: Final = f"""CREATE TEMP VIEW IF NOT EXISTS mqlite_append ({", ".jo
 _CREATE_RESULT_TABLE: Final = (
     "CREATE TEMP TABLE IF NOT EXISTS mqlite_appended AS SELECT 0 AS seq, 0 AS head"
 )
-"""A trigger cannot return values, so it stores its result in this table's only row: the new
-message's sequence number, and whether it is first in its FIFO group (`head`)."""
+"""A trigger cannot return values, so it stores its result in this table's only row. `seq` is the
+new message's sequence number. `head` is true unless the message must wait for an earlier message of
+its FIFO group."""
 
 _PAYLOAD_VALUES: Final = {
     "payload_id": "CASE WHEN NEW.apart THEN last_insert_rowid() END",
     "properties": "CASE WHEN NEW.apart THEN '' ELSE NEW.properties END",
     "body": "CASE WHEN NEW.apart THEN x'' ELSE NEW.body END",
 }
-"""The values of the message columns that depend on whether the payload has a separate row."""
+"""The SQL values of three columns of the message's row. If the message has a payload, the row
+refers to the payload, and its own body and properties are empty. `NEW` is the row that the sender
+inserts into the view."""
 
-# The trigger's four statements, in order. Each `last_insert_rowid()` is the row of the most recent
-# INSERT: first the payload, and then the message.
+# The trigger runs the following four statements, in order. `last_insert_rowid()` is the id of the
+# payload in the second statement, and the message's sequence number in the third and fourth.
 _INSERT_PAYLOAD_IF_SEPARATE: Final = """
         INSERT INTO mqlite_payloads (body, properties) SELECT NEW.body, NEW.properties WHERE NEW.apart;"""
 
@@ -93,9 +103,13 @@ _INSERT_JOB_IF_ANY: Final = """
         SELECT last_insert_rowid(), NEW.job_id, id, name, NEW.job_subject, NEW.priority, '', '', 0,
                0, 0, last_insert_rowid(), 0, 0, NEW.enqueued_at, NEW.job_retain_ms, NEW.job_call_id
           FROM mqlite_queues WHERE NEW.job_id <> '' AND id = NEW.queue_id;"""
-"""Writes the job's row if the message is a job. A job that is sent this way has no unique key, no
-limit and no predecessors, so those columns are empty or 0. `workflow` identifies a set of jobs that
-depend on each other, and is the job's own `seq` here."""
+"""Writes the job's row if the message carries a job.
+
+Only simple jobs are sent this way. They have no unique key and no concurrency or rate limit, and
+they wait for no other jobs. So the columns for these features are empty or 0.
+
+`workflow` identifies a set of jobs that depend on each other. A simple job is alone in its set, so
+the column gets the job's own `seq`."""
 
 _TRIGGER_BODY: Final = (
     _INSERT_PAYLOAD_IF_SEPARATE + _INSERT_MESSAGE + _STORE_RESULT + _INSERT_JOB_IF_ANY
@@ -110,6 +124,7 @@ CREATE_SEND_TRIGGER_STATEMENTS: Final = (_CREATE_RESULT_TABLE, _CREATE_VIEW, _CR
 INSERT_THROUGH_TRIGGER: Final = f"""
     INSERT INTO mqlite_append VALUES (?, ?, ?, ?, ?, ?, ?, {columns.SENDER_PLACEHOLDERS}, ?, nullif(?, 0), ?, ?, ?, ?, ?)
 """
-"""Sends one message. Takes the values of `_VIEW_COLUMNS`, with 0 for no FIFO group."""
+"""Sends one message. The parameters are the values of `_VIEW_COLUMNS`. Pass 0 for `line` if the
+message has no FIFO group."""
 SELECT_TRIGGER_RESULT: Final = "SELECT seq, head FROM mqlite_appended"
-"""Reads the new message's sequence number, and whether it is first in its FIFO group."""
+"""Reads the trigger's result; see `_CREATE_RESULT_TABLE`."""
