@@ -1,13 +1,15 @@
 """Combines concurrent sends of one message each, so that they share one transaction.
 
-The store (the database backend) runs each transaction as an `Operation`, which has a fixed
-overhead. A batch pays that only once. Without batches, the overhead is a third of what an HTTP
-request costs a broker with 64 connections. Each send still succeeds or fails independently.
+Every transaction has a fixed overhead, and a batch pays that overhead only once. Each send in a
+batch still succeeds or fails independently.
 
-On an event loop, `SendBatcher` collects the sends of one loop iteration. Sends from threads are
-collected by the store itself, and `SendBatcher.build_merge_spec` tells it how to combine them.
+The store (the database backend) runs each transaction as an `Operation`. On an event loop,
+`SendBatcher` collects the sends of one loop iteration into one operation. Sends from threads are
+collected by the store itself, and `SendBatcher.build_merge_spec` tells the store how to combine
+them.
 
-A message to a topic comes with *routes*, which say which of the topic's subscriptions accept it.
+A send goes to a queue or to a topic. A topic copies each message to those of its subscriptions
+whose filters accept the message. The message's *routes* list those subscriptions.
 """
 
 from __future__ import annotations
@@ -44,8 +46,8 @@ class BatchKey(msgspec.Struct, frozen=True):
     request_type: type[SendOrPublish]
     queue_or_topic: str
     topic_identity: int
-    """`id(routes.topic)`, or 0 without routes. Routes that were computed from different cached
-    copies of the topic must not share a batch."""
+    """`id(routes.topic)`, or 0 without routes. `routes.topic` is a cached copy of the topic's
+    subscriptions. All routes in a batch must have been computed from the same copy."""
     scheduled_at_ms: int = 0
     ttl_ms: int = 0
 
@@ -73,14 +75,15 @@ class PendingSend(msgspec.Struct):
     routes: Routes | None
     """None for a queue. It can also be None for a topic without filters."""
     result_sink: ResultSink
-    """Gets the send's outcome, as a future would. It is `done` early if the send is canceled."""
+    """A future-like object that receives the send's result or error. If the sender cancels, its
+    `done()` returns True although it has received nothing."""
 
 
 class SendBatch:
     """The sends of one loop iteration.
 
-    The store treats the batch like a future for their shared operation, and calls its `done`,
-    `set_result` and `set_exception`. The batch passes each outcome on to the send that it concerns.
+    The batch is itself a `ResultSink`: the store passes the operation's outcome to `set_result` or
+    `set_exception`. The batch then gives each sender its own result or error.
     """
 
     def __init__(
@@ -92,8 +95,8 @@ class SendBatch:
         accepts it, because each stores a copy."""
         self.free_bytes = MAX_BATCH_BYTES
         self._started_sends: list[PendingSend] = []
-        """The sends that were not canceled when the operation started, in the order of its
-        results."""
+        """The sends that the operation includes, in the order of its results. Sends that were
+        canceled before the operation started are left out."""
         self._batcher = batcher
         self._request = request
 
@@ -111,8 +114,9 @@ class SendBatch:
             "send",
             self._create_steps,
             estimated_bytes=estimated_bytes,
-            # If one send needs a lock that another transaction holds, the others must not wait. The
-            # store then reports LockContended, and `set_exception` retries each send separately.
+            # One send may need a lock that another transaction holds, and must not delay the other
+            # sends. With this flag, the store reports LockContended instead of waiting.
+            # `set_exception` then retries each send separately.
             combines_requests=len(self.sends) > 1,
             is_quick=True,  # It may run on the event loop's thread.
             # SQLite can run a single insert without an explicit transaction.
@@ -124,7 +128,8 @@ class SendBatch:
             self._fail_all(error)
 
     def _create_steps(self) -> OperationSteps[Any]:
-        """Returns the operation's generator. The store calls this for each try."""
+        """Returns the generator that yields the operation's SQL. The store calls this method again
+        if it retries the transaction."""
         self._started_sends = [pending for pending in self.sends if not pending.result_sink.done()]
         sends = [(pending.message, pending.routes) for pending in self._started_sends]
         return self._batcher.build_operation(self._request, sends).create_steps()
@@ -138,8 +143,8 @@ class SendBatch:
         if isinstance(results, LockContended):
             self.set_exception(results)
             return
-        # A conflict fails only its own send. It is the error of a message whose deduplication id or
-        # idempotency key already belongs to a different message.
+        # A send has a conflict if its deduplication id or idempotency key already belongs to a
+        # different message. Only that send fails.
         for index, conflict in results.conflicts.items():
             pending = self._started_sends[index]
             if not pending.result_sink.done():
@@ -151,7 +156,7 @@ class SendBatch:
     def set_exception(self, error: BaseException, /) -> None:
         """Handles the failure of the whole operation. If a single send could have caused the error,
         each send is retried separately, so that the others can succeed. Otherwise they all fail."""
-        # Unavailable, OutcomeUnknown and InTransaction say nothing about a particular send.
+        # No single send can cause Unavailable, OutcomeUnknown or InTransaction.
         may_concern_one_send = isinstance(error, LockContended) or (
             isinstance(error, MqliteError)
             and not isinstance(error, Unavailable | OutcomeUnknown | InTransaction)
@@ -181,8 +186,8 @@ class SendBatcher:
         self._open_batches: dict[BatchKey, SendBatch] = {}
 
     async def send(self, request: SendOrPublish, routes: Routes | None) -> Any:
-        """Sends a request's only message, and returns after the commit. The target must be a known
-        queue, or a topic with `routes`. Raises the errors of the engine's `send`."""
+        """Sends a request that has exactly one message, and returns after the commit. The caller
+        must already know that the target is a queue, or else pass the topic's `routes`."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Any] = loop.create_future()
         self.add(loop, request, routes, future)
@@ -195,15 +200,17 @@ class SendBatcher:
         routes: Routes | None,
         result_sink: ResultSink,
     ) -> None:
-        """Like `send`, but passes the result to `result_sink` on the running `loop`. Raises Closed,
-        InTransaction or WrongProcess directly."""
+        """Like `send`, but returns immediately, and passes the outcome to `result_sink` later.
+        `loop` must be the running loop. If the store is not usable, this method itself raises
+        Closed, InTransaction or WrongProcess."""
         self.store.check_usable()
         [message] = request.messages
         key = BatchKey.of(loop, request, routes)
         batch = self._open_batches.get(key)
         if batch is None or not batch.has_room_for(message):
             batch = SendBatch(self, request, sends=[])
-            # The batch must not inherit a transaction or deadline from the first sender's context.
+            # Use an empty context, so that the batch does not inherit the first sender's
+            # transaction or deadline through context variables.
             loop.call_soon(self._close_and_submit, key, batch, context=Context())
             self._open_batches[key] = batch
         batch.sends.append(PendingSend(message, routes, result_sink))
@@ -246,8 +253,8 @@ class SendBatcher:
     def build_operation(
         self, request: SendOrPublish, sends: Sequence[tuple[OutMessage, Routes | None]]
     ) -> Operation[Any]:
-        """Returns one operation for several sends. `request` is any one of their requests, and
-        supplies the target and options."""
+        """Returns one operation for several sends. All the sends have the same target and options,
+        so `request` can be the request of any of them."""
         messages = [message for message, _ in sends]
         routes = [each for _, each in sends if each is not None]
         return self._send_builder.build_operation(

@@ -1,9 +1,11 @@
-"""Counts message events, such as "enqueued" and "completed", for each queue's metrics. The store
-reports an event after its transaction has committed.
+"""Counts message events, such as "enqueued" and "completed", for each queue's metrics.
 
-Events identify a queue by its id, but metrics identify it by its name. If a queue is deleted and
-then created again, it has a new id, and its metrics continue from the old counts. So most of this
-module keeps track of names.
+The store (the database backend) reports each event after its transaction has committed. An event
+identifies its queue by id, but the metrics show the queue's name.
+
+A count in the metrics should never drop, so the counts of a deleted queue are kept under its name.
+For example, the queue "emails" completes 5 messages, is deleted, and is created again with a new
+id. If the new queue completes 2 messages, the metrics show 7 for "emails".
 """
 
 from __future__ import annotations
@@ -18,9 +20,9 @@ from mqlite.observation.vocabulary import FILTER_EVENTS, FILTER_STAGES, MESSAGE_
 from mqlite.runtime.locks import new_lock
 
 MAX_DELETED_QUEUES: Final = 1_000
-"""How many deleted queues keep their counts by name. Older ones are *evicted*: they disappear from
-the metrics by name. The limit is needed because a program may create and delete queues
-indefinitely."""
+"""How many deleted queues stay in the metrics. Beyond this limit, the oldest are *evicted*: their
+names and individual counts are forgotten. Otherwise a program that keeps creating and deleting
+queues would use ever more memory."""
 
 _EVICTION_BATCH: Final = 100
 """How many deleted queues are evicted together, because each eviction scans the names of all
@@ -42,8 +44,7 @@ class CommittedEvent(Protocol):
 
 
 class _DeletedQueueCounts:
-    """Keeps the counts of deleted queues, so that a metric does not drop when its queue is deleted.
-    The lock of `MessageEventCounter` protects it."""
+    """The counts of deleted queues. Not thread-safe: the caller must hold a lock."""
 
     def __init__(self) -> None:
         self.counts_by_name: dict[str, _CountsByEvent] = {}
@@ -51,8 +52,8 @@ class _DeletedQueueCounts:
         self.total: Counter[str] = Counter()
         """The total for all deleted queues, including evicted ones."""
         self.names_by_id: dict[int, str] = {}
-        """The names of recently deleted queues. An event that another process committed may be
-        noticed only after the queue's deletion, and is then counted under this name."""
+        """The names of recently deleted queues. This process may learn of another process's event
+        only after the queue was deleted, and then needs the name to count the event."""
         self._evict_above = MAX_DELETED_QUEUES
         """Eviction starts when `counts_by_name` has more entries than this."""
 
@@ -65,11 +66,11 @@ class _DeletedQueueCounts:
     ) -> None:
         """Adds a deleted queue's counts. An empty `name` means that the name is unknown.
 
-        If there are too many names, this evicts the oldest. But it keeps a name that belongs to an
-        existing queue again, because that queue's metrics include the old counts.
+        If too many deleted queues are kept, this method evicts the oldest. It spares a name that an
+        existing queue uses, because that queue's metrics include the old counts.
 
-        The last two arguments give the names of existing queues, by id. `counted_names` has the
-        queues that have counts, and `live_names` has all queues as of the latest snapshot.
+        `counted_names` and `live_names` both map the ids of existing queues to their names. Either
+        mapping may be incomplete, so a name in either counts as in use.
         """
         self.total.update(counts)
         if not name:
@@ -84,8 +85,8 @@ class _DeletedQueueCounts:
             eviction_count = len(self.counts_by_name) - MAX_DELETED_QUEUES + _EVICTION_BATCH
             for oldest in list(islice(evictable, eviction_count)):
                 del self.counts_by_name[oldest]
-            # If names in use could not be evicted, raise the threshold, so that the next deletion
-            # does not repeat the scan.
+            # The spared names may keep the size above the limit. Raise the threshold in that case,
+            # or every further deletion would repeat the scan.
             self._evict_above = max(MAX_DELETED_QUEUES, len(self.counts_by_name) + _EVICTION_BATCH)
 
 
@@ -100,8 +101,8 @@ class MessageEventCounter:
         cached."""
         self._get_cached_queue_name = get_cached_queue_name
         self._lock = new_lock()
-        """Held while counts move from a live queue to the deleted ones, so that a snapshot does not
-        count them twice."""
+        """Held while a queue's counts move to `_deleted`, so that `snapshot` does not find them in
+        both places."""
         self._counts_by_queue: dict[int, _CountsByEvent] = {}
         self._names_by_id: dict[int, str] = {}
         """The names of the queues that have counts, by id. A queue whose name is unknown is in
@@ -142,13 +143,13 @@ class MessageEventCounter:
         totals: dict[str, _CountsByEvent] = {}
         with self._lock:
             self._live_names = live_names
-            # Remember the names that were unknown until now. Another thread's snapshot may come
-            # with an outdated `live_names` that lacks these queues, and must still report them.
+            # Save the names that were unknown until now. A later call from another thread may pass
+            # an older `live_names` that lacks these queues, and needs their names too.
             newly_named = self._unnamed_ids & live_names.keys()
             self._names_by_id |= {queue_id: live_names[queue_id] for queue_id in newly_named}
             self._unnamed_ids -= newly_named
-            # Only copy under the lock. Iterating over thousands of queues here would block the
-            # thread that counts committed events.
+            # Copy the data here, and add it up after releasing the lock. Adding up thousands of
+            # queues under the lock would block the thread that counts events.
             counts_by_queue = self._counts_by_queue.copy()
             names = self._names_by_id.copy()
             deleted_counts = self._deleted.counts_by_name.copy()
@@ -174,11 +175,12 @@ class MessageEventCounter:
             return set(self._counts_by_queue)
 
     def filter_failures(self) -> list[FilterFailures]:
-        """Returns how many messages missed a subscription because its filter failed."""
+        """Returns how many messages a subscription did not get because its filter (the expression
+        that selects its messages) had an error."""
         return [FilterFailures(stage=stage, count=n) for stage, n in self._filter_failures.items()]
 
     def _count_without_counter(self, committed: CommittedEvent) -> None:
-        """Counts an event that has no counter yet: a queue's first event, or a filter failure."""
+        """Counts a queue's first event, or the failure of a subscription's filter."""
         stage = FILTER_EVENTS.get(committed.event)
         if stage is not None:
             self._filter_failures[stage] += committed.count
@@ -201,8 +203,8 @@ class MessageEventCounter:
             else:
                 self._names_by_id[committed.queue_id] = name
             counts = self._counts_by_queue.setdefault(committed.queue_id, counts)
-        # An interrupt such as Ctrl-C makes the store call this method again. The increment must
-        # therefore come last, or the event could be counted twice.
+        # If Ctrl-C interrupts this method, the store reports the same event again. So the increment
+        # must come last, or the event could be counted twice.
         counts[committed.event] += committed.count
 
 

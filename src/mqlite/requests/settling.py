@@ -1,8 +1,12 @@
 """Requests that settle leased messages or renew their leases.
 
-A receiver holds a message under a *lease*, which its `seq_number` and `lock_token` identify. To
-*settle* the message is to end the lease: complete, abandon, release, reject or defer it. A function
-that yields requests receives their results (see `requests/base.py`).
+A receiver holds a message under a *lease*, which the message's `seq_number` and a `lock_token`
+identify. To *settle* the message is to end the lease: complete, abandon, release, reject or defer
+it.
+
+Each public function here becomes a method of mqlite's handles and clients (see `requests/base.py`).
+The function returns a request, which the local database engine or a broker (mqlite's HTTP server)
+then runs. A generator function yields requests instead, and receives the result of each.
 """
 
 from __future__ import annotations
@@ -68,9 +72,11 @@ class Defer(Settlement[None]):
 class Renew(Settlement[None]):
     """Renews one lease. Unlike `RenewBatch`, it does not return the new deadline.
 
-    `attempt` reports an interrupted run of a job that restarts under the same lease. On PostgreSQL,
-    taking or renewing a lease normally does not wait for the disk, so a crash of the server can
-    lose the lease. With `durable`, this renewal waits, so that the lease survives such a crash.
+    `attempt` is set when a job was interrupted, and restarts under the same lease. It describes the
+    interrupted run.
+
+    `durable` makes the request wait until the lease is on disk. Without it, a crash of a PostgreSQL
+    server can lose the lease.
     """
 
     attempt: AttemptReport | None = None
@@ -110,9 +116,14 @@ def complete(
     result: Any = None,
     attempt: AttemptReport | None = None,
 ) -> Request[None]:
-    """Finish the message and remove it. A job stores the `result`, which is any value that `send`
-    takes as `json`, up to the queue's `max_result_bytes`. It also stores the `attempt` report,
-    which `attempts` lists. Safe to retry for 30 minutes. Raises LockLost, MessageTooLarge."""
+    """Finish the message and remove it. Safe to retry for 30 minutes.
+
+    If the message belongs to a job, the job stores `result` and `attempt`. `result` can be any
+    value that can be sent as JSON, up to the queue's `max_result_bytes`. `attempt` describes this
+    run of the job, for the history that the method `attempts` returns.
+
+    Raises LockLost, MessageTooLarge.
+    """
     seq_number, lock_token = checks.validate_lease(seq_number, lock_token)
     return Complete(
         queue=queue,
@@ -133,11 +144,19 @@ def abandon(
     error: str = "",
     attempt: AttemptReport | None = None,
 ) -> RequestGenerator[bool]:
-    """Return the message for redelivery, after `delay` or the queue's retry delay. At the delivery
-    limit it is dead-lettered instead, and the result is true. `error`, up to 16 KiB, appears in
-    `failures` and in the dead letter's description. A `snooze` counts no failure, so a queue that
-    counts failures allows any number of them. `attempt` adds the worker, times and traceback to the
-    history. Raises LockLost."""
+    """Return the message for redelivery, after `delay` or the queue's retry delay. If the message
+    has reached its delivery limit, it is dead-lettered instead. Returns whether it was
+    dead-lettered.
+
+    With `snooze`, the delivery does not count as a failure. So if the queue limits failures rather
+    than deliveries, a message can be snoozed any number of times.
+
+    `error` is a text of up to 16 KiB. It appears in the history that the method `failures` returns,
+    and in the dead letter's description. `attempt` adds the worker, times and traceback to the
+    history.
+
+    Raises LockLost.
+    """
     seq_number, lock_token = checks.validate_lease(seq_number, lock_token)
     request = Abandon(
         queue=queue,
@@ -151,8 +170,8 @@ def abandon(
     try:
         dead_lettered: bool = yield request
     except Unsupported:
-        # An older broker has no failure history, so retry without the error text. That cannot help
-        # if there is no such text, or if the request also has a report of the attempt.
+        # An older broker refuses the fields `error` and `attempt`. If `error` is the only one of
+        # the two that is set, retry without it.
         if not error or attempt:
             raise
         request.error = ""
@@ -192,7 +211,7 @@ def reject(
 
 
 def defer(queue: str, seq_number: int, lock_token: str) -> Request[None]:
-    """Set the message aside until `receive_deferred`. Raises LockLost."""
+    """Set the message aside. Only `receive_deferred` can then receive it. Raises LockLost."""
     seq_number, lock_token = checks.validate_lease(seq_number, lock_token)
     return Defer(queue=queue, seq_number=seq_number, lock_token=lock_token)
 
@@ -204,9 +223,14 @@ def complete_batch(
     results: Iterable[Any] = (),
     attempts: Iterable[AttemptReport | None] = (),
 ) -> RequestGenerator[list[SettleResult]]:
-    """Complete messages in one transaction; returns a result for each, in order. `results` and
-    `attempts` are as in `complete`; give one for each message, or none. A batch is split into
-    several transactions if it has a result above 64 KiB and its results total more than 16 MiB."""
+    """Complete several messages, and return a `SettleResult` for each, in order.
+
+    `results` and `attempts` hold the `result` and `attempt` arguments of `complete`. Each must be
+    empty, or have one item for each message.
+
+    The batch normally uses one transaction. It is split into several if the `results` total more
+    than 16 MiB and at least one of them exceeds 64 KiB.
+    """
     encoded_results = [*map(_encoded_result, checks.validate_collection(results, "results"))]
     reports = _checked_reports(checks.validate_collection(attempts, "attempts"))
     items = _lease_items(leases)
@@ -250,8 +274,8 @@ def release_batch(queue: str, leases: Iterable[Lease | Leased]) -> Request[list[
 
 
 def renew(queue: str, seq_number: int, lock_token: str) -> RequestGenerator[RenewResult]:
-    """Extend the lease to the queue's lock duration from now, but never shorten it. Raises
-    NotFound, LockLost."""
+    """Extend the lease, so that it lasts for the queue's lock duration from now. A lease that
+    already ends later is not shortened. Raises NotFound, LockLost."""
     try:
         [result] = yield renew_batch(queue, [(seq_number, lock_token)])
     except Unsupported:  # an older broker has only `Renew`, which returns no deadline

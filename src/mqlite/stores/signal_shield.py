@@ -1,8 +1,10 @@
 """Protects the main thread's transactions on a database server from signal handlers.
 
-A signal handler can raise an exception, such as KeyboardInterrupt, anywhere in the main thread.
-Inside a database library or connection pool, that can lose the connection or libSQL's session
-token, and so leave the server's locks held. So another thread runs the transaction, and the main
+A signal handler can raise an exception, such as KeyboardInterrupt, anywhere in the main thread. If
+that happens inside a database library, the library can lose track of its session with the server.
+Nothing can then roll the transaction back, and its locks stay held.
+
+Signal handlers run only in the main thread. So another thread runs the transaction, and the main
 thread only waits.
 """
 
@@ -100,7 +102,7 @@ class ShieldedTransaction(HeldTransaction):
         was_open = self.is_open
         self.release_resources()
         if was_open and not sys.is_finalizing():  # other threads do not run during finalization
-            # Wait for the rollback, but only briefly if that delays an interrupt such as Ctrl-C.
+            # Wait for the rollback. After an interrupt such as Ctrl-C, wait only briefly.
             self._thread_ended.wait(
                 CLEANUP_TIMEOUT_S if self._was_interrupted else DEFAULT_LOCK_TIMEOUT_S
             )
@@ -121,9 +123,9 @@ class ShieldedTransaction(HeldTransaction):
     def _release_when_closed(self) -> Generator[None]:
         """A generator that pauses at its `yield`, and tells the thread to end when it is closed.
 
-        An interrupt can stop an ordinary Python method before its first line. A generator's `close`
-        is a C function that enters the `finally` block directly, so an interrupt cannot skip the
-        call. That is why `release_resources` is this generator's `close`.
+        `release_resources` is this generator's `close` method. An ordinary method would not be
+        safe, because an interrupt can stop it before its first line. `close` is a C function that
+        enters the `finally` block directly.
         """
         try:
             yield
@@ -131,9 +133,10 @@ class ShieldedTransaction(HeldTransaction):
             self._is_released = True
             self._calls.put(None)
             if self._was_interrupted and self._has_begun:
-                # The interrupted statement may still be running, so cancel it from a new thread.
-                # `Thread.start` is Python code, which a second interrupt could stop. So one C call
-                # starts a raw thread, in which `run_in_new_thread` starts the `Thread`.
+                # The interrupted statement may still be running, so cancel it from a new thread. A
+                # second interrupt could stop `Thread.start` halfway, because that is Python code.
+                # So use `_thread.start_new_thread`, which is a single C call. The low-level thread
+                # cannot be interrupted, and starts a normal `Thread`.
                 _thread.start_new_thread(
                     run_in_new_thread, (self._cancel_statement_until_thread_ends,)
                 )

@@ -1,11 +1,13 @@
 """The main object of a worker's child process, which runs the application's handlers.
 
-The child's parent process is the *supervisor*. A batch of messages (those of one handler call)
-passes through these steps:
+The child's parent process is the *supervisor*. The two processes exchange *frames* (see `protocol`)
+over a socket, which `SupervisorLink` wraps. A *batch* is the queue messages for one handler call.
+It passes through these steps:
 
-1. The supervisor receives the messages, and sends them here over a socket, as a *frame* (see
-   `protocol`). It identifies the batch by a *slot*, a small record in shared memory.
-2. The child wraps each message in a `Claim`, which tracks its lease, and calls the handler.
+1. The supervisor takes the messages from their queue, and sends them here. It gives the batch a
+   *slot*: a small record in shared memory, whose index identifies the batch.
+2. The child wraps each message in a `Claim`, and calls the handler. A claim tracks the message's
+   lease, and is *lost* once this worker no longer holds that lease.
 3. The child reports each message's outcome, such as "complete" or "retry".
 4. The supervisor *settles* the messages: it stores their outcomes in the database. A handler can
    also settle a message itself.
@@ -47,7 +49,7 @@ from mqlite.supervisor.supervisor_link import SupervisorLink
 
 _clock: Final = SystemClock()
 _UNKNOWN_CLAIM_TIME: Final = 0
-"""Only the supervisor knows when a batch was received."""
+"""A placeholder for the time at which a batch was received, which only the supervisor knows."""
 
 
 class Child:
@@ -63,17 +65,18 @@ class Child:
         self._workers = workers
         self._connection_settings = connection_settings
         self._handlers_by_queue = {handler.lane.queue: handler for handler in workers.prepare()}
-        """The `QueueHandler` of each queue, which wraps the application's handler. Its `lane` holds
-        the queue's settings and counters."""
+        """The `QueueHandler` of each queue, which wraps the application's handler. Its attribute
+        `lane` holds the queue's settings and counters."""
         self._batches_by_slot: dict[int, ChildBatch] = {}
-        """The batches that have not been reported on yet, by their slot in shared memory."""
+        """The batches whose outcomes the child has not reported yet, by slot index."""
         self._retired = False
         """Whether this child starts no more handlers, because it is to be replaced or stopped."""
         self._last_measured_memory_bytes = 0
         self._relayed_logs: queue.SimpleQueue[protocol.LogRecords] = queue.SimpleQueue()
 
     def serve(self, mq: Any) -> None:
-        """Runs sync handlers until the supervisor says to exit."""
+        """Runs sync handlers until the supervisor says to exit. `mq` is the handle of the open
+        database."""
         exit_requested = threading.Event()
         with self._workers.hooks.lifespan(), catch_stop_signals(self._on_stop_signal):
             self._start_serving(mq, async_mq=None, request_exit=exit_requested.set)
@@ -103,8 +106,9 @@ class Child:
         self._executor.listener = self
         self._executor.link = self._link
         self._workers.attach(self)
-        # A child that joins a running worker must not write schedules while it starts, because
-        # its code may be older than the stored ones. Startup is complete, so allow writes again.
+        # Loading the application normally writes its cron schedules to the database. A child that
+        # is started later than its worker suspends those writes, so that old code cannot overwrite
+        # the schedules of a newer release. Loading is over, so allow them again.
         reconciler.set_suspended(suspended=False)
         self._last_measured_memory_bytes = processes.resident_memory_bytes(os.getpid())
         descriptions = [
@@ -167,8 +171,9 @@ class Child:
                 if batch := batches.get(slot_index):
                     self._interrupt_after_timeout(batch)
             case protocol.DecideOutcome(queue_name, slot_index, messages, error):
-                # The attempt has failed in another child. End it here with that error, without
-                # calling the handler, so that the application's retry rules choose the outcome.
+                # The attempt failed in another child, for example by a crash. The application's
+                # retry rules must choose the outcome, and only a child has them. So end the attempt
+                # here with that error, without calling the handler.
                 batch = self._add_batch(queue_name, slot_index, messages)
                 errors = [decode_error(error)] * len(messages)
                 _run_in_new_thread(partial(self._executor.finish_attempt, batch, errors))
@@ -217,12 +222,13 @@ class Child:
         self._link.send(protocol.TimeoutLocation(batch.slot_index, details, blocker))
 
     def _describe_event_loop_blocker(self, batch: ChildBatch) -> str:
-        """Describes the other batch whose handler blocks the event loop, so that `batch` cannot
-        run. Returns "" if there is none."""
+        """If another batch's handler blocks the event loop and keeps `batch` from running, returns
+        that handler's message and code location. Otherwise returns ""."""
         other = self._executor.batch_running_on_loop()
         if other is None or not self._shared_slots.was_event_loop_blocked(batch.slot_index):
             return ""
-        # The traceback of a timeout error shows where the other handler is now.
+        # The timeout error is never raised. It is built only for its traceback, which shows where
+        # the other handler is now.
         return f"{other.claims[0]} at {location_of(self._executor.timeout_error(other))}"
 
     # Called by the executor; see `AttemptListener`
@@ -253,9 +259,9 @@ class Child:
         batch.ended_at = _clock.elapsed()
         timed_out = batch.forced_error is not None
         if timed_out:
-            # The timeout took the messages from the handler, so that it could not settle them. A
-            # taken message counts as lost, and gets no outcome. Give them back until
-            # `submit_outcomes`, so that the timeout is reported as their outcome.
+            # The timeout set the flag `taken_from_handler`, to stop the handler from settling the
+            # messages. But the executor chooses no outcome for a message with that flag. Clear the
+            # flag, so that the timeout is reported. `submit_outcomes` sets it again.
             for claim in batch.claims:
                 claim.set_taken_from_handler(taken=False)
         return True
@@ -274,12 +280,12 @@ class Child:
             self._build_report(batch, outcomes) if outcomes else protocol.Skipped(batch.slot_index)
         )
         for claim, outcome in outcomes:
-            # If the handler has settled the message itself, that outcome counts.
+            # If the handler has settled the message itself, count the outcome that it chose.
             final_outcome = claim.outcome if claim.settled else outcome
             batch.lane.reporter.increment_count(final_outcome.counted_as)
 
-        # Code that outlives the handler must not settle the messages any more, because their slot
-        # will be reused for another batch.
+        # The slot will be reused for another batch. So a thread that the handler left running must
+        # not be able to settle these messages any more.
         timed_out = batch.forced_error is not None
         for claim in batch.claims:
             claim.set_taken_from_handler(taken=timed_out)
@@ -321,8 +327,8 @@ class Child:
                     claim.exception_details,
                 )
             )
-        # Find out whether the handler has left threads running. A rise in the thread count shows
-        # that only if this child has no other batch, whose handler might have started them.
+        # Find out whether the handler has left threads running. Compare the thread counts only if
+        # this child has no other batch, because another handler could have started the new threads.
         has_new_threads = (
             not self._batches_by_slot and threading.active_count() > batch.thread_count_at_start
         )
@@ -344,7 +350,7 @@ class Child:
         # Use a new thread, because the thread that the signal interrupted may hold the send lock.
         _thread.start_new_thread(self._retire, ("it was sent a signal to stop",))
 
-    # Called by the application, through the members of `Workers` with the same names
+    # `Workers.running`, `Workers.stop` and `Workers.abandon` delegate to these members
 
     @property
     def running(self) -> Counter[str]:
@@ -377,5 +383,5 @@ def _result_bytes(claim: Claim) -> bytes | None:
 
 
 def _run_in_new_thread(call: Callable[[], object]) -> None:
-    """Runs application code where it cannot delay the supervisor's next frame."""
+    """Runs application code in a new thread, so that it cannot delay the handling of frames."""
     new_daemon_thread(call, "mqlite callback").start()

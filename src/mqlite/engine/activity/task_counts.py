@@ -1,10 +1,11 @@
 """Counts the jobs and messages of each task by state, for the task statistics that operators see.
 
-A task is identified by a queue name and a message subject, so messages without a job belong to a
-task too. `build_task_stats` combines the counts with the task's recent attempts.
+Every message has a subject. A *job* is a message whose state is also tracked in `mqlite_jobs`, even
+after the message is gone. Here, a *task* is a pair of a queue name and a subject, so plain messages
+belong to a task too.
 
 An `OperationSteps` generator yields SQL to the store, which runs it and sends back the rows. A
-`TransactionPlan` yields whole operations, each of which is one transaction; see `engine/steps.py`.
+`TransactionPlan` generator yields whole transactions instead; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ COUNT_MESSAGES: Final = Sql.no_lock(f"""
           FROM mqlite_messages AS m WHERE m.seq > ? ORDER BY m.seq LIMIT ?) AS chunk
      GROUP BY queue_id, subject, state
 """)
-"""The same for messages."""
+"""Like `COUNT_JOBS`, but counts the next chunk of messages."""
 
 
 class _CountRow(NamedTuple):
@@ -72,7 +73,7 @@ def count_by_task() -> TransactionPlan[tuple[StateCounts, int]]:
         # The name is missing if the queue was deleted.
         if not queue_name or not row.state:
             return
-        # Tasks beyond the limit share one counter.
+        # The number of counters is limited. Once it is reached, further tasks share a counter.
         counter = counts[task_limit.assign_key((queue_name, row.task))]
         job_state = JOB_STATE_BY_MESSAGE_STATE.get(row.state) or row.state
         counter[job_state] += row.total

@@ -1,5 +1,8 @@
 """Counts the messages of all queues by state, and measures how far maintenance is behind.
 
+Maintenance consists of *passes*: periodic background tasks, such as expiring leases. A message is
+*active* while it waits to be received, and *locked* while a receiver holds its lease.
+
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
 """
@@ -19,8 +22,8 @@ from mqlite.types.messages import MESSAGE_STATES
 from mqlite.types.queues import QueueKind, QueueOverview
 
 QUEUES_PER_PAGE: Final = 64
-"""How many queues one statement counts. Between two statements, the store may move a long read on
-to a newer snapshot of the database."""
+"""How many queues one statement counts. The count is split into pages, so that it need not hold one
+snapshot of the database for a long time."""
 
 COUNT_LOCKED: Final = Sql.no_lock("""
     SELECT l.queue_id, l.number, l.ends, m.enqueued_at FROM (
@@ -35,8 +38,9 @@ _OLDEST_ACTIVE_COLUMNS: Final = ", ".join(
     for index_range, sql in queue_stats.SELECT_OLDEST_CANDIDATES.items()
     if index_range != "locked"
 )
-"""SQL columns that each give the enqueue time of one candidate for the oldest active message of the
-queue `q`. They are the statements of `queue_stats` as subqueries, with `q.id` in place of `?`."""
+"""SQL columns for finding the oldest active message of the queue `q`. Active messages lie in
+several ranges of an index, and each column gives an enqueue time from one range. The columns reuse
+the statements of `queue_stats` as subqueries, with `q.id` in place of `?`."""
 SELECT_QUEUE_COUNTS_PAGE: Final = Sql.no_lock(f"""
     SELECT q.id, q.name, q.kind, q.deleted_at, q.paused,
            (SELECT count(*) FROM mqlite_messages
@@ -46,8 +50,8 @@ SELECT_QUEUE_COUNTS_PAGE: Final = Sql.no_lock(f"""
            {_OLDEST_ACTIVE_COLUMNS}
       FROM mqlite_queues AS q WHERE q.id > ? ORDER BY q.id LIMIT ?
 """)
-"""Selects the next queues after a given id, with their counts of all but the locked messages.
-`_counts_from_row` names the columns."""
+"""Selects the next page of queues after a given id, with their message counts. Locked messages are
+counted by `COUNT_LOCKED` instead. `_counts_from_row` names the columns."""
 SELECT_TOPICS: Final = Sql.no_lock("""
     SELECT s.queue_id, t.name, t.paused
       FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
@@ -62,8 +66,7 @@ SELECT_NEXT_DUE_BY_PASS: Final = {
     "ttl": ttl_expiry.SELECT_NEXT_EXPIRY,
     "schedules": SELECT_NEXT_SCHEDULE_RUN,
 }
-"""For each maintenance pass (a periodic background task, such as expiring leases), the statement
-that finds when its earliest work is due."""
+"""For each maintenance pass, the statement that finds when its earliest work is due."""
 
 
 class QueueCounts(msgspec.Struct, frozen=True):

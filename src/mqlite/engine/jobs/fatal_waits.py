@@ -1,8 +1,11 @@
 """Resets the waits that made jobs fail, so that a retried job waits again.
 
-A job can wait for a signal, or for its child jobs (a gather). Each such wait is a row of
-`mqlite_checkpoints`, of the kind 'wait' or 'gather'. The row is marked `fatal` if a timeout or a
-failed child made the job fail. Without the reset, the retried job would fail again immediately.
+A job can pause to wait for a signal, or for its child jobs. A wait for child jobs is called a
+*gather*. Each wait is a row of `mqlite_checkpoints`, whose `kind` is 'wait' for a signal and
+'gather' for child jobs.
+
+A wait is marked `fatal` if its timeout or a failed child made the job fail. A retried job reads the
+same row, so without a reset it would fail again immediately.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -64,8 +67,9 @@ def reset_fatal_waits(job_ids: Collection[str]) -> OperationSteps[dict[int, dict
 def _undo_fatal_timeouts(job_ids_json: str) -> OperationSteps[None]:
     """Forgets the timeout that made each of these jobs fail while it waited for a signal.
 
-    A wait's row counts how often it has timed out. With a count of 3, the task handled two timeouts
-    and failed on the third. So this deletes the row, and saves it again with a count of 2.
+    A wait's row counts how often the wait has timed out. With a count of 3, the job's code caught
+    two timeouts and failed on the third. So this function deletes the row, and saves it again with
+    a count of 2. A row with a count of 1 is only deleted.
     """
     deleted_waits = yield Statement(DELETE_FATAL_TIMEOUTS, (job_ids_json,))
     for job_id, name, saved_at, stored_count in deleted_waits:
@@ -81,6 +85,7 @@ def _undo_fatal_timeouts(job_ids_json: str) -> OperationSteps[None]:
 
 
 def _parse_timeout_count(stored_count: bytes) -> int:
-    """Parses the `value` column of a timed-out wait. Any JSON but an integer counts as one."""
+    """Returns the number of timeouts in the `value` column of a wait. A JSON value that is not an
+    integer means one timeout."""
     count = json.loads(stored_count)
     return count if isinstance(count, int) else 1

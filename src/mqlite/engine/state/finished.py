@@ -1,8 +1,9 @@
 """Retains completed and canceled messages in `mqlite_finished`, and deletes them again later.
 
-A queue retains them for its `retain_completed_ms`. A message that was published with an idempotency
-key is retained even if that setting is 0, because its row is needed to recognize a repeated
-publish. Unfinished messages never depend on these rows.
+A queue retains such messages for the time in its setting `retain_completed_ms`. A publisher can
+attach an *idempotency key* to a message, so that publishing it twice stores it only once. A message
+with such a key is retained even if the setting is 0, because its row is needed to recognize the
+second publish.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. `seq` is a message's
 sequence number.
@@ -30,9 +31,10 @@ IDEMPOTENCY_KEY_RETENTION_MS: Final = 24 * 3600 * 1000
 HAS_IDEMPOTENCY_KEY: Final = """
     (SELECT p.fingerprint FROM mqlite_payloads AS p WHERE p.id = payload_id) IS NOT NULL
 """
-"""The SQL condition that a message was published with an idempotency key. Such a message has its
-body in a separate *payload* row, with a fingerprint. The condition avoids EXISTS, which newer
-versions of SQLite turn into a join that can scan every message with a payload."""
+"""The SQL condition that a message was published with an idempotency key. The body of such a
+message is in a separate *payload* row, and that row's `fingerprint` is not NULL. The condition
+avoids EXISTS, because newer versions of SQLite turn EXISTS into a join that can be very slow
+here."""
 SELECT_WITH_IDEMPOTENCY_KEY: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND {HAS_IDEMPOTENCY_KEY}

@@ -1,10 +1,12 @@
-"""Records that jobs have completed, failed or were canceled, and notifies whoever waits for them.
+"""Records that jobs have completed, failed or been canceled, and notifies the code that waits for
+them.
 
-A job's row in `mqlite_jobs` has the same sequence number (`seq`) as the job's message. When the job
+A job has a message in `mqlite_messages`, whose body holds the job's arguments. It also has a row in
+`mqlite_jobs`, which outlives the message. Both have the same sequence number (`seq`). When the job
 ends, its row gets the outcome and `forget_at`, the time at which the row may be deleted. So
-`forget_at = 0` means that a job is unfinished. Callers go through `job_propagation`, which also
-updates the jobs that depend on the ended ones.
+`forget_at = 0` means that a job is unfinished.
 
+Call this module through `job_propagation`, which also updates the jobs that depend on an ended job.
 The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
 
@@ -29,11 +31,11 @@ from mqlite.types.jobs import MAX_ARGUMENT_BYTES
 from mqlite.types.limits import MAX_WAIT_MS
 
 _MAX_JOBS_PER_JSON: Final = 48
-"""The most jobs whose results and reports are passed in one JSON object. SQLite searches the object
-linearly for each row, so a large object would be slow."""
+"""The most jobs whose results one statement stores. The results are passed as one JSON object.
+SQLite searches that object linearly for each job, so a large object would be slow."""
 _LOW_SPACE_BYTES: Final = 16 * 1024 * 1024
-"""If less disk space than this is free, a job's arguments are not kept when it ends, so that ending
-it frees space."""
+"""A job can be configured to keep a copy of its arguments after it ends. If less disk space than
+this is free, no copy is made, so that ending a job frees space."""
 
 Ending = Literal["completed", "failed", "canceled"]
 FINAL_PHASES: Final = get_args(Ending)
@@ -42,10 +44,11 @@ _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 JOB_ARGUMENTS_SQL: Final = f"""(
     SELECT substr({content.BODY_SQL}, 1, {MAX_ARGUMENT_BYTES + 1})
       FROM mqlite_messages AS b WHERE b.seq = {{}}.seq)"""
-"""SQL for the beginning of a job's body; format it with the job's table alias. The extra byte
-reveals whether the body was cut."""
+"""SQL that reads the first bytes of a job's arguments from its message. Replace `{}` with the name
+or alias of the table `mqlite_jobs`. It reads one byte more than the limit, so that a reader can
+tell whether the arguments were truncated."""
 _JSON_ENTRY_OF_JOB: Final = """json_extract(?, '$."' || seq || '"')"""
-"""SQL for the job's entry in a parameter that is a JSON object keyed by sequence number."""
+"""SQL that looks up the job's `seq` in a JSON parameter, such as `{"7": ..., "8": ...}`."""
 
 
 def _message_column_sql(column: str) -> str:
@@ -65,17 +68,20 @@ def end_job_set_clause(
 ) -> str:
     """Returns the SET clause that ends a job. Each argument is an SQL expression:
 
-    - `canceled`: 1 if the job is canceled. If the job was running, the column `lease_until` gets
-      the end of its lease. Until that time, its worker may still ask whether it was canceled.
-    - `not_completed`: 1 if it failed or is canceled. Its unique key is then saved for a retry.
-    - `keep_flag`: 1 if a job that asks for it may keep its arguments, or -1 if no job may; see
-      `keep_arguments_match_value`.
-    - `timing`: the last attempt's report as JSON; see `failure_history.attempt_summary_values`.
+    - `phase`: the outcome, which is an `Ending`.
+    - `canceled`: 1 if the job is canceled. A worker may still be running the job, and may check for
+      cancellation until its lease ends. So the lease's end is saved in `lease_until`.
+    - `not_completed`: 1 if the job failed or is canceled. An ended job gives up its `unique_key`,
+      which prevents duplicate jobs. A job that did not complete may be retried, so its key is saved
+      in `former_key`.
+    - `keep_flag`: normally 1, which copies the arguments of the jobs with `keep_arguments = 1`.
+      When disk space is low it is -1, which matches no job.
+    - `timing`: a JSON summary of the last attempt, such as its worker and running time.
     """
-    # `awaited` is above 0 if a parent job has paused until this job ends. The transaction that uses
-    # this clause resumes that parent itself. But PostgreSQL also has a trigger, which would arrange
-    # to resume the parent after the commit. The trigger does nothing if the UPDATE increments
-    # `awaited`. So increment it, but only if it is above 0.
+    # A parent job can pause until this job ends, and `awaited` is then above 0. Our caller resumes
+    # the parent, so a PostgreSQL trigger with the same purpose must not fire. That trigger skips an
+    # UPDATE that increments `awaited`. A value of 0 must stay 0, because it means that no parent
+    # waits.
     increment_if_awaited = "awaited = awaited + min(awaited, 1)"
     return f"""phase = {phase}, error = {error}, finished_at = {now}, forget_at = {now} + retain_ms,
            unique_key = '', {increment_if_awaited}, waiting_for = 0,
@@ -138,21 +144,19 @@ class EndedJob(NamedTuple):
 
 
 def job_ended_signal(job_id: str) -> WakeWaiters:
-    """Returns the wake-up for the callers that wait for this job to end."""
+    """Returns the notification for the callers that wait for this job to end. To send it, yield it
+    to the store."""
     return WakeWaiters.for_name(f"job {job_id}")
 
 
 def running_job_canceled_signal(queue_name: str) -> WakeWaiters:
-    """Returns the wake-up that notifies a queue's workers that a running job was canceled."""
+    """Returns the notification that tells a queue's workers that a running job was canceled."""
     return WakeWaiters.for_name(f"queue {queue_name}", rare=True)
 
 
 def keep_arguments_match_value(job_count: int) -> OperationSteps[int]:
-    """Decides whether there is enough disk space to keep the arguments of this many ending jobs.
-
-    Returns the value that SQL compares with the `keep_arguments` column. The value 1 matches the
-    jobs that want their arguments kept. If space is low, the value is -1, which matches no job.
-    """
+    """Returns the `keep_flag` for `end_job_set_clause`: 1 if the disk has space for the arguments
+    of `job_count` jobs, and otherwise -1."""
     return 1 if (yield HasDiskSpace(_LOW_SPACE_BYTES + job_count * MAX_ARGUMENT_BYTES)) else -1
 
 
@@ -201,8 +205,9 @@ def mark_ended(
         yield job_ended_signal(job.job_id)
         if job.lease_until:
             yield running_job_canceled_signal(job.queue_name)
-            # Workers learn of canceled jobs by id, through long polls. Keep this job until those
-            # polls have ended. Otherwise a new job could reuse the id, and seem to be canceled.
+            # The worker polls for cancellation by job id, and each poll can wait for up to
+            # `MAX_WAIT_MS`. Keep the job's row until the last poll has ended. Otherwise a new job
+            # could reuse the id, and appear to be canceled.
             yield ExecuteMany(EXTEND_RETENTION, [(job.lease_until + MAX_WAIT_MS, job.seq)])
     if awaited_ids := [job.job_id for job in ended if job.is_awaited]:
         parent_ids = yield from waits.select_parent_ids(awaited_ids)

@@ -1,15 +1,18 @@
 """Gives the slots of a concurrency or rate limit to jobs, and takes them away again.
 
-Jobs with the same limit key share a number of *slots*, and a job needs one to run. Workers claim
-(receive) only messages in the state "active". So a job that waits for a slot normally has its
-message in the state "deferred", and giving it a slot activates the message.
+A *limit key* names a group of jobs that share a limit. For example, a key with a concurrency limit
+of 3 has three *slots*, and each of its jobs needs a slot to run.
 
-The exception is a *standby*: a waiting job whose message is active, but has the `standby` flag. A
-worker that finds such a message must get a slot for the job before it can claim it.
+Every job has a message in a queue, and `seq` is that message's sequence number. Workers claim
+(receive) only messages in the state "active". So while a job waits for a slot, its message is
+normally in the state "deferred". Giving the job a slot makes the message active.
 
-The modules `admission` and `standbys` choose the jobs. This module writes the changes, and updates
-each key's counts in memory (`LimitKeyState`) to match. The generators yield SQL for the store to
-run; see `engine/steps.py`. A job's `seq` is the sequence number of its message.
+The exception is a *standby*: a waiting job whose message is active, but has the `standby` flag.
+Workers can find such a message, but must get a slot for the job before they can claim it.
+
+Other modules choose which jobs gain or lose a slot. This module writes those changes to the
+database, and updates each key's counts in memory (`LimitKeyState`). The generators yield SQL for
+the store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -35,23 +38,27 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 
 SLOT_RESERVATION_MS: Final = 1000
-"""If a worker tried to claim a job that had no slot, the job's next slot is reserved for its queue
-for this long. Without this, the worker that frees a slot would always claim again first, and starve
-the workers of other queues."""
+"""How long a slot stays reserved for a job that a worker has already tried to claim.
+
+Suppose that queues A and B share one slot. A's worker frees the slot, and at once claims its next
+job. B's worker would always come too late. So if B's worker has failed to claim a job for lack of a
+slot, the slot that this job gets later is reserved for B.
+"""
 
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 ACTIVATE: Final = Sql.write(f"""
     UPDATE mqlite_messages SET state = 'active', standby = ?, sort_at = max(sort_at, ?) WHERE {_SEQ_IN_LIST}
 """)
-"""Makes messages active. A message's position in its queue is the time `sort_at`, which this raises
-to a minimum. Parameters: the `standby` flag, that minimum, and the sequence numbers."""
+"""Makes messages active. A queue delivers messages in the order of their `sort_at` time, so raising
+that time moves a message back. Parameters: the `standby` flag, the lowest allowed `sort_at`, and
+the sequence numbers."""
 SET_STANDBY: Final = Sql.write(f"UPDATE mqlite_messages SET standby = ? WHERE {_SEQ_IN_LIST}")
 DEFER: Final = Sql.write(
     f"UPDATE mqlite_messages SET state = 'deferred', standby = 0 WHERE {_SEQ_IN_LIST}"
 )
 SET_PHASE: Final = Sql.write(f"UPDATE mqlite_jobs SET phase = ?, missed = ? WHERE {_SEQ_IN_LIST}")
-"""The phase is "limited" for a job that waits for a slot, and "open" for a job that has one.
-`missed` is 1 if a worker tried to claim the job while it had no slot."""
+"""Sets the `phase` of jobs: "limited" while they wait for a slot, and "open" once they have a slot.
+`missed` is 1 if a worker tried to claim the job while the job had no slot."""
 INSERT_SLOT: Final = Sql.write("""
     INSERT INTO mqlite_slots (limit_key, seq, per_ms, attempts, queue_id, priority, kept_until)
     VALUES (?, ?, ?, ?, ?, ?, ?)
@@ -66,9 +73,11 @@ DELETE_SLOTS: Final = Sql.write(
 def give_slots(
     chosen: Sequence[tuple[LimitKeyState, WaitingJob]], keep_position_seqs: Collection[int]
 ) -> OperationSteps[None]:
-    """Gives each chosen job a slot of the key that it is paired with, and makes its message active.
-    A job that another transaction has locked gets no slot. For `keep_position_seqs`, see
-    `activate_messages`."""
+    """Gives each job in `chosen` a slot of its limit key, and makes its message active.
+
+    A job gets no slot if another transaction has locked its message. The jobs in
+    `keep_position_seqs` keep their positions in their queues.
+    """
     delivery_counts = yield from activate_messages(chosen, keep_position_seqs, as_standbys=False)
     now: int = yield GET_TIME
     slot_rows = []
@@ -98,7 +107,8 @@ def activate_messages(
     """Makes the messages of these jobs active, except those that another transaction has locked.
     A deferred message gets a new position in its queue, unless it is in `keep_position_seqs`.
 
-    Returns the delivery counts of the messages that it could lock, by sequence number.
+    Returns how often each message has been delivered, by sequence number. Skipped messages are left
+    out.
     """
     if not chosen:
         return {}
@@ -138,9 +148,12 @@ def activate_messages(
 def revoke_slots(
     holders: Sequence[tuple[LimitKeyState, UnstartedJob]], *, make_standbys: bool
 ) -> OperationSteps[list[LimitKeyState]]:
-    """Takes the slots away from these jobs. A job that a worker has claimed meanwhile keeps its
-    slot. The others become standbys if `make_standbys` is set, and are otherwise deferred. Returns
-    the keys that gained a free slot."""
+    """Takes the slots away from jobs that have not started, and returns the keys that gained a free
+    slot.
+
+    The jobs become standbys if `make_standbys` is set. Otherwise their messages are deferred. If a
+    worker has claimed a job in the meantime, that job keeps its slot.
+    """
     if not holders:
         return []
     rows = yield Statement(LOCK_DEFERRED_OR_ACTIVE, (json.dumps([job.seq for _, job in holders]),))
@@ -164,7 +177,8 @@ def revoke_slots(
 
 
 def set_standby_flag_if_active(seqs: Sequence[int]) -> OperationSteps[None]:
-    """Flags those of the messages that are active and not locked by another transaction."""
+    """Sets the `standby` flag of these messages. Skips a message that is not active, or that
+    another transaction has locked."""
     rows = yield Statement(LOCK_DEFERRED_OR_ACTIVE, (json.dumps(seqs),))
     active_seqs = [seq for seq, state, _, _ in rows if state == "active"]
     standby = 1
