@@ -6,18 +6,22 @@ from mqlite.clock import Clock, SystemClock
 
 
 class SuspendDetector:
-    """Compares wall time with monotonic time. Monotonic time stands still while the machine is
-    suspended, so the offset between the two clocks grows by the length of the suspension."""
+    """Detects a suspension by watching the *offset*: wall time minus monotonic time.
+
+    The offset is normally constant. Monotonic time stands still while the machine is suspended, so
+    a suspension of one minute increases the offset by one minute.
+    """
 
     _MIN_SUSPENSION_MS = 1000
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self.is_enabled = type(clock) is SystemClock
-        """False for any other clock, such as a test's, whose jumps are not suspensions."""
+        """Whether `clock` is the real system clock. A test's clock can jump without a suspension,
+        so detection is turned off for any other clock."""
         self.clock_offset_ms = 0
-        """Wall time minus monotonic time, as last measured. It is the upper bound of that
-        measurement."""
+        """The offset at the last measurement. A measurement gives a range, and this is the range's
+        upper bound, so that an imprecise measurement is never mistaken for a suspension."""
         if self.is_enabled:
             _, self.clock_offset_ms = self._measure_offset_bounds()
 

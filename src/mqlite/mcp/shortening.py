@@ -1,8 +1,14 @@
 """Shortens an MCP tool's result so that it fits into an AI agent's context.
 
-It drops uninformative values first, then truncates long fields, and finally drops items from the
-result's main list, such as the messages of `peek`. Each measure adds a note to the result's
-`omitted` list, which tells the agent how to get the rest.
+A result is a JSON object. Its *main list* is the field that holds its items, such as the messages
+that `peek` returns. Three measures are tried in order, until the result fits:
+
+- Drop uninformative values, such as settings that have their default value.
+- Truncate long fields.
+- Drop items from the end of the main list.
+
+Each measure adds a *note* to the result's `omitted` list, which tells the agent how to get the
+rest.
 """
 
 from __future__ import annotations
@@ -24,13 +30,13 @@ OBSERVE_SECTIONS: Final = ("queues", "messages", "storage", "maintenance", "http
 JsonObject = dict[str, Any]
 
 _MAX_CONTENT_CHARS: Final = MAX_RESULT_CHARS - 1_500
-"""The size limit without the notes, for which the difference is reserved."""
+"""The size limit for a result before its notes are added. It leaves room for the notes."""
 _TRUNCATION_LENGTHS: Final = (40_000, 16_000, 4_000, 1_000)
 """The lengths to which long fields are truncated, tried in order. They are multiples of four, so
 that a truncated base64 body can be decoded."""
 _OBSERVE_TRUNCATION_LENGTHS: Final = (16_000,)
-"""The long fields of `observe` are lists of counters. Dropping items from the main list is better
-than truncating those any further."""
+"""Replaces `_TRUNCATION_LENGTHS` for the `observe` tool, whose long fields are lists of counters.
+If the result is still too long at this length, items are dropped from the main list instead."""
 
 _SINGLE_ITEM_TOOLS: Final = ("get_job", "cancel_job", "retry_job", "signal_job")
 """The tools whose response is a single item, rather than an object with a list of items."""
@@ -39,8 +45,8 @@ _LOCKING_TOOLS: Final = ("receive", "receive_deferred")
 _LEASE_FIELDS: Final = ("seq_number", "lock_token", "locked_until_ms")
 """The fields that the agent needs to settle a locked message, for example to complete it."""
 _MAX_DEFERRED_BATCH: Final = 256
-"""The most messages that one `receive_deferred` call may lock, which is also the limit of
-`receive`. The lock tokens of this many messages always fit into a result."""
+"""The most messages that one `receive_deferred` call may lock. The `receive` tool has the same
+limit. The lock tokens of this many messages always fit into a result."""
 
 _FULL_HINT: Final = "call again with full: true"
 _PEEK_HINT: Final = "call peek with the message's seq_number as from_seq, max: 1 and full: true"
@@ -156,7 +162,7 @@ class _ResultDraft:
         return _to_json(self.result | {"omitted": self.notes} if self.notes else self.result)
 
     def select_section(self, section: str) -> None:
-        # "collection" is always kept, because it says whether the counts are available.
+        # The "collection" field says whether the counts are available, so always keep that field.
         self.result = {name: self.result.get(name) for name in ("collection", section)}
 
     def drop_zero_counters_and_buckets(self) -> None:
@@ -236,7 +242,8 @@ class _ResultDraft:
         kept_count = self._keep_items_that_fit(list_name, min_count=1)
         if kept_count == len(items):
             return
-        # A cursor in the broker's response would skip the dropped items, so it is replaced.
+        # The broker's cursor points past the items that were just dropped, so the agent would miss
+        # them. Compute a new position, from which the next page starts with the first dropped item.
         cursor = _PAGE_CURSORS.get(self.tool_name)
         if cursor is not None:
             cursor_item = items[kept_count] if cursor.is_inclusive else items[kept_count - 1]

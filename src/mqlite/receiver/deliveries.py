@@ -1,12 +1,12 @@
 """The message objects that handlers receive.
 
-A `Delivery` is a `Message` with a `Claim`, the receiver's record of the message's lease (its
-temporary lock). A handler can settle (complete, abandon and so on) or renew the message itself. The
-delivery then checks that the lease is still held, and records the change in the claim.
+A received message has a *lease*, which is a temporary lock. The receiver keeps track of each lease
+in a `Claim`. A `Delivery` is a `Message` together with its claim.
 
-All methods of a message send their requests through one object, the message's `_runner`. So a
-delivery overrides none of those methods. It wraps the runner in a `_GuardedRunner`, which does the
-checking and recording.
+A handler can renew the lease, or can *settle* the message by completing it, abandoning it and so
+on. The delivery first checks that the lease is still held, and afterwards records the change in the
+claim. To do so, `Delivery` overrides only the property `_runner`, which is the object through which
+every method of `Message` sends its request.
 """
 
 from __future__ import annotations
@@ -116,7 +116,8 @@ class _GuardedRunner:
         if _ends_lease(request):
             with _guard_settlement(claim, request) as outcome:
                 response = self._inner_runner.do(request)
-                # The response is true if the message has reached its delivery limit.
+                # The message goes to the dead-letter queue if the handler has rejected it, or if it
+                # has reached its delivery limit. A true response reports the second case.
                 claim.is_dead_lettered = bool(response) or isinstance(outcome, Reject)
             return response
         claim.raise_if_lost()
@@ -155,7 +156,8 @@ class _AsyncGuardedRunner:
         if _ends_lease(request):
             with _guard_settlement(claim, request) as outcome:
                 response = await self._inner_runner.do(request)
-                # The response is true if the message has reached its delivery limit.
+                # The message goes to the dead-letter queue if the handler has rejected it, or if it
+                # has reached its delivery limit. A true response reports the second case.
                 claim.is_dead_lettered = bool(response) or isinstance(outcome, Reject)
             return response
         claim.raise_if_lost()
@@ -177,16 +179,16 @@ def _ends_lease(request: Request[Any]) -> TypeGuard[Settlement[Any]]:
 
 @contextmanager
 def _guard_settlement(claim: Claim, request: Settlement[Any]) -> Generator[Outcome]:
-    """Encloses the sending of a settlement, and records in the claim how it ended. Yields the
-    outcome that the request stands for."""
+    """Wraps the `with` block that sends a settlement request, and records in the claim whether the
+    request succeeded. Yields the `Outcome` that corresponds to the request, such as `Reject`."""
     outcome = outcome_for_settlement(request)
     try:
         with claim.settlement_by_handler(outcome):
             yield outcome
     except Unavailable as error:
         if error.reason == "database_locked":
-            # Remember what the handler wanted. If it now fails with this error, the receiver
-            # retries the settlement instead of counting a failure.
+            # Remember the outcome that the handler wanted. If the handler lets this error
+            # propagate, the receiver retries the settlement instead of counting a failure.
             if isinstance(request, CompleteRequest):
                 outcome = Complete(request.result)  # keep the job's result for that retry
             claim.blocked_settlement = BlockedSettlement(error, outcome)
@@ -194,10 +196,10 @@ def _guard_settlement(claim: Claim, request: Settlement[Any]) -> Generator[Outco
 
 
 def _may_drop(request: Request[Any], error: Unavailable) -> bool:
-    """Returns whether to ignore this failed request.
+    """Returns whether to ignore the failure of this request.
 
-    A progress report is not essential, so it is dropped if the database is locked. Otherwise
-    another job's long transaction would make this job fail.
+    A progress report is not essential, so it is dropped if the database is locked. Raising the
+    error would make this job fail merely because another job has a long transaction open.
     """
     return isinstance(request, ReportProgress) and error.reason == "database_locked"
 

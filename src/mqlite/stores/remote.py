@@ -1,11 +1,13 @@
 """The base class of the stores on a database server: PostgreSQL and libSQL.
 
-A caller wraps its operation in a ticket, which is a kind of future, and waits for a thread pool to
-run it. Background threads run the maintenance.
+An *operation* is one piece of database work, such as sending a message. The store wraps each
+operation in a *ticket*, which is a kind of future. A thread pool runs the operation while the
+caller waits on the ticket. Separate background threads run the maintenance, such as expiring
+leases.
 
 A pre-forking web server such as uWSGI can open the store in its master process, which must not run
-background threads. The store then *defers* starting them until it is used in a worker process.
-Until then, callers run the maintenance themselves.
+background threads. The store then *defers* starting the threads until a worker process uses the
+store. Until then, the store's callers run the maintenance in their own threads.
 """
 
 from __future__ import annotations
@@ -119,8 +121,9 @@ class RemoteStore(Store):
             ticket = AsyncTicket(operation, monotonic() + timeout, on_abandoned)
             self._pool_for(ticket).enqueue(ticket)
             result: T | LockContended = await self._deadline_watchers.wait(ticket)
-        # If an operation combines several requests and meets a locked row, the pool delivers
-        # LockContended as its result. Raise it, so that the caller retries the requests separately.
+        # An operation can combine the requests of several callers. If such an operation needs a row
+        # that is locked, the pool returns LockContended instead of raising it. Raise the exception
+        # here, so that the caller retries the requests separately.
         if isinstance(result, LockContended):
             raise result
         return result
@@ -128,8 +131,8 @@ class RemoteStore(Store):
     def submit(
         self, operation: Operation[Any], waiter: ResultSink, *, is_only_request: bool = False
     ) -> None:
-        """Like `run_async`, but passes the outcome to `waiter`. Ignores `is_only_request`, because
-        the operation always goes through the thread pool."""
+        """Like `run_async`, but returns immediately, and later passes the result or error to
+        `waiter`. This store ignores `is_only_request`, and always uses the thread pool."""
         self.check_usable()
         measured_waiter = MeasuredWaiter(self._storage_meter, operation, waiter)
         ticket = AsyncTicket(
@@ -147,7 +150,8 @@ class RemoteStore(Store):
     def begin(self) -> HeldTransaction:
         self.check_usable()
         if threading.current_thread() is threading.main_thread():
-            # A signal handler could interrupt the database library here, so use another thread.
+            # Signal handlers run in the main thread, and could raise an exception in the middle of
+            # a database call. `ShieldedTransaction` therefore makes those calls in another thread.
             shielded = ShieldedTransaction(self)
             shielded.begin(self._begin)
             return shielded
@@ -205,12 +209,13 @@ class RemoteStore(Store):
         """Runs overdue maintenance now, if the threads are deferred."""
         self.check_usable()
         if self._threads_deferred:
-            # No thread has kept the cached due times of maintenance current, so do not trust them.
+            # `due_times` caches when each maintenance task is next due. The background threads have
+            # not been updating that cache, so discard its values.
             self.due_times.invalidate(self.clock.now())
             self._maintenance.run_due()
 
     def _status_fields(self, probe: HealthProbe) -> dict[str, Any]:
-        """Returns the status fields of a server, none of which depends on `probe`."""
+        """Returns the fields that this store adds to a status report. It does not need `probe`."""
         return {"remote": True, "warnings": self._warnings()}
 
     @abstractmethod

@@ -1,11 +1,14 @@
 """Reads the state and result of jobs, records progress, and cancels jobs.
 
-A job is a row of `mqlite_jobs` and a message, which share one sequence number, `seq`. The row's
-`forget_at` is when a finished job may be deleted, so the SQL uses `forget_at = 0` to mean
-"unfinished". A job may have *predecessors*: other jobs that it runs after.
+A job is stored in two rows, which have the same sequence number, `seq`: a row of `mqlite_jobs`, and
+a message in `mqlite_messages`. The job's column `forget_at` is the time at which a finished job may
+be deleted. That column is 0 until the job finishes, so `forget_at = 0` means "unfinished".
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `FinalStatement` lets the store commit together with a statement.
+A job may have *predecessors*, which are other jobs that must end before it runs. A job may also
+start *child jobs* and wait for them.
+
+The generators here yield SQL statements to the store, which runs them and sends back the rows.
+Wrapping the last statement in `FinalStatement` lets the store commit in the same round trip.
 """
 
 from __future__ import annotations
@@ -42,8 +45,9 @@ _STATE_SQL: Final = """
     CASE WHEN j.phase <> 'open' THEN j.phase WHEN m.state = 'active' THEN 'queued'
          WHEN m.state = 'locked' THEN 'running' ELSE m.state END
 """
-"""A job's public state. A job that has ended or is held back has that state in its `phase` column.
-Any other job has the phase 'open', and its state follows from the state of its message."""
+"""The job's state as the application sees it. If the job has ended or is blocked from running, its
+`phase` column holds the state. Otherwise `phase` is 'open', and the job's state is derived from the
+state of its message."""
 _FIELD_SQL: Final = {
     "id": "j.job_id",
     "queue": "j.queue_name",
@@ -59,7 +63,7 @@ _FIELD_SQL: Final = {
     "finished_at_ms": "j.finished_at",
     "limit_key": "j.limit_key",
     "waiting_for": "j.waiting_for",
-    "step": "j.step",  # the depth in its workflow: above 0 only if it has predecessors
+    "step": "j.step",  # the depth in the job's workflow; 0 for a job without predecessors
 }
 """The SQL for each field of `Job` that both listings and single lookups return."""
 JOB_COLUMNS: Final = ", ".join(_FIELD_SQL.values())
@@ -74,13 +78,15 @@ SELECT_JOBS: Final = Sql.no_lock(f"""
 SELECT_PREDECESSORS: Final = Sql.no_lock(
     "SELECT after_id FROM mqlite_dependencies WHERE job_id = ? AND place >= 0 ORDER BY place"
 )
-"""Selects the ids of a job's predecessors. `place` is a predecessor's position in that list. The
-table also links a job to its child jobs, and those rows have a negative `place`."""
+"""Selects the ids of a job's predecessors, in order. A row of `mqlite_dependencies` says that the
+job `job_id` waits for the job `after_id`. For a predecessor, `place` is its position in the list of
+predecessors. For a child job, `place` is negative."""
 COUNT_UNFINISHED_CHILDREN: Final = Sql.no_lock("""
     SELECT count(*) FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE d.job_id = ? AND d.place < 0 AND a.forget_at + 0 = 0
 """)
-"""Counts a job's unfinished child jobs. The `+ 0` keeps the planner from choosing a worse index."""
+"""Counts a job's unfinished child jobs. The `+ 0` stops the query planner from using an index on
+`forget_at`."""
 LOCK_UNFINISHED_MESSAGE: Final = Sql.for_update(f"""
     SELECT {message_refs.MESSAGE_REF_COLUMNS}, queue_id FROM mqlite_messages
      WHERE seq = (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = ? AND j.forget_at = 0)
@@ -90,8 +96,9 @@ LOCK_UNFINISHED_MESSAGE: Final = Sql.for_update(f"""
 LOCK_CANCELED_AND_CLEAR_KEY: Final = Sql.write(
     "UPDATE mqlite_jobs SET former_key = '' WHERE seq = ? AND phase = 'canceled' RETURNING seq"
 )
-"""Locks a job if it is still canceled, and clears its `former_key`. That column saves the unique
-key of a canceled job, in case a retry restores the job."""
+"""Locks a job if it is still canceled, and clears its `former_key`. That column remembers the job's
+unique (deduplication) key, so that a restored job can get the key back. A job that is canceled
+permanently no longer needs the key."""
 SELECT_INTERRUPTED: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_jobs WHERE queue_id = ? AND lease_until > ? AND lease_until > 0
 """)
@@ -111,9 +118,9 @@ SET_PROGRESS: Final = Sql.write(
 def job_from_row(row: Row) -> Job:
     """Builds a job from a row of `JOB_COLUMNS`.
 
-    Zero and empty values are not passed, so those fields keep their default objects. The JSON
-    encoder omits a field only if it holds that very object. It would write out a 0.0 from the
-    database.
+    Zero and empty values are skipped, so that they are left out when the job is encoded as JSON.
+    The encoder omits a field only if `value is default`, and a 0.0 from the database is not the
+    same object as the default 0.0.
     """
     return Job(**{field: value for field, value in zip(_FIELD_SQL, row, strict=True) if value})
 
@@ -132,8 +139,8 @@ def find_jobs(ids: Collection[str]) -> OperationSteps[dict[str, Job]]:
 def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
     """Returns a job with all its fields. Raises InvalidArgument, NotFound.
 
-    Pass `is_outermost` unless this runs within another operation. The store can then end the
-    transaction together with the query, which saves a round trip.
+    Pass `is_outermost=True` if this call is not part of a larger operation. The store can then end
+    the transaction together with the query, which saves a round trip.
     """
     check_name(job_id, "id")
     select = Statement(SELECT_JOB, (job_id,))
@@ -146,8 +153,8 @@ def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
     job_arguments.set_arguments(job, arguments)
     if result is not None:
         job.result = msgspec.json.decode(result)
-    # A blocked job that waits for no predecessor is waiting for a signal or for child jobs. Report
-    # the number of its unfinished children.
+    # `waiting_for` normally counts the job's unfinished predecessors. A blocked job that has none
+    # may be waiting for child jobs, so report the number of its unfinished children instead.
     if job.state == "blocked" and not job.waiting_for:
         [(job.waiting_for,)] = yield Statement(COUNT_UNFINISHED_CHILDREN, (job_id,))
     has_predecessors = job.step > 0
@@ -156,16 +163,16 @@ def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
     return job
 
 
-# `is_settlement` lets an operation use the write capacity that is reserved for settling messages,
-# so that a flood of sends cannot block it.
+# The store reserves some write capacity for settling (for example, completing) messages.
+# `is_settlement` lets this operation use that capacity, so that a flood of sends cannot block it.
 @operation(is_settlement=True)
 def cancel_job(job_id: str, reason: str) -> OperationSteps[Job]:
     """Cancels a job, even a running one. Raises InvalidArgument, NotFound.
 
-    A job that has already ended keeps its state, but the call can still matter. When a job fails,
-    the jobs that run after it are canceled automatically. Their messages are kept, so that a retry
-    of the failed job can restore them. Canceling such a job here deletes its kept message, so the
-    job stays canceled.
+    A job that has already ended keeps its state. However, this call makes an automatic cancellation
+    permanent. Suppose that job B runs after job A, and A fails. B is then canceled automatically,
+    but B's message is kept, so that a retry of A can restore B. Calling `cancel_job` on B deletes
+    the kept message, so B stays canceled even if A is retried.
     """
     check_name(job_id, "id")
     message_rows = yield Statement(LOCK_UNFINISHED_MESSAGE, (job_id,))
@@ -178,7 +185,7 @@ def cancel_job(job_id: str, reason: str) -> OperationSteps[Job]:
             yield from removal.purge_messages_of_deleted_queue([message])
         else:
             yield from cancel_unfinished_message(queue, message, reason)
-    # `create_steps` runs that operation within the current transaction.
+    # `create_steps` runs `get_job` within the current transaction.
     job = yield from get_job(job_id).create_steps()
     has_predecessors = job.step > 0
     if had_ended and has_predecessors and job.state == "canceled":

@@ -1,14 +1,15 @@
 """Records *follow-ups*: rows that ask background maintenance to do some work after the current
 transaction commits.
 
-A transaction postpones work in two cases:
-- It is the application's transaction on PostgreSQL. That can stay open for a long time, so it must
-  not lock a row that consumers or maintenance need.
-- It is mqlite's own transaction, and would have to wait for a row that another one has locked.
+A transaction postpones work in this way in two cases:
 
-A follow-up has a kind, and the name of a FIFO group, limit or job. `follow_up_runner` later reads
-the current state of that group, limit or job, and decides what to do. Running a follow-up twice is
-therefore harmless.
+- The transaction belongs to the application, and runs on PostgreSQL. Such a transaction can stay
+  open for a long time, so it must not lock a row that consumers or maintenance need.
+- The transaction belongs to mqlite, and the work needs a row that another transaction has locked.
+
+A follow-up stores only the kind of work, and the name of the FIFO group, limit or job that needs
+the work. Maintenance later reads the current state of that group, limit or job, and decides what to
+do. Running a follow-up twice is therefore harmless.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
@@ -35,12 +36,12 @@ UPDATE_DEPENDENTS: Final = "followers"
 CANCEL_IF_SUPERSEDED: Final = "superseded"
 """For a job: cancel it if a later job with the same debounce key has replaced it."""
 CHECK_WAITS: Final = "waits"
-"""For a job: resume it or its parents if what they paused for has happened. If the job is canceled,
-cancel its child jobs."""
+"""For a job: resume the job or its parent jobs, if the event that they are waiting for has
+happened. If the job is canceled, cancel its child jobs."""
 
 FOLLOW_UP_DUE: Final = LIMIT_SLOT_DUE
-"""The maintenance timer for follow-ups. One maintenance task handles both the follow-ups and the
-concurrency and rate limits, so they share a timer. A *pass* is one run of that task."""
+"""Identifies the timer that starts the maintenance task for follow-ups. The same task also handles
+concurrency and rate limits, so it uses their timer. One run of the task is called a *pass*."""
 LOCKED_ROW_RETRY_MS: Final = 50
 """The delay before retrying work on a row that another transaction has locked."""
 
@@ -76,11 +77,11 @@ def record_retry(
 
 
 def try_lock_maintenance_pass() -> OperationSteps[bool]:
-    """Tries to take the lock that lets one process at a time run the pass for follow-ups and
-    limits. If another process has it, this schedules a retry and returns False.
+    """Tries to take the pass lock, which lets only one process at a time run a pass. If another
+    process holds the lock, this schedules a retry and returns False.
 
-    All processes are notified of the same work. Without this lock, they would all wait for the
-    locks that the work needs, and so delay the consumers that need those locks too.
+    All processes are notified of the same work. Without the pass lock, they would all queue up for
+    the same rows, and would delay the consumers that also need those rows.
     """
     [(acquired,)] = yield Statement(TRY_PASS_LOCK)
     if not acquired:

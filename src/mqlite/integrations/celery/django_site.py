@@ -1,11 +1,13 @@
 """Lets a Django project share its SQLite file with Celery's queues and results.
 
-SQLite refuses a transaction's write if another connection has committed since the transaction's
-first read. Workers commit constantly, so the project's transactions would often fail. This module
-therefore configures Django's connections to take the write lock early in a transaction.
+Sharing the file causes two problems, which this module solves:
 
-An `atomic` block that holds the write lock would deadlock if it sent a task on another connection.
-So this module also finds the block's connection, and the task is sent in its transaction.
+- SQLite refuses a transaction's write if another connection has committed since the transaction's
+  first read. Workers commit constantly, so the project's transactions would often fail. This module
+  therefore configures Django's connections to take the write lock early in a transaction.
+- Sending a task also needs the write lock. If an `atomic` block holds the lock and sends a task on
+  a second connection, it deadlocks. `find_connection_with_write_lock` therefore returns the block's
+  own connection, so that the caller can send the task in the block's transaction.
 """
 
 from __future__ import annotations
@@ -61,10 +63,12 @@ def configure_if_shared(connection: Any) -> None:
 
 
 def _sqlite_files_of(app: Any, raw_connection: sqlite3.Connection) -> set[str]:
-    """Returns the SQLite files that a Celery app uses.
+    """Returns the paths of the SQLite files that a Celery app uses as its broker or result backend.
 
-    Reading an app's settings runs its configuration hooks. To avoid that side effect, an
-    unconfigured app is skipped unless this database has mqlite's tables.
+    Celery loads an app's settings on first access, and loading them runs the app's hooks. This
+    function avoids causing that side effect in a database that mqlite does not use. So it returns
+    no paths if the settings are not loaded yet (`app.configured` is false) and the database of
+    `raw_connection` has no mqlite tables.
     """
     files: set[str] = set()
     if app.configured or _has_mqlite_tables(raw_connection):
@@ -88,18 +92,20 @@ def _configure_locking(connection: Any, file: str) -> None:
     from mqlite.stores.sqlite.transactions import connection_setup, django_setup, django_write_lock
 
     connections = sys.modules["django.db"].connections
-    # Record that this process's connections are configured for mqlite, even while none is open.
-    # The function was written for a SQLAlchemy engine, but also works with Django's `connections`.
+    # Record that Django's connections are configured for mqlite, even while none is open. Django's
+    # `connections` object plays the role of the "engine" here.
     mark_engine_configured(connections)
     setattr(connection, _FILE_ATTRIBUTE, file)
-    # An alias is an entry of Django's DATABASES setting, and several can name the same file. The
-    # context lets this connection share the write lock with those of the other aliases.
+    # An alias is an entry of Django's DATABASES setting. Several aliases can name the same file,
+    # and their connections must then share the file's write lock. `AliasContext` holds what a
+    # connection needs for that. `is_queue_alias` would give this alias priority for the lock.
     default_context = django_write_lock.AliasContext(
         file=Path(file),
         is_queue_alias=False,
         list_thread_connections=partial(connections.all, initialized_only=True),
     )
-    # If mqlite's Django app has already configured this connection, keep its settings.
+    # If the project has installed mqlite's Django app, that app may already have chosen how this
+    # connection locks. In that case, keep the app's choice instead of `default_context`.
     lock_mode, alias_context = django_setup.current_lock_settings(connection, default_context)
     connection_setup.configure_app_locking(connection, lock_mode, alias_context)
 

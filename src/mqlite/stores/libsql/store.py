@@ -1,8 +1,11 @@
 """Stores queues in a remote libSQL database, which any number of processes can share.
 
-The engine's work arrives as *operations*, each of which is one transaction. Thread pools run them
-through a `LibsqlRunner`, and retry them after transient errors. A `Watcher` polls the server for
-what other processes have done.
+Each piece of database work, such as sending a message, is an *operation*. A thread of a pool runs
+the operation in one transaction, with a `LibsqlRunner`, and retries it after a transient error. A
+`Watcher` polls the server to learn what other processes have done.
+
+The *catalog* is the set of all queues and topics. The store keeps a cache of the catalog in its
+attribute `name_cache`.
 """
 
 from __future__ import annotations
@@ -53,15 +56,16 @@ _SETTLEMENT_THREADS: Final = 2
 finished work does not wait behind sends."""
 _READER_THREADS: Final = 4
 _BATCH_WAIT_FRACTION: Final = 0.1
-"""How long the thread pool waits for more operations to join a batch, as a fraction of the last
-round trip."""
+"""The thread pool saves round trips by running operations in batches. It waits for more operations
+to join a batch for this fraction of the last round-trip time."""
 _MAX_BATCH_WAIT_S: Final = 0.005
 _MIN_PASS_INTERVAL_MS: Final = 60_000
-"""The shortest regular interval of a maintenance pass, which is a periodic task such as expiring
-leases. A long interval does not delay work that has a due time: the `Watcher` polls for such work,
-and its pass then runs at once."""
+"""A maintenance pass is a periodic task, such as expiring leases. This store schedules each pass no
+more often than this interval. Work with a known due time is not delayed: the `Watcher` polls for
+due work, and the pass then runs immediately."""
 _END_LEASES_TIMEOUT_S: Final = 1.0
-"""The timeout for ending one chunk of this store's leases when it closes."""
+"""When the store closes, it ends its leases (its temporary locks on received messages) in chunks.
+This is the timeout for one chunk."""
 _SELECT_SIZE: Final = Query(
     "SELECT page_count * page_size FROM pragma_page_count(), pragma_page_size()"
 )
@@ -73,7 +77,7 @@ class LibsqlStore(RemoteStore):
 
     supports_visit = True  # a short-lived process may open the store without running maintenance
     location: LibsqlLocation
-    name_cache: LibsqlCatalogCache  # the cache of queues and topics
+    name_cache: LibsqlCatalogCache  # the catalog cache
 
     def __init__(
         self,
@@ -134,7 +138,9 @@ class LibsqlStore(RemoteStore):
 
     def _sync_clock(self, deadline: float) -> None:
         """Measures the server's time, if it is not known or this machine's clock has jumped."""
-        uses_server_clock = self._auto_maintenance  # False if the store was given a `clock`
+        # Passing a `clock` to the constructor turns off both automatic maintenance and the use of
+        # the server's clock, so one flag covers both.
+        uses_server_clock = self._auto_maintenance
         if uses_server_clock and self._server_clock.needs_measurement:
             self._server_clock.measure_offset(self.server, deadline)
 
@@ -144,7 +150,8 @@ class LibsqlStore(RemoteStore):
 
     def run_overdue_maintenance(self) -> None:
         super().run_overdue_maintenance()
-        # This process does more than send, so from now on it needs timely maintenance.
+        # A process that only sends messages never calls this method, and can poll rarely. Any other
+        # process depends on timely maintenance, so make the watcher poll more often.
         self._watcher.use_short_refresh_interval()
 
     def _pool_for(self, ticket: Ticket) -> OperationPool:
@@ -181,7 +188,7 @@ class LibsqlStore(RemoteStore):
 
         Two errors make the operation start again:
 
-        - The cache of queues and topics was outdated. The next try does not use the cache.
+        - The catalog cache was outdated. The next try does not use the cache.
         - The operation exceeded a size limit of the server. The next try has a smaller `row_limit`,
           which is the most rows to lease or read at a time; 0 means no limit.
         """
@@ -217,22 +224,25 @@ class LibsqlStore(RemoteStore):
                 )
             raise
         self.publish_effects(runner.take_effects())
-        # If the result contains leases, let it drop or report those that expired during the commit.
+        # A lease can expire during a slow commit. A result that contains leases therefore has a
+        # method that drops or reports the expired leases.
         check_leases = getattr(result, "check_leases_after_commit", None)
         return result if check_leases is None else check_leases(self.clock.now())
 
     def _wake_after_unknown_outcome(self, operation: Operation[Any]) -> None:
-        """Makes maintenance and all waiting calls check the database, after a commit with an
-        unknown outcome. If the commit succeeded, it may have added work, and nobody has been woken
-        for it."""
+        """Makes maintenance and all waiting calls check the database again.
+
+        Call this if the outcome of a commit is unknown. The commit may have succeeded and added
+        work, but the store has not woken any receiver for that work.
+        """
         adds_data = bool(operation.estimated_bytes)
         if adds_data or operation.is_settlement:
             self.due_times.invalidate(self.clock.now())
             self.waiters.wake_all_channels()
 
     def _holder_id_for_new_lease(self) -> str:
-        """Returns the id for a new lease's token, and records that `close` may have leases to
-        end."""
+        """Returns this store's id, to be put into the token of a new lease. Also records that the
+        store has taken a lease, so that `close` looks for leases to end."""
         self._may_hold_leases = True
         return self._lease_holder_id
 

@@ -1,13 +1,19 @@
-"""Detects the commits of other connections, and collects the notifications that they have stored.
+"""Detects that another connection has committed to the SQLite file, and reacts to the commit.
 
-A send inside the application's own transaction cannot notify anyone, because the application
-commits later. The send stores its effects (wake-ups and events) in the table `mqlite_effects`
-instead. A process that has the database open detects the commit, and then publishes those effects.
+The store needs to know about such a commit for three reasons:
 
-The stored effects also show whether the application risks SQLite's WAL-reset bug. Some SQLite
-versions can lose pages if two connections both write and run checkpoints, which copy the
-write-ahead log (WAL) into the database. An application's connection is safe if it *delegates*
-checkpoints: it runs none, and leaves them to mqlite. Otherwise this module logs a warning.
+- The commit may have changed a queue or topic. The store's *name cache*, which holds the queues and
+  topics by name, is then outdated.
+- The commit may contain messages that the application sent in its own transaction. mqlite does not
+  see that transaction end, so it cannot wake the receivers directly. Instead, the send stores its
+  *effects* (wake-ups and events) in the table `mqlite_effects`. This module collects those rows, so
+  that the store can carry out the effects.
+- The other connection may put the database at risk; see below.
+
+A checkpoint copies SQLite's write-ahead log (WAL) into the database. Some SQLite versions have the
+*WAL-reset bug*: they can lose pages if two connections both write and run checkpoints. An
+application's connection is safe if it *delegates* checkpoints, which means that it leaves them all
+to mqlite. This module logs a warning if SQLite has the bug and a connection seems not to delegate.
 """
 
 from __future__ import annotations
@@ -39,6 +45,7 @@ _SELECT_EFFECTS: Final = Sql.no_lock(
 """Selects the effects as bytes, because `sqlite3` would fail on a row that is not valid UTF-8."""
 _DELETE_EFFECTS: Final = Sql.write("DELETE FROM mqlite_effects WHERE id <= ?")
 _RECENT_COMMIT_S: Final = 1.0
+"""For how many seconds a commit counts as recent."""
 
 
 class ExternalCommitWatcher:
@@ -53,9 +60,9 @@ class ExternalCommitWatcher:
         self.detection_count = 0
         """How many checks have found a new commit. The first check always counts."""
         self.detection_count_at_invalidation = 0
-        """The store caches when maintenance work is next due, and another connection's commit can
-        make those times stale. This is the value of `detection_count` when the store last discarded
-        them."""
+        """The value of `detection_count` when the store last discarded its cached maintenance
+        schedule. If `detection_count` is higher, another connection may have added maintenance work
+        since then."""
         self.has_wal_reset_risk = False
         """Whether SQLite has the WAL-reset bug, and a connection that runs its own checkpoints may
         have committed."""
@@ -73,17 +80,19 @@ class ExternalCommitWatcher:
         return monotonic() < self._last_commit_seen_at + _RECENT_COMMIT_S
 
     def validate_name_cache(self) -> bool:
-        """Checks for new commits, and increments `detection_count` if there are any.
+        """Checks whether another connection has committed, and whether that has outdated the name
+        cache.
 
-        Such a commit may have changed the cached queues and topics. Returns True if that cache is
-        still current. Otherwise clears it and returns False.
+        Returns True if the cache is still current. Otherwise clears the cache and returns False. If
+        there is a new commit, this method also increments `detection_count`.
         """
         [(data_version,)] = self._execute(_READ_DATA_VERSION).fetchall()
         cache = self._name_cache
         if data_version == self._data_version and not cache.needs_verification:
             return True
-        # A change of queues or topics updates a version in the database, and a marker in shared
-        # memory. Read the marker first, so that a change between the two reads is not missed.
+        # The catalog is the set of all queues and topics. A process that changes the catalog
+        # updates two version numbers: first in the database, and then in shared memory. Read the
+        # shared version first, so that a change between our two reads is not missed.
         cache.record_shared_version()
         [(catalog_version,)] = self._execute(SELECT_VERSION).fetchall()
         cache_is_current = cache.adopt_version(catalog_version)
@@ -95,11 +104,13 @@ class ExternalCommitWatcher:
         return cache_is_current
 
     def collect_effects_operation(self, *, is_application_commit: bool) -> Operation[int]:
-        """Returns an operation that deletes up to `MAX_EFFECT_ROWS` rows of effects, and yields the
-        effects for publishing. Its result is the number of rows.
+        """Returns a database operation that collects up to `MAX_EFFECT_ROWS` rows of effects.
 
-        `is_application_commit` means that the detected commit must have come from an application's
-        connection, because no other mqlite process has the file open.
+        The operation deletes the rows, and yields their effects for the store to carry out. Its
+        result is the number of rows.
+
+        Pass `is_application_commit=True` if no other mqlite process has the file open. The detected
+        commit must then have come from an application's connection.
         """
 
         def steps() -> OperationSteps[int]:
@@ -113,8 +124,9 @@ class ExternalCommitWatcher:
                 else:
                     self._warn_once_of_wal_reset_bug()
             elif is_application_commit and not self._knows_delegating_connection():
-                # Without stored effects, we cannot tell which connection committed. So warn only
-                # if we know of no connection that delegates checkpoints.
+                # The application has committed without storing effects, so no prefix shows whether
+                # its connection delegates checkpoints. We know of no connection that delegates, so
+                # assume that this connection does not delegate either.
                 self._warn_once_of_wal_reset_bug()
             for row_id, text in rows:
                 yield from self._decode_or_log(row_id, text.removeprefix(_PREFIX_BYTES))

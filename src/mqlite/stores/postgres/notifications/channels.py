@@ -1,12 +1,17 @@
-"""Defines the PostgreSQL notifications with which one process wakes the waiters in others.
+"""Builds the PostgreSQL notifications with which one process wakes the waiters in other processes.
 
-A thread or task waits on an id. That is either a queue's id, or a number that stands for a
-*signal*: some other event, such as the end of a job. A notification's payload is a comma-separated
-list of wake-up codes. The code "7" wakes one receiver of queue 7, and "-7" wakes all waiters on the
-id 7.
+A *waiter* is a thread or task that is blocked until something happens. Each waiter waits on an id:
 
-The ids are spread over many NOTIFY channels, so that a process can listen to only those it needs.
-In this file, "channel" means a NOTIFY channel.
+- A receiver waits on the id of its queue.
+- Other waiters wait for a *signal*, which is an event such as the end of a job. Signals have ids
+  too, which are larger than the ids of queues.
+
+A notification's payload is a comma-separated list of *wake codes*. The code "7" wakes one waiter on
+the id 7, and the code "-7" wakes all waiters on that id.
+
+PostgreSQL delivers a notification to every process that listens on the notification's channel. The
+ids are spread over many channels, so that a process receives few notifications that it does not
+need.
 """
 
 from __future__ import annotations
@@ -21,10 +26,12 @@ from mqlite.engine.effects import LIMIT_SLOT_DUE, Effect, WakeWaiters, WorkDue
 
 _FOLLOW_UP_ID: Final = 0  # no queue has this id
 FOLLOW_UP_WAKE_CODE: Final = str(_FOLLOW_UP_ID)
-"""Announces a follow-up: work that an application's transaction has left for after its commit."""
+"""The wake code that announces a *follow-up*. A follow-up is work that an application's transaction
+has postponed, and that background maintenance does after the commit."""
 FOLLOW_UP_DUE: Final = LIMIT_SLOT_DUE
-"""The `WorkDue.kind` that marks follow-ups. The maintenance that runs them also handles the
-concurrency and rate limits of jobs, so the two share one kind."""
+"""A `WorkDue` effect tells maintenance that it has work to do, and this `kind` means that the work
+is a follow-up. The same maintenance task also hands out the slots of job limits, so the two
+constants are equal."""
 
 NOTIFY_ENABLED_CONDITION: Final = "current_setting('mqlite.notify', true) IS DISTINCT FROM 'off'"
 """SQL: whether notifications are enabled. An application turns them off for two-phase commit, since
@@ -34,29 +41,30 @@ NOTIFY: Final = f"SELECT pg_notify(key, value) FROM json_each_text($1::text::jso
 
 _QUEUE_CHANNEL_COUNT: Final = 256
 _MAX_CODES_PER_NOTIFICATION: Final = 500
-"""A payload holds only 8,000 bytes, so codes beyond this number are dropped. The next poll wakes
-their waiters instead."""
+"""PostgreSQL limits a payload to 8,000 bytes, so any further codes are dropped. The waiters that
+miss their code are woken later, by polling."""
 
 
 def has_follow_ups(effects: Sequence[Effect]) -> bool:
-    """Whether an application's transaction with these effects has recorded a follow-up."""
+    """Whether a transaction has recorded a follow-up. `effects` are the actions that the
+    transaction has requested for after its commit."""
     return any(isinstance(effect, WorkDue) and effect.kind == FOLLOW_UP_DUE for effect in effects)
 
 
 def common_channel(schema: str) -> str:
-    """Returns the channel to which all listeners of a schema subscribe. Version 0.2 and the stored
-    function `mqlite_send` use only this one."""
+    """Returns the channel on which all processes that use this database schema listen. mqlite 0.2
+    and the SQL function `mqlite_send` send all their notifications on this channel."""
     return f"mqlite_{blake2b(schema.encode(), digest_size=8).hexdigest()}"
 
 
 def channel_for(common_channel_name: str, id_: int) -> str:
     """Returns the channel on which the waiters on an id are woken."""
-    # The two `WakeWaiters` constants are ids. They divide all ids into three ranges: queues, then
-    # frequent signals, and then signals that are rarely sent.
-    is_rare_signal = id_ >= WakeWaiters.FIRST_RARE_CHANNEL
+    # The ids form three ranges, in ascending order: queues, frequent signals, and rare signals.
+    # Despite their names, the two `WakeWaiters` constants are ids, not PostgreSQL channels.
+    is_rare_signal = id_ >= WakeWaiters.FIRST_RARE_CHANNEL  # the first id of a rare signal
     if id_ == _FOLLOW_UP_ID or is_rare_signal:
         return common_channel_name
-    is_signal = id_ >= WakeWaiters.FIRST_CHANNEL
+    is_signal = id_ >= WakeWaiters.FIRST_CHANNEL  # the first id of a signal
     if is_signal:
         return f"{common_channel_name}_signals"
     return f"{common_channel_name}_{id_ % _QUEUE_CHANNEL_COUNT}"

@@ -1,11 +1,18 @@
 """Shares metrics counters between all processes that use one database file.
 
-Each process has a number, its *slot*, and keeps its counts in a memory-mapped file for that slot.
-The file outlives the process. It is an array of fixed-size records: one for each queue, and one for
-each kind of storage operation.
+Any process should be able to report the totals of all processes. So each process writes its counts
+to a memory-mapped file, which the other processes can read. A process has a number, its *slot*, and
+each slot has its own file. When a process exits, its file stays for the next process in that slot.
 
-Before a process reports metrics, it *merges* the other slots' files: it adds their increases to its
-own in-memory metrics, the `meters`.
+A slot file is an array of fixed-size *records*, and each record is an array of integers. There are
+two types of record:
+
+- A queue's record counts events, such as sent messages.
+- The record for a kind of storage operation, such as a read, holds the operations' durations.
+
+Before a process reports metrics, it *merges* the other slots' files. That is, it works out how much
+each count has grown since the last merge, and adds the growth to its in-memory metrics, the
+`meters`.
 """
 
 from __future__ import annotations
@@ -30,10 +37,11 @@ _RECORD_INTEGERS: Final = 32
 _RECORD_BYTES: Final = 8 * _RECORD_INTEGERS
 _INITIAL_RECORDS: Final = 16
 _MAX_RECORDS: Final = 16_384
-"""Beyond this the oldest records are reused, since a program may keep creating and deleting
-queues."""
+"""The most records in a slot file. A program may keep creating and deleting queues, so a full file
+reuses its oldest records."""
 
-# The layout of a record. The file's record 0 holds no counts, because `registry.py` writes there.
+# The following constants are indexes of the integers within a record. The first record of a file
+# (record 0) is reserved for `registry.py`, and holds no counts.
 _KEY_INDEX: Final = 0
 """The index of the record's key, which says what the record counts:
 
@@ -52,8 +60,11 @@ _HISTOGRAM_INDEX: Final = 2
 
 
 class SharedCounters:
-    """Writes this process's counts, and reads those of the others. Safe to share between threads.
-    On a full disk, other processes miss this one's counts."""
+    """Writes this process's counts, and reads the counts of the other processes.
+
+    Threads may share an instance. A full disk causes no error, but the other processes may then
+    miss this process's counts.
+    """
 
     def __init__(self, database: Path, meters: StoreMeters) -> None:
         self._database = database
@@ -66,7 +77,8 @@ class SharedCounters:
         """This process's mapped slot file, as 64-bit integers (the format "q")."""
         self._next_free_record = 1
         self._last_merged: dict[tuple[int, int], array[int]] = {}
-        """The values at the last merge, by the file's inode and the record's position."""
+        """A copy of each record as it was at the last merge. The dictionary is indexed by the slot
+        file's inode and the record's position in that file."""
 
     def attach(self, slot: int) -> None:
         """Starts counting in this slot, on top of the counts that earlier processes left in it."""
@@ -100,22 +112,26 @@ class SharedCounters:
             record[index] += counted.count
 
     def record_duration(self, kind: int, seconds: float) -> None:
-        """Records how long a storage operation took. `kind` is the number of its kind, from 0."""
+        """Adds one duration to the record for this kind of storage operation."""
         record = self._records_by_key.get(~kind) or self._allocate_record(~kind)
         record[_HISTOGRAM_INDEX + bisect_left(STORAGE_BUCKET_BOUNDS_S, seconds)] += 1
         record[_TOTAL_NS_INDEX] += int(seconds * 1e9)
 
     def _allocate_record(self, key: int) -> memoryview:
-        """Returns the record for this key, taking a new one if needed. If the file cannot grow, the
-        record is in private memory."""
+        """Returns the record for this key, and allocates a new record if the key has none.
+
+        If the slot file cannot provide a record, for example on a full disk, this returns a
+        substitute in ordinary memory. Counting then continues, but other processes cannot see the
+        counts.
+        """
         with self._lock:
             if (record := self._records_by_key.get(key)) is None:
                 try:
                     record = self._next_record()
                 except (OSError, ValueError):
                     record = None
-                # The record can also have length 0: `detach` takes no lock, so another thread may
-                # just have replaced the mapping with an empty one.
+                # `record` is None after an error. It can also be an empty view, if another thread
+                # has just called `detach`, which takes no lock. Use a substitute in both cases.
                 if not record:
                     record = memoryview(bytearray(_RECORD_BYTES)).cast("q")
                 self._records_by_key.pop(record[_KEY_INDEX], None)  # if the record is being reused
@@ -134,7 +150,8 @@ class SharedCounters:
         if self._next_free_record * _RECORD_INTEGERS >= len(self._mapped_integers):
             record_count = min(max(2 * self._next_free_record, _INITIAL_RECORDS), _MAX_RECORDS)
             with CompanionFile(self._database, slot_suffix(self._slot), create=False) as file:
-                # Write real zeros: on a full disk, touching a sparse mapped page kills the process.
+                # Grow the file by writing zeros, which allocates the disk space now. If the file
+                # were sparse, writing to the mapping on a full disk would kill the process.
                 start = max(file.size, _RECORD_BYTES)
                 file.write(bytes(max(record_count * _RECORD_BYTES - start, 0)), start)
                 self._map(file, record_count)
