@@ -1,11 +1,12 @@
 """Runs a request on a database that this process has opened.
 
-`dispatch` serves sync callers, and `dispatch_async` serves async callers and the broker. Both
-handle sends, enqueues, receives and other long polls (requests that wait) themselves. They look up
-any other request in `request_tables.py`, which turns it into an operation (one transaction) or a
-plan (a generator of several operations).
+`dispatch` serves sync callers, and `dispatch_async` serves async callers and the broker (mqlite's
+HTTP server). Both have special cases for sends, enqueues and *long polls*, which are requests that
+wait, such as a receive. `request_tables.py` turns any other request into an *operation* (one
+transaction) or a *plan* (a generator of several operations).
 
-A receive *claims* messages: it locks them for the caller for a limited time, which is their lease.
+A receive *claims* messages: it locks them for the caller for a limited time. That lock is a
+*lease*.
 """
 
 from __future__ import annotations
@@ -55,9 +56,9 @@ _SKIP_MAINTENANCE: Final = frozenset(
         reports.GetResultLimit,
     )
 )
-"""The requests that do not wait for overdue maintenance, because they only add data or read a
-setting. `dispatch` normally runs such maintenance (for example, expiring leases) first, so that a
-result shows the current state."""
+"""`dispatch` normally runs overdue maintenance, such as expiring leases, before a request, so that
+the result shows the current state. These requests skip that step, because they only add data or
+read a setting."""
 _NEEDS_BACKGROUND_THREADS: Final = frozenset(
     (
         receiving.ReceiveDeferred,
@@ -67,12 +68,13 @@ _NEEDS_BACKGROUND_THREADS: Final = frozenset(
     )
 )
 """Requests that create a lease or give a schedule a due time. The store's maintenance thread must
-later expire the lease or run the schedule. `mqlite.open` leaves the store's threads to be started
-when needed, so `dispatch` starts them for these requests."""
+later expire the lease or run the schedule. `mqlite.open` does not start that thread, so `dispatch`
+starts it for these requests."""
 
 
 class CallContext(Protocol):
-    """What differs between a call in this process and one that came over the network."""
+    """The parts of a call that depend on whether it was made in this process or over the
+    network."""
 
     @property
     def long_polls(self) -> LongPollStopper:
@@ -102,7 +104,7 @@ class LocalContext:
         self.long_polls = LongPollStopper()
 
     def record_claim(self, messages: receive.ClaimedMessages) -> None:
-        """Does nothing, because a return value cannot be lost as a response can."""
+        """Does nothing. Only a response that is sent over the network can get lost."""
 
 
 _LOCAL_CONTEXT: Final = LocalContext()
@@ -116,9 +118,9 @@ def dispatch(
 ) -> T:
     """Runs a request, passes its result to `deliver`, and returns what `deliver` returns.
 
-    `deliver` is the caller's remaining work on the result. KeyboardInterrupt may arrive during that
-    work, so that the application never gets the messages that a receive has claimed. The receive
-    therefore calls `deliver` itself. After an interrupt, it returns the messages to their queue.
+    `deliver` does the caller's remaining work on the result. It is a callback for the sake of
+    receives. If KeyboardInterrupt arrives during that work, the application never gets the claimed
+    messages. The receive can catch that interrupt, and return the messages to their queue.
 
     Raises the operation's errors, Unavailable, Closed, InTransaction and WrongProcess.
     """
@@ -232,9 +234,10 @@ def operation_for_transaction(
 ) -> Operation[T]:
     """Returns the operation that runs a request inside an open transaction.
 
-    A send normally looks up its topic in a separate transaction, and runs the topic's filters
-    before it writes. That lookup is impossible here. So the filters run in advance only if the
-    topic is in `name_cache`. Otherwise the operation runs them.
+    A topic's filters decide which subscriptions get a message. A send normally loads the filters in
+    a separate transaction, and runs them before it starts to write. A separate transaction is
+    impossible here. So this function runs the filters only if the topic is in `name_cache`.
+    Otherwise the returned operation loads and runs them.
     """
     if isinstance(request, SendOrPublish):
         target = name_cache.get_by_name(target_name(request)) if name_cache else None

@@ -29,7 +29,9 @@ from mqlite.types.jobs import JOB_STATES
 _JOB_FILTERS: Final = {
     "queue": "Only jobs of this queue.",
     "state": "Only jobs in this state.",
-    "workflow": "The id of a job: only that one, and all that are linked to it by after.",
+    "workflow": (
+        "A job's id. Only that job, and the jobs that are connected to it by dependencies."
+    ),
     "before_seq": "Only jobs with a lower seq_number.",
     "limit": "At most this many: 100 by default, up to 1000.",
 }
@@ -43,8 +45,8 @@ JOB_TOOLS: Final = (
         required={**QUEUE_ARGUMENT, **BODY_ARGUMENTS},
         optional={
             "id": (
-                "Your id of the job; a UUID by default. If a job already has it, nothing is "
-                "enqueued, and that job is returned."
+                "An id that you choose; a UUID by default. If a job already has this id, "
+                "nothing is enqueued, and that job is returned."
             ),
             "subject": "A short label, which lists of jobs show.",
             **GROUP_ARGUMENT,
@@ -59,15 +61,14 @@ JOB_TOOLS: Final = (
         build_request=build_enqueue_request,
         argument_types={"delay_ms": INTEGER, "after": array_of(STRING)},
     ),
-    # "blocked" and "limited" are job states. A limited job is held back by a concurrency or rate
-    # limit, which all jobs with the same `limit_key` share.
     define_tool(
         jobs.GetJob,
         "Return the state of a job, its arguments, progress and attempts, and its result or "
-        "error; or wait until it finishes. It has finished when its state is completed, failed or"
-        " canceled; otherwise call again to wait longer. A blocked job waits for its "
-        "predecessors, or for what list_steps shows; a limited one for others with its limit_key."
-        " A finished job is kept for a day by default.",
+        "error. With wait_time_ms, first wait for the job to finish. A job has finished when its "
+        "state is completed, failed or canceled; otherwise call again to wait longer. A job in the "
+        "state blocked waits for the jobs that it depends on, or for a step that list_steps shows. "
+        "A job in the state limited is held back by a limit that it shares with the other jobs "
+        "that have the same limit_key. A finished job is kept for a day by default.",
         required=JOB_ID_ARGUMENT,
         optional={
             "wait_time_ms": "How long to wait for its end, in milliseconds: 0 (the default) to"
@@ -86,8 +87,8 @@ JOB_TOOLS: Final = (
     define_tool(
         jobs.FindJobs,
         "Search jobs by their arguments, task or error, the newest first. One call examines about"
-        " 10,000 jobs. Unless next_before_seq is 0 there may be more, even if it found none: call"
-        " it again with that as before_seq.",
+        " 10,000 jobs. If next_before_seq in the response is not 0, there may be more matches, even"
+        " if this call found none. To continue, pass next_before_seq as before_seq.",
         optional={
             "arguments": "Only if the arguments contain this text, in any case.",
             "task": "Only this task (the subject).",
@@ -113,14 +114,15 @@ JOB_TOOLS: Final = (
         optional={"reason": "The reason, stored as the error of the job."},
         hints=DESTRUCTIVE_IDEMPOTENT,
     ),
-    # A resumable job saves its progress as steps. A "wait" step waits for a named signal, and a
-    # "gather" step waits for child jobs. The response's `waiting` field describes the current one.
+    # A *resumable* job saves its progress as steps, so that it can pause and continue later. It can
+    # pause until a *signal* (a named value) is sent to it, or until its child jobs have finished.
     define_tool(
         resumable.ListSteps,
-        "List what a job has saved, oldest first: steps, checkpoints, sleeps, waits, signals and "
-        "gathers. waiting is what it waits for now: the kind wait needs signal_job with that "
-        "name, and gather the jobs of list_children. If the response has next_after, call again "
-        "with that as after.",
+        "List the steps that a job has saved, oldest first. The kind of each is step, checkpoint, "
+        "sleep, wait, signal or gather. The response's waiting field is the step at which the job "
+        "is paused. If its kind is wait, the job needs a signal: call signal_job with the step's "
+        "name. If its kind is gather, the job waits for the child jobs that list_children shows. "
+        "If the response has next_after, pass that value as after to get the next page.",
         required=JOB_ID_ARGUMENT,
         optional={
             "after": "Only steps with a higher number.",
@@ -130,8 +132,8 @@ JOB_TOOLS: Final = (
     ),
     define_tool(
         resumable.ListChildren,
-        "List the child jobs of a job's gather in order, with their states and results. If the"
-        " response has next_offset, call again with that as start.",
+        "List the child jobs that a gather step created, in order, with their states and results. "
+        "If the response has next_offset, pass that value as start to get the next page.",
         required={
             **JOB_ID_ARGUMENT,
             "name": "The name of a step of the kind gather, from list_steps.",

@@ -1,10 +1,12 @@
-"""Requests for resumable jobs, which save their progress and can wait for a time, a signal or child
-jobs.
+"""Requests for *resumable* jobs, which can save their progress, pause, and continue later.
 
-A job does not occupy a worker while it waits: it releases its lease, and is run again when the wait
-is over. Its saved results and waits are kept as named records, which `list_steps` returns. Workers
-send `SaveCheckpoint`, `Park` and `Gather`. The functions at the end are for applications, and
-become methods of `MQ` and `AsyncMQ`.
+A job can pause until a given time, until its child jobs have finished, or until a *signal* (a named
+value) is sent to it. A paused job does not occupy a worker: the worker gives up its lease on the
+job's message, and the job is run again when the wait is over. The job's results and waits are
+stored as named records, which `list_steps` returns.
+
+Workers send the requests `SaveCheckpoint`, `Park` and `Gather`. The functions at the end of this
+module are for applications, and become methods of `MQ` and `AsyncMQ`.
 """
 
 from __future__ import annotations
@@ -33,13 +35,14 @@ class SaveCheckpoint(Request[bool]):
     - "checkpoint": a value that the job may overwrite. The latest value is kept.
     - "wait": records that a wait for a signal has timed out.
     - "gather": records that a child job did not complete.
-    - "signal": updates `fatal` for a signal that the job has received, and keeps its value.
+    - "signal": sets the `fatal` flag of a signal that the job has received. The signal's value
+      does not change.
     """
     name: str = ""
     value: Any = None
     fatal: bool = False
-    """Whether this record is the reason why the job's attempt failed. A retry of the job starts a
-    fatal "wait" or "gather" afresh. A fatal "signal" may be replaced by a new signal."""
+    """Whether this record made the job's attempt fail. If so, retrying the job restarts a "wait" or
+    "gather", and sending a new signal replaces a "signal"."""
 
 
 class Park(Release):
@@ -64,8 +67,11 @@ class Gather(Release):
 
 
 class SignalJob(Request[Job]):
-    """Sends a signal to a job. A client reuses the `call_id` when it retries, so that the signal of
-    its first try is not reported as a duplicate."""
+    """Sends a signal to a job.
+
+    A client that retries this request sends the same `call_id` again. The store then recognizes the
+    retry, and does not report the signal as a duplicate.
+    """
 
     id: str = ""
     name: str = ""
@@ -91,14 +97,16 @@ class ListChildren(Request[ChildPage]):
 
 
 def signal_job(job: JobRef, name: str, value: Any = None) -> Request[Job]:
-    """Send a signal to a job, before or during its `wait_signal(name)`, which then returns the
-    `value`. The value is up to 64 KiB of JSON. Returns the job.
+    """Send a signal to a job, and return the job. The job receives `value`, which is up to 64 KiB
+    of JSON, as the result of `wait_signal(name)`. You can send the signal before the job waits.
 
-    If the job already has a signal with this name, that signal is kept and `duplicate` is true.
-    There is one exception: if the job failed because the earlier value did not fit the `type` of
-    its `wait_signal`, the new signal replaces it.
+    If the job already has a signal with this name, the earlier signal is kept, and the returned
+    job's `duplicate` is true. There is one exception: if the job failed because the earlier value
+    did not fit the `type` of its `wait_signal`, the new signal replaces the earlier signal.
 
-    If the job had already ended, `finished` is true; a failed job keeps the signal for `retry_job`.
+    If the job had already ended, its `finished` is true. A failed job keeps the signal, and
+    receives it after `retry_job`.
+
     Raises NotFound, MessageTooLarge.
     """
     return SignalJob(

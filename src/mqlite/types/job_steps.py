@@ -1,7 +1,8 @@
 """Public types for the steps of a resumable job.
 
-A resumable job stores its progress as it runs, so that it can continue after a crash or a long
-wait. Each stored record is a `JobStep`. Times are epoch milliseconds.
+A *resumable* job stores records of its progress as it runs, so that it can continue after a crash
+or a long pause. Each record is a `JobStep`. Other code can send the job a *signal*, which is a
+named value that the job can wait for. Times are epoch milliseconds.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ StepKind = Literal["step", "checkpoint", "sleep", "gather", "wait", "signal"]
 StepState = Literal["completed", "waiting", "timed_out", "failed", "abandoned"]
 
 MAX_STEPS: Final = 10_000
-"""The most records that one job can store. The same limit applies, separately, to the signals that
-it receives."""
+"""The most records that one job can store. Signals are counted separately: a job can also receive
+this many signals."""
 
 
 class JobStep(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -29,11 +30,11 @@ class JobStep(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     The other three kinds suspend the job:
 
-    - `sleep`: until `due_at_ms`.
-    - `wait`: until the signal of this name arrives, or until `due_at_ms` unless that is 0. The
-      `value` counts how often it has `timed_out`.
-    - `gather`: until its child jobs have finished. If it has `failed`, the `value` is the child
-      that did not complete.
+    - `sleep`: the job waits until `due_at_ms`.
+    - `wait`: the job waits for the signal with this name. The wait times out at `due_at_ms`, or
+      never if `due_at_ms` is 0. The `value` is the number of timeouts so far.
+    - `gather`: the job waits for its child jobs to finish. If the state is `failed`, the `value`
+      identifies the child that did not complete.
     """
 
     number: int
@@ -41,16 +42,19 @@ class JobStep(msgspec.Struct, kw_only=True, omit_defaults=True):
     kind: StepKind
     name: str
     state: StepState
-    """At most one record is `waiting`: the one that suspends the job now. It becomes `abandoned` if
-    the job ends or continues without it."""
+    """The record that currently suspends the job has the state `waiting`. That state changes to
+    `abandoned` if the job ends or continues before the wait is over."""
     saved_at_ms: int
     due_at_ms: int = 0
     children: int = 0
     """The number of child jobs of a `gather`."""
     fatal: bool = False
-    """Whether this record made the job's last attempt fail. A `wait` does so by its timeout, and a
-    `gather` by a failed child; `retry_job` resets both. A `signal` does so by a value of the wrong
-    type; the next signal of that name replaces it."""
+    """Whether this record made the job's last attempt fail. That can happen in three ways:
+
+    - A `wait` timed out. `retry_job` restarts the wait.
+    - A child job of a `gather` failed. `retry_job` retries the child too.
+    - The value of a `signal` had the wrong type. A new signal with the same name replaces it.
+    """
     value: Any = None
 
     def __repr__(self) -> str:
@@ -63,11 +67,12 @@ class StepPage(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     steps: list[JobStep] = []
     next_after: int = 0
-    """The position after which the next page starts. It is 0 on the last page."""
+    """To get the next page, request the records whose `number` is greater than this value. It is 0
+    on the last page."""
     waiting: JobStep | None = None
     """The record that suspends the job now. Every page repeats it."""
     now_ms: int = 0
-    """The store's time when it read the page."""
+    """The time at which the page was read, by the database's clock."""
 
 
 class ChildPage(msgspec.Struct, kw_only=True, omit_defaults=True):

@@ -31,9 +31,14 @@ MAX_FAILURES_PER_MESSAGE: Final = 100
 """How many of a message's latest failures are kept."""
 
 IS_COUNTED_FAILURE_SQL: Final = "rejected < 2"
-"""The SQL condition that a row is a real failure. The `rejected` column is 0 for a failed delivery,
-and 1 if the receiver rejected the message. The table also records handler runs that did not count
-as attempts, such as snoozes. Those have higher values; see `activity/uncounted_runs.py`."""
+"""The SQL condition that a row of `mqlite_failures` is a real failure.
+
+Despite its name, the `rejected` column is not a boolean:
+
+- 0: the delivery failed.
+- 1: the receiver rejected the message.
+- 2 or more: not a failure. For example, the handler postponed (snoozed) the message on purpose.
+"""
 INSERT_FAILURE: Final = Sql.write(
     """
     INSERT INTO mqlite_failures (
@@ -58,7 +63,8 @@ MESSAGE_EXISTS: Final = Sql.no_lock("""
     SELECT 1 FROM mqlite_messages WHERE seq = ? AND queue_id = ?
     UNION ALL SELECT 1 FROM mqlite_finished WHERE seq = ? AND queue_id = ?
 """)
-"""Returns a row if the queue has this message, either live or retained after it finished."""
+"""Returns a row if the queue has this message. The message may be *live* (not yet finished), or
+*retained* (still stored after it has finished)."""
 IS_ORPHANED_SQL: Final = """
     NOT EXISTS (SELECT 1 FROM mqlite_messages AS m WHERE m.seq = mqlite_failures.seq)
     AND NOT EXISTS (SELECT 1 FROM mqlite_finished AS f WHERE f.seq = mqlite_failures.seq)
@@ -95,11 +101,12 @@ def record_failures(
     *,
     rejected: bool = False,
 ) -> OperationSteps[None]:
-    """Records a failure of each message. A `MessageRef` has the message's `seq`, and its failure
-    count before this failure.
+    """Records a failure of each message.
 
-    `report` is what the worker reported about the attempt, if anything. `rejected` means that the
-    receiver rejected the messages, which does not increase their failure counts.
+    Each message is given as a `MessageRef` and its delivery count. The ref's `failure_count` does
+    not include this failure yet. `report` is what the worker reported about the attempt, if
+    anything. `rejected` means that the receiver rejected the messages. A rejection is recorded, but
+    does not increase the failure count.
     """
     attempt_json = error_type = location = traceback = ""
     if report is not None:
@@ -126,8 +133,9 @@ def record_failures(
             for ref, delivery_count in refs_and_delivery_counts
         ],
     )
-    # Trim the histories that may be too long. Requeuing a dead letter resets its failure count but
-    # keeps its history, so a former dead letter is trimmed whatever its count is.
+    # Trim the histories that may be too long. The failure count normally shows a history's length.
+    # But requeuing a dead letter resets the count and keeps the history. So always trim the history
+    # of a message that has been a dead letter.
     if to_trim := [
         (ref.seq, ref.seq, MAX_FAILURES_PER_MESSAGE)
         for ref, _ in refs_and_delivery_counts

@@ -1,12 +1,14 @@
 """Tells a worker that uses a broker over HTTP which of its queues might have messages.
 
-The worker's dispatcher receives (*claims*) messages for the handlers, and should not poll empty
-queues. So two background threads send long polls: requests that the broker holds until it has news.
-One thread asks for queues with messages, and the other for canceled jobs. Each thread starts when
-it is first needed.
+The *dispatcher* is the part of a worker that receives (*claims*) messages for the handlers. It
+should not keep sending receive requests to empty queues. So background threads watch the broker
+with *long polls*: requests that the broker answers only when something changes or a timeout ends.
 
-If the worker has a single queue, the dispatcher's receive requests are long polls themselves. The
-first thread then asks the broker only while that queue does not exist.
+- The *queue poller* finds out which queues are *ready*, which means that they have messages. It
+  also finds out which queues are *missing*, which means that they do not exist.
+- The *cancellation poller* finds out which jobs were canceled.
+
+Each thread starts when it is first needed.
 """
 
 from __future__ import annotations
@@ -32,6 +34,7 @@ if TYPE_CHECKING:
 _BUSY_POLL_MS: Final = 50
 """The polling interval while a queue has messages, but no free handler."""
 _OLD_BROKER_POLL_MS: Final = 250
+"""How often to try receiving if the broker is too old to report which queues are ready."""
 
 
 class _PollerThread:
@@ -72,13 +75,13 @@ class _PollerThread:
 
 
 class BrokerHints(QueueHints):
-    """Passes the broker's news to the dispatcher, in two ways:
+    """Runs the two pollers, and passes their results to the dispatcher.
 
-    - It marks a queue as *ready*, so that the dispatcher tries to receive from it.
-    - It marks a received message as canceled, if its job was canceled.
+    A ready queue is marked in `_inflight`, so that the dispatcher tries to receive from it. When a
+    job is canceled and the worker holds the job's message, that message is marked as canceled.
 
-    From the base class, `_inflight` tracks the ready queues and the received messages. `_lanes`
-    maps the name of each of the worker's queues to the dispatcher's state for that queue.
+    Two attributes come from the base class. `_inflight` tracks the ready queues and the received
+    messages. `_lanes` has the dispatcher's state for each of the worker's queues, by queue name.
     """
 
     def __init__(
@@ -91,7 +94,7 @@ class BrokerHints(QueueHints):
         self._last_readiness = Readiness()
         """The queues that had messages, and those that were missing, in the last response."""
         self._queue_emptied = threading.Event()
-        """Set when a receive request has emptied a queue, so that the poller continues."""
+        """Set when a receive request has emptied a queue, to end the queue poller's pause."""
         self._queue_poller = _PollerThread("queue watch", mq, self._poll_queues)
         self._cancellation_poller = _PollerThread("cancellations", mq, self._poll_cancellations)
 
@@ -114,13 +117,14 @@ class BrokerHints(QueueHints):
 
     def _wait_for_messages(self, poll_mq: BaseMQ, previous: Readiness) -> None:
         """Long-polls until the ready or missing queues differ from `previous`."""
-        # The receive requests already long-poll the only queue, so there is nothing to watch.
+        # A worker with a single queue sends its receive requests as long polls. So the queue poller
+        # has nothing to watch, unless that queue is missing.
         if len(self._lanes) == 1 and not self._missing_queues:
             self._queue_emptied.wait(RECHECK_MS / 1000)
             self._last_readiness = Readiness()
             return
-        # The broker does not end a long poll when a missing queue is created, or when a message
-        # returns to a queue that was already ready. If either could happen, use a short poll.
+        # Two changes do not end a long poll: a missing queue is created, or a message returns to a
+        # queue that was already ready. If either could happen, shorten the poll's timeout.
         needs_recheck = previous.ready or previous.missing or self._missing_queues
         self._last_readiness = readiness = poll_mq.do(
             WaitForMessages(
@@ -130,8 +134,8 @@ class BrokerHints(QueueHints):
                 wait_time_ms=min(self._wait_ms, RECHECK_MS) if needs_recheck else self._wait_ms,
             )
         )
-        # Also mark a queue that was created or deleted. Receiving from it is how the dispatcher
-        # notices and logs that change.
+        # Also mark a queue as ready if it was created or deleted. The dispatcher then tries to
+        # receive from that queue, and so notices and logs the change.
         existence_changed = self._missing_queues.symmetric_difference(readiness.missing)
         any_newly_ready = self._inflight.mark_queues_ready([*readiness.ready, *existence_changed])
         if readiness.ready and not any_newly_ready:
@@ -140,7 +144,7 @@ class BrokerHints(QueueHints):
 
     def _on_queue_poll_failure(self, error: MqliteError) -> None:
         """Stops the worker after a permanent error, and pauses after a transient one."""
-        # The poll covers all queues, so report through the first one.
+        # Errors are logged per queue, but this poll covers all queues. Use the first queue's log.
         reporter = next(iter(self._lanes.values())).reporter
         if is_permanent(error):
             reporter.report_queue_error("stopped receiving from", error)
@@ -162,7 +166,7 @@ class BrokerHints(QueueHints):
             self._cancellation_poller.consecutive_failures = 0
         except MqliteError as error:
             if is_permanent(error) and not isinstance(error, NotFound):
-                raise  # ends the thread silently; the worker can run without these hints
+                raise  # ends the thread silently; the worker can run without this poller
             self._cancellation_poller.consecutive_failures += 1
             self._cancellation_poller.pause(
                 backoff_ms(self._cancellation_poller.consecutive_failures)
@@ -174,7 +178,7 @@ class BrokerHints(QueueHints):
             self._read_cancellations(poll_mq, MAX_WAIT_MS)
         except Unsupported:  # an older broker takes only one queue per request
             if len(self._lanes) == 1:
-                raise  # the request already named only one queue
+                raise  # the request named only one queue, so the fallback below would fail too
             self._cancellation_poller.pause(RECHECK_MS)
             queues = {claim.queue for claim in self._inflight.held_claims() if claim.message.job_id}
             canceled_ids: set[str] = set()

@@ -1,14 +1,16 @@
 """Keeps the messages of jobs that were canceled because an earlier job failed.
 
-Suppose that job B runs after job A. B is then a *dependent* of A, and A is a *predecessor* of B. If
-A fails, B is canceled, which deletes B's message. But if the user then retries A, B must be
-restored, and needs its message again. So the message is first *kept*: copied to `mqlite_finished`
-with the queue id 0. No queue has that id, so no queue lists the copy or applies its retention to
-it.
+Suppose that job B must run after job A. B is then a *dependent* of A, and A is a *predecessor* of
+B. A *workflow* is a set of jobs that such dependencies connect.
+
+If A fails, B is canceled, which deletes B's message from its queue. But if the user then retries A,
+B must be restored, and needs its message again. So before the deletion, the message is copied to
+`mqlite_finished`, the table of finished messages. The copy is called a *kept* message. Its queue id
+is 0, which belongs to no queue, so no queue lists the copy or deletes it for being too old.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
-sequence number of its message. In SQL, `+ 0` and `|| ''` keep the planner from choosing a worse
-index.
+sequence number of its message. In SQL, adding `+ 0` or `|| ''` to a column stops the query planner
+from using an index on that column, where another index is faster.
 """
 
 from __future__ import annotations
@@ -29,9 +31,8 @@ _IS_PREDECESSOR_LINK: Final = "d.place >= 0"
 """True if the row of `mqlite_dependencies` links a dependent (`job_id`) to a predecessor
 (`after_id`). The other rows link a parent to a child job."""
 _IS_IN_WORKFLOW: Final = "j.followed + j.step > 0"
-"""True if the job is in a *workflow*: a set of jobs that dependencies connect. `followed` is
-nonzero if the job has a dependent, and `step` (its depth) is nonzero if it has a predecessor. A
-query needs this condition to use the index of workflows."""
+"""True if the job has a dependent (`followed` is nonzero) or a predecessor (`step` is nonzero). The
+index on the `workflow` column covers only such jobs, so a query needs this condition to use it."""
 
 
 def _is_kept_sql(job_alias: str) -> str:
@@ -48,9 +49,11 @@ SELECT_UNSUCCESSFUL_PREDECESSORS: Final = Sql.no_lock(f"""
      CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE j.{_SEQ_IN_LIST} AND {_IS_PREDECESSOR_LINK} AND a.phase || '' IN ('failed', 'canceled')
 """)
-"""Selects a row for each failed or canceled predecessor `a` of the given jobs `j`. The last column
-is 1 if a failure ended `a`. That is so if `a` itself has failed. It is also so if the message of
-`a` is kept, which shows that an earlier failure canceled `a`."""
+"""Selects a row for each failed or canceled predecessor `a` of the given jobs `j`.
+
+The last column is 1 if `a` has failed, or if `a` was canceled because an earlier job failed. The
+statement recognizes the second case by the kept message of `a`.
+"""
 KEEP_MESSAGES: Final = Sql.write(f"""
     INSERT INTO mqlite_finished (
         seq, queue_id, outcome, finished_at, delivery_count, failure_count, enqueued_at, visible_at,
@@ -60,9 +63,9 @@ KEEP_MESSAGES: Final = Sql.write(f"""
 """)
 """Copies messages to `mqlite_finished`. Parameters: the time and the sequence numbers.
 
-The copies have no table of their own, because older versions of mqlite may share the database. A
-large body is stored in a separate row. Those versions keep that row only while one of the tables
-that they know refers to it.
+A separate table for the copies would be unsafe, because older versions of mqlite may share the
+database. A large message body is stored in a row of its own, which the message refers to. An older
+version would not see a reference from a new table, and would delete the body as unused.
 """
 DELETE_KEPT_MESSAGES: Final = Sql.write(
     f"DELETE FROM mqlite_finished WHERE {_SEQ_IN_LIST} AND queue_id + 0 = 0 RETURNING payload_id"
@@ -80,8 +83,9 @@ SELECT_RETRYABLE: Final = Sql.no_lock(f"""
      WHERE j.workflow = ?1 AND {_IS_IN_WORKFLOW}
        AND 0 < (SELECT m.dead_lettered_at FROM mqlite_messages AS m WHERE m.seq = j.seq) LIMIT 1
 """)
-"""Finds a job of the workflow that the user may yet retry, because its message is a dead letter. A
-message that was a dead letter and has been requeued counts too, because it may fail again."""
+"""Finds a job of the workflow that the user may still retry. The message of such a job is a dead
+letter: it has failed for good, but remains stored. A requeued dead letter counts too, because it
+may fail again."""
 SELECT_ORPHANS: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_finished AS f
      WHERE queue_id = 0 AND (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = f.seq) IS NULL LIMIT ?
@@ -101,7 +105,7 @@ def keep_messages_for_retry(seqs: Sequence[int]) -> OperationSteps[None]:
         dependents_by_predecessor[predecessor_seq].append(seq)
         if caused_by_failure:
             to_visit.append(seq)
-    # Keep the jobs that a failure canceled directly, and all the jobs that come after them.
+    # `to_visit` starts with the jobs that a failure canceled. Follow their dependents too.
     to_keep = set()
     while to_visit:
         seq = to_visit.pop()
@@ -120,11 +124,11 @@ def delete_kept_messages(seqs: Sequence[int]) -> OperationSteps[None]:
 
 
 def find_jobs_needed_for_retry(job_ids: Collection[str]) -> OperationSteps[set[str]]:
-    """Returns which of these finished jobs a retry of a failed job may still need.
+    """Returns the ids of the given finished jobs that must not be deleted yet.
 
-    A retry needs the jobs with kept messages, because it restores them. It also needs their
-    predecessors, because the restored jobs take those results as input. Neither is needed once
-    their workflow has no job left to retry.
+    Retrying a failed job restores the jobs that have kept messages. The restored jobs take the
+    results of their predecessors as input. So both the jobs with kept messages and their
+    predecessors are needed, for as long as the workflow has a job that can be retried.
     """
     if not job_ids:
         return set()
@@ -141,8 +145,11 @@ def find_jobs_needed_for_retry(job_ids: Collection[str]) -> OperationSteps[set[s
 
 @operation(logged_as="drop_orphaned_steps")
 def delete_orphaned_messages() -> OperationSteps[int]:
-    """Deletes a chunk of kept messages whose jobs no longer exist, and returns how many. Version
-    0.2, which may share the database, deletes jobs without deleting their kept messages."""
+    """Deletes a limited number of kept messages whose jobs no longer exist, and returns how many.
+
+    Such messages are left behind by mqlite 0.2, which may share the database. That version deletes
+    jobs without deleting their kept messages.
+    """
     rows = yield Statement(SELECT_ORPHANS, (_MAX_ORPHANS_PER_TRANSACTION,))
     yield from delete_kept_messages([seq for (seq,) in rows])
     return len(rows)

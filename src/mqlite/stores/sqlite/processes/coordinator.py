@@ -1,7 +1,12 @@
 """A store's single interface to the other processes that have its database file open.
 
 `ProcessCoordinator` locks the database, and registers this process under a number, its *slot*. It
-then exchanges wake-ups, heartbeats and metrics with the other processes.
+then shares three things with the other processes:
+
+- *Wake-ups*: datagrams that tell a waiting process that there is work for it.
+- *Heartbeats*: timestamps in shared memory, which show that a process is running the database's
+  maintenance, such as expiring old messages.
+- Metrics.
 """
 
 from __future__ import annotations
@@ -28,7 +33,8 @@ from mqlite.stores.sqlite.processes.shared_memory import (
 from mqlite.stores.sqlite.processes.wakeups import WakeupListener, WakeupSender
 
 _WAKE_IF_DUE_WITHIN_MS: Final = 2_000
-"""Maintenance that is due later than this wakes no other process. They find it by polling."""
+"""Other processes are woken only for maintenance work that is due within this time. They find later
+work by polling."""
 _HEARTBEAT_VALID_MS: Final = 1_000
 """A process counts as running for this long after its last heartbeat."""
 
@@ -39,8 +45,8 @@ class ProcessCoordinator:
     def __init__(self, database: Path | None, clock: Clock, meters: StoreMeters) -> None:
         self.shared_state = SharedMemoryState()
         self.is_server = False
-        """Whether this process is a *server*, to which other processes leave maintenance. A broker
-        is one, and the main process of `mqlite worker` can be one."""
+        """Whether this process is a *server*: a process that runs maintenance on behalf of the
+        others. A broker is a server, and the main process of `mqlite worker` can be a server."""
         self.access: FileAccess | None = None
         """The locks on the database. It stays None for a database in memory."""
         self._database = database = database or Path()
@@ -97,8 +103,9 @@ class ProcessCoordinator:
                 self.listen()
 
     def register_lease_holder(self) -> str:
-        """Records that this process may lease (temporarily lock) messages, so that others end those
-        leases if it dies. Returns the id that the process must put into its lease tokens."""
+        """Records that this process may lease (temporarily lock) messages. If this process dies,
+        the other processes can then end its leases. Returns the id that this process must put into
+        its lease tokens."""
         return "" if self.access is None else self.access.registry.register_as_lease_holder()
 
     def find_dead_lease_holders(self, *, read_slot_files: bool) -> Iterable[str]:
@@ -140,11 +147,11 @@ class ProcessCoordinator:
         return not self.is_server and abs(self._clock.now() - seen_at) < _HEARTBEAT_VALID_MS
 
     def wake_other_processes(self, effects: Sequence[Effect]) -> None:
-        """Wakes the processes that wait for one of `effects`, the notifications of a commit.
+        """Wakes the processes that are waiting for a change that a commit has made.
 
-        A process waits on a *channel*, such as a queue's id, or on the fixed *bucket* for one kind
-        of maintenance work. New messages are not handled here, because the store's `Waiters` sends
-        those wake-ups.
+        `effects` describes the commit's changes. A waiting process listens on a *channel*, such as
+        a queue's id, or on a *bucket*, which stands for one kind of maintenance work. The wake-ups
+        for new messages are sent by the store's `Waiters`, and not by this method.
         """
         for effect in effects:
             if isinstance(effect, WorkDue):

@@ -1,9 +1,11 @@
-"""Writes and checks the owner file, `<database>.owner`, which names a process that has the database
-open. The file keeps out two kinds of process that cannot share the database with that owner:
+"""Writes and checks the owner file, `<database>.owner`.
+
+The file names one of the processes that have the database open. That process is the *owner*. The
+file keeps out two kinds of process that cannot share the database with the owner:
 
 - A process on another machine. It cannot see the owner's shared memory, and perhaps not its locks.
-- A process of an earlier mqlite version. Those versions send their requests to the owner, but this
-  version serves none. The file makes such a process fail immediately instead of waiting.
+- A process of an earlier mqlite version. Such a process expects the owner to run requests for it,
+  which the current version does not do. The file makes the process fail instead of waiting.
 """
 
 from __future__ import annotations
@@ -24,7 +26,8 @@ from mqlite.stores.sqlite.companion_files import CompanionFile, companion_path
 OWNER_FILE_SUFFIX: Final = ".owner"
 
 _NEWER_VERSION_SUFFIX: Final = ", with a newer version of mqlite"
-"""Appended to the program's name, which earlier versions print when they cannot open the file."""
+"""Appended to the owner's program name. An earlier version prints that name when it cannot open the
+database, so the suffix tells the user why."""
 _CHALLENGE: Final = b"\n"
 """A process appends this to the owner file to test whether the owner is alive. That is a
 *challenge*, which a live owner answers by rewriting the file."""
@@ -44,7 +47,7 @@ class OwnerRecord(msgspec.Struct, frozen=True):
     alone: bool = False
     """Tells earlier versions that the owner serves no requests. This version always sets it."""
     kernel: str = ""
-    """Identifies the owner's running system, or is empty if that is unknown: see `_kernel_id`."""
+    """The owner's `_kernel_id()`, which tells machines apart. Empty if it is unknown."""
 
     def __str__(self) -> str:
         since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(self.since_ms / 1000))
@@ -68,8 +71,8 @@ def read(database: Path) -> OwnerRecord | None:
 def write(database: Path, *, share: bool) -> None:
     """Records this process as the owner. Errors, such as a full disk, are ignored.
 
-    `share` means that other processes of this version may open the database too. An earlier version
-    still cannot, so the recorded program name then says that the owner's version is newer.
+    `share` means that other processes of this version may open the database too. Earlier versions
+    are then refused only because of their version, so `_NEWER_VERSION_SUFFIX` is added.
     """
     record = OwnerRecord(
         pid=os.getpid(),
@@ -107,8 +110,8 @@ def check_not_open_on_other_machine(database: Path, *, is_locked: bool) -> None:
     if owner is None or not _kernel_id() or owner.kernel in ("", _kernel_id()):
         return
     if not is_locked:
-        # The record names another kernel. But the kernel's id changes at every boot, so the record
-        # may be a leftover from before a power failure of this machine. Test if the owner is alive.
+        # The record names another kernel. But the kernel's id changes at every boot, so this
+        # machine may have written the record before a reboot. Test whether the owner is alive.
         owner = _challenge_owner(database, owner)
         if owner is None or owner.kernel == _kernel_id():
             return

@@ -1,11 +1,14 @@
 """Hooks mqlite into a Django connection to SQLite, and reports on that connection's write lock.
 
-The main hook is a `WriteLockWrapper`, which sees every statement. Its mode decides when an `atomic`
-block takes SQLite's write lock: before its first statement ("first_query"), or only before its
-first write ("first_write"). Django's cursors and SQL compiler are patched to support the wrapper.
+SQLite lets only one connection write at a time: the connection that holds the *write lock*. mqlite
+controls when a Django `atomic` block takes that lock. It does so with a `WriteLockWrapper`, which
+Django calls for every SQL statement. The wrapper has two modes:
 
-An *alias* is an entry in Django's `DATABASES` setting. Several aliases can refer to one file, and
-then compete for its write lock. An `AliasContext` tells a wrapper how to find those other aliases.
+- "first_query": the block takes the lock before its first statement.
+- "first_write": the block takes the lock only before its first write.
+
+An *alias* is an entry in Django's `DATABASES` setting. Several aliases can refer to the same file,
+and then compete for its write lock. An `AliasContext` lets a wrapper find the competing aliases.
 """
 
 from __future__ import annotations
@@ -26,16 +29,18 @@ from mqlite.stores.transactions.orm import strip_tracing_proxies
 def install_lock_wrapper(
     django_connection: Any, mode: AtomicLock, alias_context: AliasContext | None = None
 ) -> None:
-    """Installs the hooks, or updates their settings. There are two callers:
+    """Installs the wrapper on a connection, or updates the settings of the installed wrapper.
 
-    - `mqlite.configure` passes no `alias_context`. Its `mode` is the project's explicit choice.
-    - mqlite's Django app passes `alias_context`. Its `mode` never replaces an explicit one.
+    A call without `alias_context` comes from `mqlite.configure`, so its `mode` is the project's
+    explicit choice. A call with `alias_context` comes from mqlite's automatic setup, and does not
+    change a mode that the project has chosen explicitly.
     """
     mode_is_explicit = alias_context is None
     wrapper = find_lock_wrapper(django_connection)
     if wrapper is None:
         wrapper = WriteLockWrapper()
-        # Insert it first, because Django's `execute_wrapper` block removes the last one on exit.
+        # Put the wrapper at the front of the list. The application may be inside a
+        # `with connection.execute_wrapper(...)` block, which removes the last entry when it exits.
         django_connection.execute_wrappers.insert(0, wrapper)
         django_connection.create_cursor = partial(
             _create_buffered_cursor, django_connection, django_connection.create_cursor
@@ -49,14 +54,14 @@ def install_lock_wrapper(
         django_connection._start_transaction_under_autocommit = lambda: None
         django_connection.ops.compiler = partial(_get_compiler_class, django_connection.ops)
     else:
-        # Let Django send its own BEGIN again, if an earlier call has suppressed it.
+        # Let Django send its own BEGIN again, in case an earlier call took the branch above.
         vars(django_connection).pop("_start_transaction_under_autocommit", None)
 
 
 def current_lock_settings(
     django_connection: Any, default_alias_context: AliasContext
 ) -> tuple[AtomicLock, AliasContext]:
-    """Returns the arguments with which `install_lock_wrapper` keeps the current settings."""
+    """Returns the wrapper's current mode and alias context, or defaults if they are not set."""
     wrapper = find_lock_wrapper(django_connection) or WriteLockWrapper()
     return wrapper.mode, wrapper.alias_context or default_alias_context
 
@@ -90,8 +95,9 @@ def has_transaction_without_writes(django_connection: Any) -> bool:
 
 
 def release_locks_of_other_aliases(django_connection: Any) -> None:
-    """Makes this thread's other database aliases give up the write lock, if they have only read.
-    Call it before a write that bypasses Django's cursors."""
+    """Makes this thread's other aliases give up the write lock, if they hold it but have not
+    written. Call this before a write that bypasses Django's cursors, because the wrapper does not
+    see such a write."""
     if wrapper := find_lock_wrapper(django_connection):
         wrapper.make_other_aliases_give_up_lock()
 
@@ -99,21 +105,25 @@ def release_locks_of_other_aliases(django_connection: Any) -> None:
 def _create_buffered_cursor(
     django_connection: Any, create_cursor: Any, name: str | None = None
 ) -> BufferedCursor:
-    """Replaces Django's `create_cursor`, so that the wrapper can fetch a cursor's unread rows
-    before a write."""
+    """Replaces Django's `create_cursor`. It returns a cursor whose unread rows the wrapper can load
+    into memory, to finish an open query before a write."""
     return BufferedCursor(create_cursor(name), strip_tracing_proxies(django_connection.connection))
 
 
 def _get_compiler_class(operations: Any, name: str) -> type:
-    """Replaces Django's `DatabaseOperations.compiler`."""
+    """Replaces Django's `DatabaseOperations.compiler`, which returns the class that turns a query
+    into SQL."""
     compiler_class: type = type(operations).compiler(operations, name)
     return _add_for_update_detection(compiler_class) if name == "SQLCompiler" else compiler_class
 
 
 @cache
 def _add_for_update_detection(compiler_class: type) -> type:
-    """Returns a subclass that tells the wrapper about `select_for_update`, which Django omits from
-    SQLite's SQL."""
+    """Returns a subclass that notifies the wrapper of each `select_for_update` query.
+
+    Such a query needs the write lock. The wrapper cannot recognize the query from its SQL, because
+    Django omits `FOR UPDATE` on SQLite.
+    """
 
     class SQLCompiler(compiler_class):  # type: ignore[misc]  # Django has no types
         def as_sql(self, *args: Any, **kwargs: Any) -> Any:
