@@ -1,15 +1,15 @@
 """Estimates how many messages were enqueued, delivered, completed and failed in each minute.
 
-The counts for one minute are called a sample. They come from three sources, none of which sees
-every message:
+The counts for one minute are called a *sample*. A sample has a count for each queue and *metric*,
+such as "completed". The counts come from three sources, none of which sees every message:
 
-- This process's event counters. They are exact, but begin when the database is opened, and on a
-  database server they miss other processes.
+- This process's event counters. They are exact, but start only when the process opens the database.
+  They also miss the work of other processes that use the same database server.
 - The rows that recent messages and jobs have left in the database.
-- The totals of job outcomes that workers report to the database, with some delay.
+- The numbers of succeeded and failed jobs, which workers report to the database with some delay.
 
-The last two are read from the database together, and are called the *traffic*. A source can miss
-events but does not invent any, so the estimate is the largest of the three counts.
+The caller reads the last two sources from the database, and passes them in as one `Traffic` object.
+A source can miss events but never invents any, so the estimate is the largest of the three counts.
 """
 
 from __future__ import annotations
@@ -55,8 +55,7 @@ class ThroughputEstimator:
         self._counter_totals: _MetricCounts | None = None
         """The totals of this process's counters at the last sample, or None before the first."""
         self._unreported_by_workers: _MetricCounts = Counter()
-        """The events that the last sample counted from other sources, but that workers had not
-        reported yet."""
+        """How many events the last sample counted before workers had reported them."""
 
     @property
     def has_sampled(self) -> bool:
@@ -69,16 +68,18 @@ class ThroughputEstimator:
         traffic: Traffic | None,
         queue_ids_by_name: Mapping[str, int],
     ) -> dict[int, EventsByQueue]:
-        """Returns the event counts since the last call, by sample time. `event_totals` has this
-        process's counters, by queue id and event.
+        """Returns the new samples, keyed by the time of each sample.
 
-        The last entry is for `now`. The first call also returns an entry for each earlier minute,
-        back to the oldest traffic in the database.
+        `event_totals` has the running totals of this process's counters, by queue id and event.
+
+        A call normally returns a single sample, for `now`, with the events since the previous call.
+        The first call also reconstructs the past: it adds a sample for each earlier minute, back to
+        the oldest traffic in the database.
         """
         is_first_call = not self.has_sampled
         traffic_by_time = self._consume_traffic(traffic, queue_ids_by_name, now) if traffic else {}
 
-        # Fill in the earlier minutes, for which the database is the only source.
+        # Reconstruct the past minutes from the traffic. Only the first call has any past minutes.
         counts_by_time: dict[int, _MetricCounts] = {}
         for sample_time in range(min(traffic_by_time, default=now), now, SAMPLE_INTERVAL_MS):
             counts_by_time[sample_time] = self._estimate_next_sample(
@@ -87,8 +88,11 @@ class ThroughputEstimator:
 
         counter_growth = self._take_counter_growth(event_totals)
         if is_first_call and now - self._counters_started_at > 2 * SAMPLE_INTERVAL_MS:
-            counter_growth.clear()  # The growth spans several minutes, too long for one sample.
-        # The earlier minutes already show some of the events that the counters saw. Subtract those.
+            # The counters have run for several minutes, and do not record when an event happened.
+            # Putting all their events into one sample would show a false peak, so ignore them.
+            counter_growth.clear()
+        # A past minute may overlap the time in which the counters were running. Its events are then
+        # also in `counter_growth`, so subtract them to avoid counting them twice.
         for sample_time, counts in counts_by_time.items():
             if sample_time > self._counters_started_at:
                 counter_growth -= counts
@@ -104,8 +108,9 @@ class ThroughputEstimator:
         is_first_read = self.traffic_position is None
         self.traffic_position = traffic.position
         if is_first_read and self.has_sampled:
-            # Earlier samples were taken without traffic. This first read covers the whole past day,
-            # but the history cannot insert samples before its existing ones. So discard the counts.
+            # The previous calls got no traffic, so this first read covers the whole past day. Its
+            # counts belong to minutes before the samples that were already returned. `StatsHistory`
+            # can only append samples, so discard the counts.
             return {}
         return _group_by_sample_time(
             traffic, queue_ids_by_name, now, spread_over_minutes=not self.has_sampled
@@ -115,7 +120,8 @@ class ThroughputEstimator:
         """Returns how much this process's counters have grown since the last call."""
         previous_totals: _MetricCounts = Counter()
         for (queue_id, metric), count in (self._counter_totals or {}).items():
-            # A deleted queue's counters move to `_DELETED_QUEUE`, so its previous totals must too.
+            # When a queue is deleted, `event_totals` lists its counts under `_DELETED_QUEUE`. Move
+            # the previous totals there too, or those counts would look like new events.
             current_id = queue_id if queue_id in event_totals else _DELETED_QUEUE
             previous_totals[current_id, metric] += count
         self._counter_totals = Counter(
@@ -132,8 +138,9 @@ class ThroughputEstimator:
     ) -> _MetricCounts:
         """Returns the largest count among the sources, for each queue and metric. Call it once for
         each sample, in order."""
-        # Workers report late, so do not count an event twice. If the last sample counted 10
-        # completions while workers had reported only 7, then 3 of their new reports are old events.
+        # Workers report late, so a report may repeat events that the last sample already counted.
+        # Suppose that sample counted 10 completions, of which workers had reported only 7. Then the
+        # next 3 completions that workers report are not new, and must be subtracted.
         from_workers = traffic.from_workers - self._unreported_by_workers
         # The union of Counters keeps the maximum of each key.
         estimate = traffic.from_rows | from_workers | from_counters
@@ -142,9 +149,11 @@ class ThroughputEstimator:
         return estimate
 
     def _fill_in_deliveries(self, estimate: _MetricCounts) -> None:
-        """Guesses the number of deliveries where it is unknown, because only this process's
-        counters see deliveries. If they have seen none for a queue, this assumes one delivery for
-        each completion or failure."""
+        """Adds a guess for the number of deliveries where no source knows that number.
+
+        Only this process's counters record deliveries. If they have never seen a delivery from a
+        queue, the guess is one delivery for each completion or failure in that queue.
+        """
         for queue_id in {queue_id for queue_id, _ in estimate}:
             if not (self._counter_totals and self._counter_totals[queue_id, "delivered"]):
                 finished = estimate[queue_id, "completed"] + estimate[queue_id, "failed"]

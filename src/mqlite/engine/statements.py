@@ -1,9 +1,12 @@
 """SQL statements, each declared with the lock that it needs.
 
-SQLite and libSQL have one writer at a time, and run `Sql.text` unchanged. On PostgreSQL many
-transactions write concurrently, so each statement must declare how it protects the rows that it
-reads. The choice of `Sql` constructor is that declaration, so stores accept no plain strings.
-docs/architecture.md explains why these locks are sufficient.
+SQLite and libSQL allow one writer at a time, so their statements need no further locks. PostgreSQL
+lets many transactions write concurrently, so each statement must declare how it protects the rows
+that it reads. A statement declares that by its constructor, such as `Sql.for_update`. The *stores*
+(the database backends) accept only `Sql` objects, so that no statement can omit the declaration.
+
+Some statements must lock something that has no row yet, such as an unused deduplication key. They
+take an *advisory lock*: a lock on a name, which lasts until the transaction ends.
 """
 
 from __future__ import annotations
@@ -17,21 +20,22 @@ import msgspec
 LockMode = Literal[
     "no_lock", "write", "for_update", "skip_locked", "try_update", "keep", "advisory", "exclusive"
 ]
-"""How a statement locks on PostgreSQL. Each constructor of `Sql` sets one mode, and explains it."""
+"""How a statement locks on PostgreSQL. Most modes are explained at the `Sql` constructor of the
+same name. For "try_update" see `skip_locked_no_delete`, for "keep" see `for_key_share`, and for
+"advisory" see `with_advisory_lock`."""
 
 LockKind = Literal[
-    # An application's own transaction may take these kinds, and may hold them for long. So they
-    # must not block unrelated names.
-    "key",  # any name that needs no special treatment
+    # An application can call mqlite inside its own transaction, which may stay open for a long
+    # time. Such a transaction may lock these kinds, so each name gets a lock of its own.
+    "key",  # the default
     "unique",  # a job's unique key
     "dedup",  # a deduplication key
-    "group_send",  # a FIFO group: blocks its other senders, and changes of its first message
-    # Only mqlite's own short transactions take these kinds.
-    "engine",  # any name
-    "named",  # like "engine", but the names come from a JSON list and get no prefix
+    "group_send",  # a FIFO group (messages that are delivered in order), while sending to it
+    # Only mqlite's own short transactions lock these kinds, so several names may share one lock.
+    "engine",  # a name built from the statement's parameters
+    "named",  # names that the statement lists in full, in a JSON parameter
 ]
-"""What an advisory lock protects. Such a lock is on a name instead of a row, and lasts until the
-transaction ends. The PostgreSQL store picks the way of locking by the kind."""
+"""The kind of name that an advisory lock protects. It tells the PostgreSQL store how to lock."""
 
 
 class LockKeySpec(msgspec.Struct, frozen=True):
@@ -41,7 +45,8 @@ class LockKeySpec(msgspec.Struct, frozen=True):
     parameter_indexes: tuple[int, ...]
     json_list_index: int | None = None
     """If set, the parameter at this index is a JSON list of strings, and each string gets its own
-    lock. The parameters at `parameter_indexes` then form a prefix for every name."""
+    lock. The parameters at `parameter_indexes` then form a prefix for every name, unless the kind
+    is "named"."""
     kind: LockKind = "key"
 
     def lock_names(self, values: Sequence[Any]) -> list[str]:
@@ -68,17 +73,17 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
     numbered parameters."""
     advisory_key: LockKeySpec | None = None
     only_changes_leases: bool = False
-    """Whether it only takes or extends leases. Its commit then need not wait for the disk: if the
-    server crashes, the message is simply delivered again."""
+    """Whether the statement only takes or extends leases on messages. Its commit then need not wait
+    for the disk: if a crash loses the lease, the message is simply delivered again."""
     stores_error_text: bool = False
-    """Whether it stores errors, reasons or notes. The store then escapes characters that the
-    database's encoding lacks, so that reporting a failure cannot itself fail."""
+    """Whether the statement stores errors, reasons or notes. The store then escapes any character
+    that the database's encoding lacks, so that reporting a failure cannot itself fail."""
     lock_fifo_groups: bool = False
-    """Whether it also locks the FIFO group of each message that it selects, and skips the messages
-    of locked groups."""
+    """Whether the statement also locks the FIFO group of each message that it selects. It skips a
+    message if another transaction has locked the message's group."""
     never_locked_by_app: bool = False
-    """Whether it changes a row that an application's own transaction never locks. The store then
-    needs no lock timeout, and can run the statement without opening a transaction."""
+    """Whether the statement changes only rows that an application's own transaction never locks. It
+    then cannot be blocked for long, so the store need not open a transaction to set a timeout."""
 
     @classmethod
     def no_lock(cls, text: str, *, postgres: str = "") -> Sql:
@@ -124,16 +129,17 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
 
     @classmethod
     def skip_locked_no_delete(cls, text: str) -> Sql:
-        """Like `skip_locked`, for rows that will be updated but not deleted. So it does not skip
-        rows that other transactions have only protected with `for_key_share`."""
+        """Like `skip_locked`, for rows that the caller will update but not delete. It takes a
+        weaker lock, so it also selects rows that another transaction holds with `for_key_share`."""
         return cls(text, "try_update")
 
     @classmethod
     def with_advisory_lock(cls, text: str, *, key: LockKeySpec, postgres: str = "") -> Sql:
-        """A statement about rows that may not exist yet, and so cannot be locked themselves. The
-        store takes the advisory locks that `key` describes. It does that in a separate, earlier
-        statement, so that this statement sees everything that the previous holder of a lock has
-        committed."""
+        """A statement about rows that may not exist yet, and so cannot be locked themselves.
+
+        The store first takes the advisory locks that `key` describes, and only then starts the
+        statement. So the statement sees everything that the previous holder of a lock committed.
+        """
         return cls(text, "advisory", postgres, key)
 
     @classmethod

@@ -24,9 +24,11 @@ _suspended = False
 def set_suspended(suspended: bool) -> None:
     """While `suspended` is true, `reconcile` does nothing in this process.
 
-    A child process that joins a running worker suspends it, because its code may be older than the
-    stored schedules. The flag is global because merely importing the application can call
-    `reconcile`, through `App.prepare`.
+    A worker can start a new child process long after its own start. The child's code may then be
+    older than the stored schedules, and must not overwrite them. So the child sets this flag during
+    its startup.
+
+    The flag is global because merely importing the application can call `reconcile`.
     """
     global _suspended
     _suspended = suspended
@@ -42,8 +44,9 @@ class DeclaredSchedules(ABC):
     def prepare(
         self, existing_schedules: Mapping[tuple[str, str], Schedule]
     ) -> RequestGenerator[None]:
-        """Runs before any schedule is changed. An override can raise to prevent all changes."""
-        yield from ()  # a generator, so that an override can yield requests
+        """A hook that `reconcile` calls before it changes any schedule. A subclass can raise an
+        exception here to prevent all changes."""
+        yield from ()  # makes this a generator, so that a subclass can yield requests
 
     def is_outdated(self, existing: Schedule) -> RequestGenerator[bool]:
         """Returns whether to update this stored schedule."""

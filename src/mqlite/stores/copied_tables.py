@@ -1,7 +1,7 @@
 """Describes the tables that `copying.py` copies from one mqlite database to another.
 
 The tables and columns are not listed by hand. This module applies the migrations to an in-memory
-SQLite database, and reads them from there.
+SQLite database, and reads the resulting schema.
 """
 
 from __future__ import annotations
@@ -16,14 +16,17 @@ from mqlite.engine.migrations import load_migrations
 from mqlite.engine.steps import Row
 
 _TRANSIENT_TABLES: Final = ("mqlite_effects", "mqlite_locks")
-"""Not copied: pending wake-ups and lock rows have no meaning in a newly opened database."""
+"""Tables that the migrations create, but that must not be copied. They hold pending notifications
+and locks, which matter only to the processes that use the source database."""
 BOOKKEEPING_TABLES: Final = (
     *_TRANSIENT_TABLES,
     "mqlite_ledger",
     "mqlite_meta",
     "mqlite_catalogue",
 )
-"""All mqlite tables that are not copied, because the target has its own."""
+"""All mqlite tables that are not copied. The last three describe the database itself, such as which
+migrations it has applied. The migrations do not create these three, so `tables_to_copy` never sees
+them."""
 
 # Selects each table's name, and whether it has AUTOINCREMENT, in creation order.
 _SELECT_TABLES: Final = r"""
@@ -64,11 +67,12 @@ class CopiedTable(NamedTuple):
         return ", ".join(self.key_names)
 
     def where_after(self, key: Row) -> str:
-        """Returns a WHERE clause for the rows after this key, or nothing for an empty key."""
+        """Returns a WHERE clause for the rows whose primary key is greater than `key`. An empty
+        `key` means all rows, and gives an empty string."""
         return f"WHERE ({self.key_columns_sql}) > ({', '.join('?' * len(key))})" if key else ""
 
     def select_after_sql(self, after: Row) -> str:
-        """Returns the query for the rows after this key, in key order."""
+        """Returns the query for the rows whose primary key is greater than `after`, in order."""
         columns = ", ".join(self.columns)
         where = self.where_after(after)
         return f"SELECT {columns} FROM {self.name} {where} ORDER BY {self.key_columns_sql}"

@@ -3,8 +3,8 @@
 A handle is the object that `mqlite.open` or `mqlite.connect` returns. The app opens one sync handle
 at first use, and derives its async handles from that one.
 
-A request can also run in the user's own transaction. The parameter `transaction` is then what the
-user passed as `on=`, such as a database connection or an ORM session.
+A request can also run in the user's own transaction, if the user passes the option `on=`. The
+methods here receive its value as `transaction`: usually a database connection or an ORM session.
 """
 
 from __future__ import annotations
@@ -50,7 +50,8 @@ T = TypeVar("T")
 class _CachedAsyncHandle(NamedTuple):
     handle: AsyncMQ
     closer: AsyncGenerator[None] | None = None
-    """Keeps alive the generator from `_close_with_loop`, if the handle has one."""
+    """For a broker's client, the generator that closes the client when its event loop ends. This
+    reference keeps the generator from being garbage-collected earlier."""
 
 
 class AppConnection:
@@ -70,8 +71,8 @@ class AppConnection:
         self._open_locks: dict[object, threading.Lock] = {}
         """The locks that let only one thread open `_mq`; `mq` explains why there are several."""
         self._async_handles_by_loop: dict[Any, _CachedAsyncHandle] = {}
-        """A broker's client works on only one event loop, so each loop gets its own. A handle on a
-        database serves all loops, and has the key None."""
+        """The async handles, by event loop. A broker's client works on only one loop, so each loop
+        gets its own client. A database handle works on all loops, and is stored under None."""
 
     # Settings
 
@@ -88,8 +89,8 @@ class AppConnection:
         return self.factory.max_result_bytes()
 
     def max_body_bytes(self) -> int:
-        """Returns the maximum size of a message body. A broker's limit is unknown here, so the
-        limit on requests stands in for it."""
+        """Returns the maximum size of a message body. The app does not know a broker's own limit,
+        so for a broker this returns the maximum size of a whole request."""
         if self._mq is None and not self.factory.location_is_function:
             # The settings show the limit, so there is no need to open a handle.
             return MAX_REQUEST_BYTES if self.factory.broker_url() else max_message_bytes_from_env()
@@ -101,9 +102,10 @@ class AppConnection:
     def mq(self) -> MQ:
         """The shared sync handle, which is opened at first use."""
         if self._mq is None:
-            # Use a separate lock for each process id and each `threading.Lock` class. A lock from
-            # before a fork may stay held forever in the new process. A lock from before gevent
-            # replaced `threading.Lock` would block all greenlets, not only the waiting one.
+            # A single lock would be unsafe in two cases. After a fork, the child may inherit the
+            # lock in its held state, with no thread to release it. After gevent has replaced
+            # `threading.Lock`, waiting for an older lock blocks all greenlets. So the key includes
+            # the process id and the current `threading.Lock`, and either change gives a new lock.
             lock_key = forks.reset_if_forked_and_get_pid(), threading.Lock
             with self._open_locks.setdefault(lock_key, new_lock()):
                 if self._mq is None:
@@ -115,8 +117,8 @@ class AppConnection:
         return self.factory.open()
 
     def use_worker_handle(self, handle: MQ | AsyncMQ) -> None:
-        """Derives the shared sync handle from a worker's handle, unless it is open already. Tasks
-        then enqueue to the database or broker that the worker's flags have selected."""
+        """Makes the app use a worker's handle, unless the app has already opened its own. Running
+        tasks then enqueue to the database or broker that the worker's command line selected."""
         if self._mq is None:
             self._mq = handle.blocking()
 
@@ -168,14 +170,14 @@ class AppConnection:
         self, new_jobs: list[OutJob], queue_names: Collection[str], transaction: Any
     ) -> list[Job]:
         """Enqueues the jobs, in the user's transaction unless that is None. If a job's queue does
-        not exist, creates the missing ones of `queue_names` and tries again."""
+        not exist, this creates each missing queue in `queue_names`, and tries again."""
         refuse_async_connection(transaction)
         handle = self.mq if transaction is None else self._handle_in(transaction)
         try:
             return run_requests(handle, jobs.Enqueue(jobs=new_jobs))
         except NotFound:
-            # On PostgreSQL, create the queue outside of the user's transaction. On SQLite, create
-            # it inside, because the transaction may hold the write lock and would block `self.mq`.
+            # On PostgreSQL, create the queues outside of the user's transaction. On SQLite, create
+            # them inside: that transaction may hold the write lock, which would block `self.mq`.
             creator = self.mq if is_postgres_connection(transaction) else handle
             run_requests(creator, _create_queues_for_jobs(new_jobs, queue_names))
         return run_requests(handle, jobs.Enqueue(jobs=new_jobs))
@@ -187,10 +189,10 @@ class AppConnection:
             handle: Any = await self.async_handle()
         elif is_async_connection(transaction):
             if self._mq is None and is_postgres_connection(transaction):
-                await self.async_handle()  # open now, or `_handle_in` would block the loop to do so
+                await self.async_handle()  # otherwise `_handle_in` blocks the loop to open `mq`
             handle = self._handle_in(transaction)
         else:
-            # A sync connection belongs to this thread, so use it here although that blocks.
+            # A sync connection must stay on this thread, so use it here even if it blocks the loop.
             return self.enqueue(new_jobs, queue_names, transaction)
         try:
             return await run_requests_async(handle, jobs.Enqueue(jobs=new_jobs))
@@ -205,7 +207,7 @@ class AppConnection:
 
     async def signal_in_transaction_async(self, request: Request[Job], transaction: Any) -> Job:
         if is_postgres_connection(transaction):
-            await self.async_handle()  # open now, or `_handle_in` would block the loop to do so
+            await self.async_handle()  # otherwise `_handle_in` blocks the loop to open `mq`
         return await run_requests_async(self._handle_in(transaction), request)
 
     def _handle_in(self, transaction: Any) -> Any:
@@ -220,9 +222,10 @@ class AppConnection:
             and not is_postgres_connection(transaction)
         )
         if is_unopened_sqlite_file:
-            # Opening the file creates mqlite's tables, which could wait for a lock that the user's
-            # transaction holds. So this outbox calls `create_tables` only if that transaction has
-            # not begun yet. If it has begun, the outbox creates the tables inside it.
+            # The file may lack mqlite's tables. Reading `self.mq` would open a second connection
+            # and create them, but that connection could block on the write lock of the user's
+            # transaction. So the outbox reads `self.mq` only if the transaction has not begun.
+            # Otherwise the outbox creates the tables inside the transaction.
             from mqlite.embedded.joined import outbox_creating_tables
 
             return outbox_creating_tables(

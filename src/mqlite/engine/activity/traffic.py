@@ -1,19 +1,23 @@
 """Counts the recent sends, completions and failures of all processes, for throughput statistics.
 
-The counts cost no extra write, because they come from rows that exist anyway:
+Counting needs no extra writes, because it uses rows that exist anyway:
 
-- Sends come from the rows of jobs and messages, which record when they were sent.
-- Failures come from the rows of failed attempts.
-- Completions come from *receipts*. A completion leaves such a row for 30 minutes, so that a client
-  can safely repeat its request. A receipt also stands in for the send of a message that was
-  completed, and so deleted, before it could be counted.
-- The attempts of tasks come from the totals that workers report in their heartbeats.
+- Sends: the row of each job or message records when it was sent.
+- Failures: each failed attempt leaves a row in `mqlite_failures`.
+- Completions: completing a message deletes its row, but leaves a *receipt* for 30 minutes. A
+  receipt is a row that lets a client safely retry its request.
 
-The caller calls `read_traffic_since` periodically, and each call counts what is new since the previous one. Only
-the newest rows are read, so the counts are lower bounds.
+A message can be sent and completed between two reads. Its own row is then gone, so its receipt
+counts as both a send and a completion.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
+The result also has a second, independent measure: the numbers of succeeded and failed attempts that
+workers have reported for their tasks.
+
+Call `read_traffic_since` periodically. Each call counts what is new since the previous call. It
+reads only the newest rows of each table, so the counts can be too low.
+
+The generators here yield SQL statements to the *store* (the database backend), which runs them and
+sends back the rows.
 """
 
 from __future__ import annotations
@@ -35,8 +39,8 @@ SELECT_JOBS: Final = Sql.no_lock(f"""
          WHERE seq > ? ORDER BY seq DESC LIMIT ?) AS newest
      GROUP BY 1, 2
 """)
-"""Counts the jobs that were sent after a sequence number. Each row has a queue id, a minute since
-the epoch, the count, and the highest sequence number counted."""
+"""Counts the jobs that were sent after a given sequence number, by queue and minute. Each row has
+the queue id, the minute since the epoch, the count, and the highest sequence number counted."""
 SELECT_MESSAGES: Final = Sql.no_lock(f"""
     SELECT queue_id, enqueued_at / {MINUTE_MS}, count(*), max(seq) FROM (
         SELECT seq, queue_id, enqueued_at, job_id FROM mqlite_messages
@@ -56,13 +60,13 @@ SELECT_FAILURES: Final = Sql.no_lock(f"""
 """)
 """Like `SELECT_JOBS`, for failed attempts, with the row's id in place of a sequence number.
 
-`rejected` is 0 for a failure and 1 for a rejection. Higher codes mark runs that did not fail, such
-as one that postponed its job. The queue id is 0 if neither the message nor its job still exists.
+`rejected` is 0 for a failure and 1 for a rejection. Higher values mark attempts that did not fail,
+such as an attempt that postponed its job. The queue id is 0 if the message and its job are gone.
 """
 
-# The branches of an SQL CASE that extracts the queue id from a completion's receipt. The receipt's
-# `digest` column is "<queue id> <lock token>". Each branch looks for the space (the parameter ?5)
-# at one position, and returns the digits before it.
+# A receipt has no column for the queue id. But the `digest` of a completion's receipt has the form
+# "<queue id> <lock token>", such as "42 abc...". These branches of an SQL CASE extract the id. Each
+# branch tests one position for the space (the parameter ?5), and returns the digits before it.
 _QUEUE_ID_CASES: Final = " ".join(
     f"WHEN substr(digest, {digits + 1}, 1) = ?5 THEN substr(digest, 1, {digits})"
     for digits in range(1, 13)
@@ -78,14 +82,22 @@ SELECT_RECEIPTS: Final = Sql.no_lock(f"""
          WHERE expires_at BETWEEN ?1 AND ?2 AND length(digest) > 16) AS completions
      GROUP BY 1, 2
 """)
-"""Counts completions by queue and minute, as `_CompletionRow`s.
+"""Counts completions by queue and minute. `_CompletionRow` describes the resulting rows.
 
-The innermost query takes the newest receipts. The middle one keeps those in the time range, and
-adds each one's queue id and whether its message was a job. It also drops the receipts of operations
-other than completions, whose `digest` is a hash of 16 bytes.
+Read it from the inside out:
 
-Parameters: `?1` and `?2` are the range of the receipts' expiry times, `?3` is the highest sequence
-number already counted as sent, `?4` is a row limit, and `?5` is a space as bytes.
+1. `newest` takes the newest receipts.
+2. `completions` keeps the receipts of completions in the time range. Other operations leave
+   receipts too, but their `digest` is only 16 bytes long. This query also adds the columns `queue`
+   (the queue id) and `job` (1 if the message belonged to a job, otherwise NULL).
+3. The outer query counts the receipts.
+
+Parameters:
+
+- `?1` and `?2`: the start and end of the time range, as expiry times of receipts.
+- `?3`: the highest sequence number that the previous read counted as sent.
+- `?4`: the maximum number of receipts to read.
+- `?5`: a space, as bytes.
 """
 
 
@@ -99,9 +111,9 @@ class _CompletionRow(NamedTuple):
     completed_in_final_ms: int
     """How many of the completions fall into the final millisecond of the range.
 
-    More completions can still happen in that millisecond. So if this read covers the times 0 to
-    1000, the next one starts at 1000 and not at 1001. It subtracts this count, to count nothing
-    twice.
+    More completions can happen in that millisecond after the read. So if one read covers the times
+    0 to 1000, the next read starts at 1000 and not at 1001. The next read then subtracts this
+    count, so that no completion is counted twice.
     """
     not_yet_counted_as_sent: int
     """How many of the completed messages must also be counted as sent. These were sent after the
@@ -114,7 +126,7 @@ CountsByMinute = defaultdict[int, Counter[int]]
 
 
 class AttemptTotals(NamedTuple):
-    """A task's attempts since it first ran."""
+    """How many attempts of one task have succeeded and failed since the task first ran."""
 
     succeeded: int = 0
     failed: int = 0
@@ -140,7 +152,7 @@ class Traffic(NamedTuple):
     completed: CountsByMinute
     failed: CountsByMinute
     attempts: list[task_history.MinuteAttempts]
-    """The attempts that workers have reported in their heartbeats."""
+    """The attempts that workers have reported. They overlap with `completed` and `failed`."""
     position: TrafficPosition
     """Pass this to the next read."""
 
@@ -149,8 +161,8 @@ class Traffic(NamedTuple):
 def read_traffic_since(
     previous: TrafficPosition | None, first_read_from: int, now: int
 ) -> OperationSteps[Traffic]:
-    """Reads the traffic since the `previous` read. Without one, it goes back to the time
-    `first_read_from`, as far as the rows still exist."""
+    """Reads the traffic since the `previous` read. If `previous` is None, the read starts at the
+    time `first_read_from`, and counts whatever rows still exist."""
     after_seq = previous.highest_seq if previous else 0
     after_failure_id = previous.highest_failure_id if previous else 0
     from_time = previous.read_at if previous else first_read_from

@@ -1,14 +1,16 @@
 """Lets a store merge concurrent requests into one transaction, to save round trips to its server.
 
-For example, if ten threads each complete one message of a queue, the store can complete all ten at
-once. The same works for claims, which each lease the next message of a queue.
+A *store* is a database backend, and an *operation* is the work that it runs in one transaction. If
+ten threads each complete one message of a queue, the store can replace their ten operations with a
+single operation. The same works for *claims*: operations that lease the next message of a queue.
 
-Each public function returns an operation (one transaction's work) with a `MergeSpec`. The store
-collects the waiting operations whose `key` is equal, and passes their `item` values to
-`build_operation`. It runs the resulting operation instead, and gives each caller its own entry of
-the result.
+Each public function here returns an operation that has a `MergeSpec`. The store uses it as follows:
 
-`create_steps()` runs another operation within the current transaction; see `engine/steps.py`.
+1. It collects the waiting operations whose `key` is equal.
+2. It passes their `item` values to `build_operation`, which returns the merged operation.
+3. It runs the merged operation, which returns a list with one result for each original caller.
+
+An operation can run another operation in its own transaction, with `yield from op.create_steps()`.
 """
 
 from __future__ import annotations
@@ -24,8 +26,8 @@ from mqlite.types.messages import Lease
 
 
 def mergeable_complete(queue_name: str, seq: int, token: str) -> Operation[None]:
-    """Like `settle.complete`, but can be merged. Even alone it runs as a batch of one, which
-    usually needs fewer round trips."""
+    """Like `settle.complete`, but can be merged. If it is not merged, it still runs as a batch
+    with a single message, because that usually needs fewer round trips than `settle.complete`."""
     lease = (seq, token)
     unmerged = _complete_one(queue_name, lease)
     unmerged.name = "complete"
@@ -49,7 +51,8 @@ def _complete_one(queue_name: str, lease: Lease) -> OperationSteps[None]:
 
 @operation(is_settlement=True)
 def _complete(queue_name: str, leases: Sequence[Lease]) -> OperationSteps[list[LockLost | None]]:
-    """Completes the leases, and returns None or an error for each."""
+    """Completes the leased messages. Returns None for each success, and an error for each lost
+    lease."""
     results = yield from settle_batch.complete_batch(queue_name, leases).create_steps()
     return [None if each.ok else settle.lock_lost_error(each.seq_number) for each in results]
 
@@ -87,8 +90,8 @@ class MergedClaimResults(list[ClaimedMessages]):
 def _claim(
     queue_name: str, remote: bool, callbacks: Sequence[ClaimCallback | None]
 ) -> OperationSteps[MergedClaimResults]:
-    """Runs several one-message claims as one claim, and splits up the result. `callbacks` has the
-    `on_claimed` of each."""
+    """Runs several one-message claims as one claim, and splits up the result. `callbacks` has one
+    entry for each original claim: its `on_claimed` function, or None."""
     claim_count = len(callbacks)
     claimed = yield from receive.claim(queue_name, claim_count, remote=remote).create_steps()
     results = MergedClaimResults(_result_at(claimed, index) for index in range(claim_count))
@@ -99,8 +102,8 @@ def _claim(
 
 
 def _result_at(claimed: ClaimedMessages, index: int) -> ClaimedMessages:
-    """Returns the message at index `index` as the result of a separate claim, which is empty if too
-    few messages were claimed."""
+    """Returns the result for the original claim number `index`. The result has one message, or none
+    if the queue had too few messages for all claims."""
     result = ClaimedMessages(claimed[index : index + 1], queue_id=claimed.queue_id)
     result.visible_at_by_seq = {
         each.seq_number: claimed.visible_at_by_seq[each.seq_number] for each in result

@@ -1,10 +1,11 @@
 """Inserts the rows of new messages, for sends, publishes and jobs.
 
-Messages in a FIFO group are delivered in order. The column `line` names a message's group, and
-`head` is 1 if no earlier message of the group blocks it. In a `strict_fifo` queue, all messages
-form one group.
+The messages of a *FIFO group* are delivered in order. The column `line` holds the name of a
+message's group. The column `head` is 1 if the message need not wait for an earlier message of its
+group. In a `strict_fifo` queue, all messages form one group.
 
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+The generators here yield steps to the *store* (the database backend). A step is either a statement
+to run, or an *effect*: something to do after the commit, such as waking a receiver.
 """
 
 from __future__ import annotations
@@ -42,8 +43,8 @@ _EXPIRES_AT_INDEX: Final = -1
 INSERT_MESSAGES_PREFIX: Final = Sql.write(
     f"INSERT INTO mqlite_messages ({STATE_AND_TIME_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST}, line, head, job_id) VALUES "
 )
-# The placeholders of one row after that prefix, for a message without a FIFO group, one that may
-# have a group, and a job's message. They differ in the last columns: `line`, `head` and `job_id`.
+# The placeholders for one row of that INSERT. The three variants differ only in the last three
+# columns: `line`, `head` and `job_id`.
 UNGROUPED_PLACEHOLDERS: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENDER_PLACEHOLDERS}, NULL, 1, '')"
 GROUPED_PLACEHOLDERS: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENDER_PLACEHOLDERS}, ?, ?, '')"
 JOB_PLACEHOLDERS: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENDER_PLACEHOLDERS}, ?, ?, ?)"
@@ -68,8 +69,8 @@ class JobMessage(NamedTuple):
 
 
 class _JobBatch(msgspec.Struct):
-    """The job messages of one call that have the same queue and times. They share their first
-    columns, and their effects are computed together."""
+    """The job messages of one call that have the same queue and times. Their state, times and
+    effects are computed once for the whole batch."""
 
     queue: Queue
     state_and_times: Row
@@ -167,8 +168,8 @@ def insert_without_write_lock(
     """Inserts one message in a single statement, even if it has a large body, a FIFO group or a
     job. Returns its sequence number.
 
-    A store may first try an operation without taking the database's write lock. Call this only
-    during such a try, that is, after `RUNS_WITHOUT_WRITE_LOCK` has returned true.
+    To be faster, a store may first try an operation without taking the database's write lock. Call
+    this function only during such a try. To find out, yield `RUNS_WITHOUT_WRITE_LOCK` first.
 
     For a job's message, `job` is `(job_id, job_subject, job_retain_ms, job_call_id)`. These are the
     last fields of `InsertSingleMessage`.
@@ -182,7 +183,8 @@ def insert_without_write_lock(
     inline_content = (payload_id, properties, message.body)
     row = state_and_times + columns.sender_column_values(message, inline_content)
     expires_at = state_and_times[_EXPIRES_AT_INDEX]
-    # Assume that no earlier message blocks this one. If one does, the store wakes no receiver.
+    # Only the insert itself finds out whether an earlier message blocks this message. So ask to
+    # wake a receiver in any case. The store skips the wake-up if the message is blocked.
     yield from _effects_of_insert(queue, times, expires_at, message_count=1, head_count=1)
     fifo_group = queue.fifo_group_of(message.group_id)
     job_fields = job or ()
@@ -192,8 +194,9 @@ def insert_without_write_lock(
 
 def _state_and_times(queue: Queue, times: SendTimes, *, for_job: bool) -> Row:
     """Returns the values of `STATE_AND_TIME_COLUMN_LIST`."""
-    # `sort_at` orders the messages of equal priority. A job always uses its time, so that a job
-    # that has waited for a concurrency or rate limit can later be placed between other jobs.
+    # Messages of equal priority are delivered in order of `sort_at`. For plain messages, the
+    # queue's settings decide whether `sort_at` is the due time or 0. Jobs always use the due time,
+    # so that a job that a concurrency or rate limit held back can later be placed between others.
     sort_at = times.visible_at if for_job else queue.sort_time_for(times.visible_at)
     state = "scheduled" if times.visible_at > times.now else "active"
     may_expire = times.ttl_ms or queue.config.default_ttl_ms
@@ -220,7 +223,7 @@ def _effects_of_insert(
     queue: Queue, times: SendTimes, expires_at: int, message_count: int, head_count: int
 ) -> list[Effect]:
     """Returns what the store must do after the commit: update metrics, set timers and wake
-    receivers. `head_count` is the number of messages that no earlier one blocks.
+    receivers. `head_count` is the number of messages whose `head` column is 1.
 
     Yield these before the insert, because the insert may commit immediately.
     """

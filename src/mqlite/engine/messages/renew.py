@@ -1,10 +1,14 @@
-"""Renews the lease of one message, or those of a batch.
+"""Renews the leases of received messages, individually or in a batch.
 
-A `Lease` is a received message's sequence number and lock token. It can be renewed while it is
-*live*. An ordinary lease is live until its deadline. A worker's lease stays live after its
-deadline, until maintenance takes the message back from the worker.
+A receiver holds a *lease* on each message that it is processing, so that no other receiver gets the
+message. The type `Lease` identifies a lease by the message's sequence number and a lock token.
 
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+A lease can be renewed only while it is *live*. An ordinary lease is live until its deadline. The
+lease of a worker (mqlite's own runner of handlers) stays live even after the deadline, until
+background maintenance takes the message back.
+
+The generators here yield SQL statements and other steps. The *store* (the database backend) runs
+each step, and sends back the result.
 """
 
 from __future__ import annotations
@@ -68,25 +72,25 @@ RENEW_BATCH: Final = Sql.write(
 """Extends several leases, and returns each live lease with its deadline. Parameters: the new
 deadline, the leases as a JSON list, the queue id and the current time.
 
-The PostgreSQL version never waits for a locked row. A handler's own transaction may have locked its
-message, and that must not delay the other renewals. So the statement works in three stages:
+A handler's own transaction may have locked the row of its message. Waiting for that row would delay
+all other renewals, so the PostgreSQL version skips locked rows. It works in three stages:
 
-1. `held` finds the live leases. `place` is the sequence number, and `until` the old deadline.
-2. `free` locks those whose rows no other transaction has locked.
-3. `renewed` extends only these. The others are returned with their old deadline.
+1. `held` finds the live leases, with each sequence number as `place` and each deadline as `until`.
+2. `free` locks the rows of these leases, but skips any row that another transaction has locked.
+3. `renewed` extends the leases in `free`. A skipped lease is returned with its old deadline.
 
-The no-ops `|| ''` and `IS TRUE` only keep the planner from choosing a worse plan.
+`|| ''` and `IS TRUE` do not change the result. They keep PostgreSQL from choosing a slower plan.
 """
 SELECT_TOKENS: Final = Sql.no_lock("""
     SELECT seq, lock_token, locked_until FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'
 """)
-"""Selects the token and deadline of those of the given messages that are leased."""
+"""Selects the lock token and deadline of each given message that is currently leased."""
 
 
 class Renewal(RenewResult, frozen=True):
     """The result of renewing one lease. The lease may expire during a slow commit, so the store
-    checks it again afterwards."""
+    calls `check_leases_after_commit` before it returns the result."""
 
     def check_leases_after_commit(self, now: int) -> Renewal:
         """Returns the result with the lease's remaining time. Raises LockLost if it has expired."""
@@ -97,10 +101,10 @@ class Renewal(RenewResult, frozen=True):
 
 
 class Renewals(list[RenewResult]):
-    """The results of renewing a batch, which the store also checks again after the commit."""
+    """Like `Renewal`, for a batch: one result for each lease."""
 
     def check_leases_after_commit(self, now: int) -> Renewals:
-        """Returns the results with each lease's remaining time, and expired ones marked as lost."""
+        """Returns the results with each lease's remaining time. Expired leases get `ok=False`."""
         checked = Renewals()
         for result in self:
             seq, deadline = result.seq_number, result.locked_until_ms
@@ -133,8 +137,8 @@ def renew(queue_name: str, seq: int, token: str, durable: bool = False) -> Opera
 
 @operation(is_settlement=True)
 def renew_batch(queue_name: str, leases: Sequence[Lease]) -> OperationSteps[Renewals]:
-    """Renews leases as `renew` does, in one statement. A batch has at most 512 entries, including
-    those with empty tokens. Raises NotFound, InvalidArgument."""
+    """Renews leases as `renew` does, in one statement. Raises NotFound, and InvalidArgument for
+    more than `MAX_RENEW_BATCH` leases."""
     check_nonempty_text(queue_name)
     if len(leases) > MAX_RENEW_BATCH:
         raise InvalidArgument(
@@ -148,12 +152,13 @@ def renew_batch(queue_name: str, leases: Sequence[Lease]) -> OperationSteps[Rene
     new_deadline = now + queue.config.lock_duration_ms
     statement = Statement(RENEW_BATCH, (new_deadline, json.dumps(leases_with_token), queue.id, now))
     worker_leases = [(seq, token) for seq, token in leases_with_token if is_worker_token(token)]
-    # `FinalStatement` lets the store send the commit along with the statement. That is not possible
-    # with workers' leases, which can need the second statement below.
+    # `FinalStatement` lets the store send the commit along with the statement. A batch with
+    # workers' leases cannot commit yet, because `extend_slots_on_hold` below may have to write too.
     rows = yield (statement if worker_leases else FinalStatement(statement))
     deadlines = {(seq, token): deadline for seq, token, deadline in rows}
-    # A worker's lease that was not renewed may belong to a job that was canceled while running.
-    # While the worker still runs it, the job must keep its slot (its share of a concurrency limit).
+    # Canceling a running job ends its lease, but the worker may take a while to stop the job. Until
+    # then the job must still count toward its concurrency limit, so its slot in that limit is "on
+    # hold". An attempt to renew the lost lease shows that the job still runs, so extend the hold.
     lost_worker_seqs = [seq for seq, token in worker_leases if (seq, token) not in deadlines]
     yield from job_limits.extend_slots_on_hold(lost_worker_seqs, new_deadline)
     if deadlines:
@@ -167,9 +172,9 @@ def still_held(
 ) -> OperationSteps[Renewals]:
     """Reads which leases are still held, without renewing them.
 
-    Workers use this while a locked database prevents renewals. During that time the store postpones
-    the expiry of workers' leases until `expiry_postponed_until`. So each lease is reported to last
-    at least that long.
+    A worker cannot renew its leases while another connection holds the database's write lock, so it
+    calls this instead. The store lets no worker's lease expire before `expiry_postponed_until`, so
+    each lease is reported to last at least until then.
     """
     queue = yield from require_queue(queue_name)
     rows = yield Statement(SELECT_TOKENS, (json.dumps([seq for seq, _ in leases]), queue.id))

@@ -42,14 +42,14 @@ _SECONDS_AGO: Final = "clock_timestamp() - make_interval(secs => $1)"
 _SELECT_SESSION_IS_WORKING: Final = f"""
     SELECT {_IS_WORKING} OR state_change > {_SECONDS_AGO} FROM pg_stat_activity WHERE {_IS_OUR_USERS_SESSION} AND pid = $2
 """
-"""Selects whether the session `$2` is working. It also counts if it became idle within the last
-`$1` seconds, because its response may be in transit."""
+"""Selects whether the session `$2` is working. A session that became idle within the last `$1`
+seconds also counts as working, because its response may still be on the way."""
 _SELECT_ANY_WORKING_SESSION: Final = f"""
     SELECT true FROM pg_stat_activity
      WHERE {_IS_OUR_USERS_SESSION} AND {_IS_WORKING} AND coalesce(query_start < {_SECONDS_AGO}, true) LIMIT 1
 """
-"""Selects a row if any session has been working for `$1` seconds. Behind a pooler our session is
-not known, so any long statement may be ours."""
+"""Selects a row if any session has been working for `$1` seconds. A connection pooler hides which
+session runs our statement, so behind a pooler any long statement may be ours."""
 _END_SESSION: Final = f"""
     SELECT pg_terminate_backend(pid) FROM pg_stat_activity
      WHERE {_IS_OUR_USERS_SESSION} AND pid = $1 AND application_name = $2 AND xact_start IS NOT NULL
@@ -77,8 +77,8 @@ class WatchedConnection(psycopg.Connection[Row]):
     seem to be working on it, the connection closes itself and raises OperationalError."""
 
     open_check_connection: Callable[[WatchedConnection, float], WatchedConnection] | None = None
-    """Opens a second connection to the same server, with a timeout, to check on this one. It is
-    None on that second connection, whose calls simply time out."""
+    """Opens the *check connection*: a second connection to the same server, with the given timeout.
+    On a check connection this attribute is None, so its own calls time out without a check."""
     went_silent = False
     """Whether this connection was closed because a call got no response."""
 
@@ -88,8 +88,8 @@ class WatchedConnection(psycopg.Connection[Row]):
     def _watched(self, gen: Generator[Any, Any, T]) -> Generator[Any, Any, T]:
         """Wraps psycopg's I/O generator, to notice silence.
 
-        psycopg resumes the generator several times a second. It sends in what the socket is ready
-        for, which is a false value if nothing has happened.
+        psycopg resumes the generator several times a second. Each time it sends a value that says
+        whether the socket is ready. A false value means that the server is still silent.
         """
         silence: _Silence | None = None
         try:
@@ -145,7 +145,7 @@ class _Silence:
 
     def _check_server(self) -> _Finding:
         connection = self._connection
-        if connection.open_check_connection is None:  # The silent connection is itself a check.
+        if connection.open_check_connection is None:  # The check connection itself is silent.
             return _Finding.LOST
         try:
             checker = connection.open_check_connection(connection, _check_timeout_s())

@@ -1,7 +1,8 @@
 """Turns a statement of the engine into the text that is sent to PostgreSQL.
 
-The engine writes its SQL in SQLite's dialect, and declares which locks each statement needs. This
-module translates the SQL, adds the locking clauses, and puts the schema's name before each table.
+The *engine* is the queue logic that all databases share. It writes its SQL in SQLite's dialect, and
+declares which locks each statement needs. This module translates the SQL, adds the locking clauses,
+and puts the schema's name before each table name.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ from mqlite.stores.postgres.locking import key_locks
 ASYNC_COMMIT_CONDITION: Final = "set_config('synchronous_commit', 'off', true) = 'off'"
 """An always true condition whose side effect is that the commit does not wait for the disk."""
 _GROUP_LOCK_KEY: Final = "queue_id || E'\\n' || line"
-"""SQL: the key of the lock for a message's FIFO group. The column `line` identifies that group."""
+"""SQL for the name of the lock on a message's FIFO group (messages that are delivered in order).
+The column `line` holds the group's name, or NULL if the message is in no group."""
 _TRY_LOCK_GROUP: Final = f"AND (line IS NULL OR {key_locks.try_engine_lock_sql(_GROUP_LOCK_KEY)})"
 """SQL: tries to lock the message's FIFO group, and is false if that lock is taken."""
 _ROW_LOCK_CLAUSES: Final[dict[LockMode, str]] = {
@@ -35,7 +37,8 @@ class RenderedStatement(NamedTuple):
 
     sql: str
     advisory_key: LockKeySpec | None
-    """Which parameters name something, such as a FIFO group, that must be locked beforehand."""
+    """Describes the advisory locks (locks on names, such as a FIFO group's) that the store must
+    take before it runs the statement. None if there are no such locks."""
     is_exclusive: bool
     """Whether all other writing transactions must be locked out."""
     may_wait_for_row_lock: bool
@@ -48,9 +51,10 @@ def translate_with_locks(sql: Sql, *, async_lease_commit: bool = False) -> str:
     """Returns the translated statement, with its clause for locking rows.
 
     With `async_lease_commit`, a statement that only changes leases makes its transaction commit
-    without waiting for the disk. That is safe, because a lost lease only repeats a delivery.
+    without waiting for the disk. That is safe, because if a crash loses a lease, the message is
+    simply delivered again.
     """
-    # Strip trailing indentation, which would otherwise end up in the stored function `mqlite_send`.
+    # Some translations become part of a stored function's source, so strip trailing spaces.
     translated = translation.translate_statement(sql.postgres or sql.text).rstrip(" ")
     if sql.lock_fifo_groups:
         # The statement locks each message's FIFO group, and skips the messages of locked groups.
@@ -97,10 +101,10 @@ def render_insert(
     guard_query: str,
     is_single_row: bool,
 ) -> str:
-    """Returns an INSERT for rows that are sent as `columns.Columns`.
+    """Returns an INSERT that takes the new rows as `columns.Columns`, and returns their keys.
 
-    The statement returns the keys of the new rows. `guard_query` is "", or a query with the one
-    parameter `$1`. If that query finds no row, the statement inserts nothing.
+    `guard_query` makes the INSERT conditional: if that query finds no row, nothing is inserted. The
+    query must have exactly one parameter, `$1`. Pass "" for an unconditional INSERT.
     """
     insert = columns.build_insert_sql(
         insert_prefix,
