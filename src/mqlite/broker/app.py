@@ -70,10 +70,12 @@ _INTERNAL_ERROR: Final = MqliteError("internal server error")
 
 
 class Broker:
-    """Serves the HTTP APIs on one event loop. `core` is the open database that they use.
+    """Serves the HTTP APIs on one event loop. `core` is the open database behind the APIs.
 
-    To bound its memory, the broker counts the requests and responses in progress against a budget.
-    It refuses new requests while that budget is full.
+    To bound its memory, the broker has a *budget*: limits on the requests and responses in
+    progress. A request counts against the budget until its response is ready. The response may
+    then count until the client has read it. The broker refuses new requests while the budget is
+    full.
     """
 
     def __init__(
@@ -102,7 +104,7 @@ class Broker:
         self.budget = RequestBudget(self.limits)
         """Limits the number and the size of the requests and responses in progress."""
         self.poll_runner = LongPollRunner(self.budget, self.limits.polls)
-        # The first API gets every path that does not start with the prefix of another.
+        # The first API is the default. The others serve only the paths under their prefixes.
         self._default_api, *self._other_apis = apis or (rpc.HTTP_API, rest.HTTP_API)
         self._metrics_setting = metrics
         self._retain_completed_ms = to_ms(retain_completed, "retain_completed")
@@ -114,9 +116,12 @@ class Broker:
         self._attach_database(core)
         self._draining = False
         self.last_fast_path_connection_id = 0
-        """The `id()` of the connection that most recently sent a request on the fast path. A
-        connection that finds its own id here is probably the only client. Its request then does not
-        wait for others to share a commit with."""
+        """The `id()` of the connection that sent the latest request on the fast path.
+
+        The database may delay a commit so that the requests of several clients can share it.
+        With a single client, that delay is wasted. So the built-in server asks for no delay when
+        two requests in a row come from the same connection.
+        """
 
     def _attach_database(self, core: OpenDatabase) -> None:
         """Creates the parts of the broker that are bound to one open database."""
@@ -169,7 +174,8 @@ class Broker:
         self.poll_runner.stopper.stop_all()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        # Only the built-in server sets this key, and that server never forks.
+        # Another ASGI server may have forked since the last request. The built-in server never
+        # forks, and only its requests have `RESPOND_SCOPE_KEY`.
         if RESPOND_SCOPE_KEY not in scope:
             self._reattach_after_fork()
         if scope["type"] == "http":
@@ -213,7 +219,8 @@ class Broker:
             call.path, call.scope["headers"]
         )
         if isinstance(permissions_or_digest, bytes):
-            # The token looks like an access key, which only the database can verify.
+            # The token looks like an access key, a credential that is stored in the database. Look
+            # the key up by its digest.
             call.permissions, call.key_id = await self.key_verifier.look_up(permissions_or_digest)
         else:
             call.permissions = permissions_or_digest
@@ -276,17 +283,17 @@ class Broker:
         self.record_finished_request(response, call)
 
     def move_budget_to_response(self, response: HttpResponse, call: ServerCall) -> None:
-        """Removes the request from the budget, and counts its response instead until the client has
-        received it. A small response is counted only if its handler has already reserved bytes for
-        it.
+        """Stops counting the request against the budget, and counts the response's bytes instead.
 
-        Raises Unavailable if the budget is full.
+        Two kinds of response count: a large response, and a response for which the handler has
+        reserved bytes in advance. Raises Unavailable if the response does not fit in the budget.
         """
         call.release_request_budget()
         has_reserved_bytes = call.cached_reservation is not None
         if len(response.body) > _LARGE_RESPONSE_BYTES or has_reserved_bytes:
-            # `undo` is the operation that returns leased messages to their queue if the response
-            # never reaches the client. It stays in memory as long as the response, so count both.
+            # The messages in a response are locked for this client. If the response is lost, the
+            # operation `undo` returns them to their queue. `undo` stays in memory as long as the
+            # response does, so its size counts too.
             undo = call.undo_if_undelivered
             undo_bytes = undo.estimated_bytes if undo else 0
             call.reservation.resize(len(response.body) + undo_bytes)
@@ -340,8 +347,8 @@ class Broker:
             await send({**start, "headers": self._response_headers(response)})
             if len(response.body) > _LARGE_RESPONSE_BYTES:
                 await send({"type": "http.response.body", "body": response.body, "more_body": True})
-                # The server blocks this empty event until the client has read most of the body, so
-                # the response stays in the budget until then.
+                # Send an empty last chunk. The server makes this `send` wait until the client has
+                # read most of the body, so the response stays in the budget until then.
                 await send({"type": "http.response.body", "body": b""})
             else:
                 await send({"type": "http.response.body", "body": response.body})

@@ -1,7 +1,11 @@
 """Keeps the broker's memory bounded, by limiting the requests and responses in progress.
 
-`RequestBudget` holds the totals and their limits. A request counts as pending until its handler has
-finished. A response counts, through a `ResponseReservation`, until the client has read it.
+These limits are called the *budget*. A request is *pending*, and counts against the budget, until
+its handler has finished. A response counts until the client has read it, and is then *released*.
+
+A *settlement* is a request that completes, abandons or otherwise acts on a received message.
+Part of the budget is kept free for settlements. So workers can still finish their messages
+during an overload, which lets the overload end.
 """
 
 from __future__ import annotations
@@ -30,8 +34,11 @@ class BudgetFull(MqliteError):
 
 
 class BudgetShare(NamedTuple):
-    """The part of the budget that one kind of request may use. The two limits are compared with the
-    totals of all pending requests, of whatever kind."""
+    """The limits up to which one kind of request is accepted.
+
+    For example, with `max_requests=70`, such a request is refused once 70 requests of any kind
+    are pending.
+    """
 
     max_requests: int
     max_bytes: int
@@ -40,12 +47,7 @@ class BudgetShare(NamedTuple):
 class RequestBudget:
     """Counts pending requests, their bytes, and the bytes of responses.
 
-    Sends and receives cannot use the whole budget. The rest is kept for settlements (requests that
-    complete, abandon or otherwise act on leased messages), so that workers can still finish their
-    messages during an overload. That is what ends the overload.
-
-    Use it from one event loop only. The exception is `response_bytes`, which other threads change
-    too.
+    Use this object from one event loop only. Other threads may change only `response_bytes`.
     """
 
     def __init__(self, limits: Limits) -> None:
@@ -97,9 +99,12 @@ class RequestBudget:
         return share.max_bytes
 
     async def retry_when_full(self, attempt: Callable[[], Awaitable[T]]) -> T:
-        """Returns the result of `attempt`, and retries it after `BudgetFull` whenever a large
-        response is released. Raises Unavailable after a timeout, or if too many requests are
-        waiting already."""
+        """Calls `attempt` and returns its result.
+
+        If `attempt` raises `BudgetFull`, this method waits until a large response is released,
+        and then tries again. Raises Unavailable after a timeout, or if too many requests are
+        already waiting.
+        """
         deadline = asyncio.get_running_loop().time() + _MAX_WAIT_SECONDS
         while True:
             seen_release_count = self._release_count

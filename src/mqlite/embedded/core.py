@@ -1,7 +1,8 @@
 """`OpenDatabase`: everything that this process keeps for one open database.
 
-It owns the store, the database backend that runs operations (one transaction each). It also owns
-the helpers that send, receive and collect metrics through that store.
+An `OpenDatabase` owns a *store*, the backend for one kind of database. The store runs *operations*,
+each of which is one transaction. The `OpenDatabase` also owns the helpers that send messages,
+receive messages and collect metrics through the store.
 
 The broker has an `OpenDatabase`, and so does each object from `mqlite.open` or `mqlite.open_async`.
 `dispatch.py` chooses the method or helper for each request.
@@ -78,8 +79,9 @@ class OpenDatabase:
         self._stop_callbacks: set[Callable[[], object]] = set()
         """One function for each `run_plan` in progress, which `close` calls to stop it."""
         if settings.is_short_lived and store.supports_visit:
-            # If the store supports it, a short-lived process such as a CLI command writes nothing
-            # beyond its own requests. It runs no maintenance, and does not end its leases on close.
+            # A short-lived process, such as a CLI command, should write only what it was asked to.
+            # So it runs no maintenance, and the messages that it has received stay locked (leased)
+            # after it closes. `supports_visit` says whether the store can work this way.
             store.keeps_leases_on_close = True
             store.install_maintenance_passes(())
         else:
@@ -176,8 +178,8 @@ class OpenDatabase:
             if isinstance(target, catalog.Topic)
             else None
         )
-        # Write a publish directly if its caller waits for the commit. Do so too if the program is
-        # exiting, because nothing would flush the buffer. Any other publish goes to the buffer.
+        # Buffer a publish whose caller does not wait for the commit. But do not buffer while the
+        # program is exiting, because nothing would flush the buffer.
         if isinstance(request, Publish) and not (request.wait or self.publish_buffer.exiting):
             return self._publish_buffered(request, target, routes)
         operation = self.send_builder.build_operation(request, request.messages, routes)
@@ -206,8 +208,9 @@ class OpenDatabase:
             catalog.look_up(name)
         )
         if isinstance(target, catalog.Topic):
-            # Filters may run in other threads. A forked child lacks those threads and would hang,
-            # so raise WrongProcess first.
+            # The filters of a topic's subscriptions may run in other threads. After a fork, the
+            # child process lacks those threads and would hang. `check_usable` raises in such a
+            # child instead.
             self.store.check_usable()
         routes = await self.send_builder.compute_routes_async(request, target)
         if isinstance(request, Publish) and not (request.wait or self.publish_buffer.exiting):

@@ -1,8 +1,11 @@
 """Times out the asyncio tasks that wait too long for a store's thread.
 
-Each such task has a ticket: its database operation, a future for the result, and a deadline by
-which the operation must start. The event loop enforces the deadlines, so that a wait ends even if
-the store's thread is stuck. All tickets of one loop share a single timer.
+A task that needs the database hands a *ticket* to the store's thread. The ticket holds a database
+operation, a future for the result, and a deadline by which the operation must start. To *deliver*
+a ticket is to pass its result or error to that future.
+
+The event loop enforces the deadlines, so that a wait ends even if the store's thread is stuck. All
+tickets of one loop share a single timer.
 """
 
 from __future__ import annotations
@@ -29,7 +32,8 @@ def timeout_error() -> Unavailable:
 class TicketDeadlineWatcher:
     """Enforces the deadlines of one event loop's tickets. Used only on that loop's thread.
 
-    `withdraw` removes a ticket from the store's backlog, or returns False if it has started.
+    `withdraw` takes a waiting ticket back from the store. It returns False if the ticket's
+    operation has already started. `on_timeout` returns the error for an overdue ticket.
     """
 
     def __init__(self, withdraw: RemoveTicket, on_timeout: Callable[[], Exception]) -> None:
@@ -41,8 +45,9 @@ class TicketDeadlineWatcher:
         # loop from being freed.
         self._timer_is_set = False
         self.tickets_this_iteration: list[AsyncTicket] = []
-        """The tickets that arrived in the current iteration of the loop, which can share a
-        transaction. Only SQLite's writer uses this list; it is here because each loop needs one."""
+        """The tickets that arrived in the current iteration of the event loop. The SQLite store
+        collects them here, so that they can share a transaction. This class does not use the
+        list."""
 
     def watch(self, ticket: AsyncTicket) -> None:
         """Fails the ticket with `on_timeout()` if it has not started by its deadline."""

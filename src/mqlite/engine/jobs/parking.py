@@ -1,7 +1,8 @@
-"""Parks a running job: ends its lease, and makes it wait without occupying a worker.
+"""Parks a running job, so that the job can wait without occupying a worker.
 
-The wait is stored as a row of `mqlite_checkpoints`, the table that holds a job's progress from one
-run to the next. `state/jobs/waits.py` ends the wait. Its kind says what the job waits for:
+Parking ends the job's *lease*, the worker's lock on the job's message. When the wait is over, the
+job runs again. The wait is stored as a row of `mqlite_checkpoints`, the table that holds a job's
+progress from one run to the next. The row's `kind` says what the job waits for:
 
 - "sleep": a time.
 - "wait": a signal, which the application sends to the job by name.
@@ -64,11 +65,14 @@ PARK_MESSAGE: Final = Sql.write("""
            lock_token = NULL, locked_until = 0, delivery_count = max(delivery_count - 1, 0)
      WHERE seq = ?3
 """)
-"""Ends the lease of the message `?3`, and gives it the state `?1` and the time `?2`. It lowers the
-delivery count, so that parking does not use up an attempt, and clears the time to live.
+"""Ends the lease of the message `?3`, and sets its state to `?1` and its due time to `?2`.
 
-`enqueued_at` gets the new time too. Dead letters are deleted by age, so a job that fails after
-waiting for weeks would otherwise lose its dead letter immediately.
+The statement clears the time to live. It also lowers the delivery count, so that parking does not
+use up one of the job's attempts.
+
+`enqueued_at` moves to `?2` too. If the job fails later, its message is kept as a *dead letter*,
+and dead letters are deleted by age. With the old time, the dead letter of a job that had waited
+for weeks could be deleted immediately.
 """
 CLEAR_TTL: Final = Sql.write("UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE seq = ?")
 
@@ -128,8 +132,8 @@ def _park(
     yield MARK_SAFE_TO_RETRY
     queue = yield from settle.resolve_settlement_queue(queue_name, seq, token)
     now: int = yield GET_TIME
-    # This request may arrive twice. The last statement below stores its digest as a *receipt*, by
-    # which `lock_leased_row` recognizes the repetition.
+    # A client may send this request twice. So this function ends by storing a *receipt*: a digest
+    # of the request. `lock_leased_row` returns None if it finds that receipt.
     request_digest = receipts.digest(queue.id, seq, token, "parked", kind, name)
     message_row = yield from settle.lock_leased_row(queue, seq, token, now, request_digest)
     if message_row is None:  # this is a repetition, so the job is parked already
@@ -172,12 +176,13 @@ def _park_job_and_message(
         job_phase = "blocked"
         message_state = "deferred"
     limit_key_by_seq = dict((yield Statement(PARK_JOB, (wait_id, job_phase, seq))))
-    # Free the job's share of its concurrency or rate limit before `PARK_MESSAGE` lowers the
-    # delivery count. Otherwise `vacate_slots` would conclude from the count that this run never
-    # started, and would not charge it to the rate limit.
+    # A job with a concurrency or rate limit occupies a *slot* of that limit. Vacate the slot before
+    # `PARK_MESSAGE` lowers the delivery count. With the lower count, this run would look as if it
+    # had never started, and would not count toward the rate limit.
     yield from job_limits.vacate_slots(limit_key_by_seq)
     yield ExecuteMany(PARK_MESSAGE, [(message_state, due_at or now, seq)])
-    # Cancel the job if a later job with the same debounce key has replaced it.
+    # With debouncing, a newer job replaces an older job that has the same key. Cancel this job if
+    # it was replaced in that way.
     yield from superseded.cancel_if_superseded([seq])
     yield CountMessageEvent("released", queue.id)
     if due_at:

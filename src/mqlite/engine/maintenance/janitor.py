@@ -36,8 +36,11 @@ CHUNK_ROWS: Final = 1000
 def _select_and_delete(
     select_keys: Sql, delete_by_key: Sql, *parameters: int
 ) -> OperationSteps[int]:
-    """Selects primary keys, deletes the row of each, and returns how many. One DELETE with a list
-    of two-column keys would be slower, because it would use only the first column of the index."""
+    """Selects primary keys, deletes the row of each key, and returns the number of rows.
+
+    The keys have two columns. A single DELETE for all keys would be slower, because the database
+    would search the index by the first column only.
+    """
     keys = yield Statement(select_keys, parameters)
     if keys:
         yield ExecuteMany(delete_by_key, keys)
@@ -72,8 +75,11 @@ DELETE_LOCKS: Final = Sql.write(
 
 @operation(try_without_write_lock=True)
 def forget_locks(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
-    """Deletes the rows of `mqlite_locks` that no transaction has locked, and returns how many. A
-    PostgreSQL transaction locks such a row to keep other writers away from a key."""
+    """Deletes the rows of `mqlite_locks` that are not in use, and returns how many.
+
+    These rows exist only to be locked. On PostgreSQL, transactions that must not run concurrently
+    lock the same row.
+    """
     if rows := (yield Statement(SELECT_LOCKS, (limit,))):
         yield ExecuteMany(DELETE_LOCKS, [(json.dumps([hash_ for (hash_,) in rows]),)])
     return len(rows)
@@ -113,8 +119,9 @@ def delete_expired_receipts(*, full_scan: bool = False) -> TransactionPlan[None]
     """Deletes expired receipts. A receipt records that a message was settled (completed, for
     example), so that a retry of that request is recognized.
 
-    Receipts are stored by sequence number, which is nearly the order of expiry. So this stops at
-    the first chunk without an expired receipt, unless `full_scan` is set.
+    Receipts are scanned in the order of their messages' sequence numbers. The receipts of older
+    messages usually expire first. So the scan stops at the first chunk that has no expired receipt,
+    unless `full_scan` is set.
     """
     after_seq = 0
     while after_seq is not None:
@@ -231,8 +238,8 @@ def delete_orphans() -> TransactionPlan[None]:
         after_id = 0
         while after_id := (yield delete_orphans_chunk(table, after_id)):
             pass
-    # A canceled step of a workflow keeps a copy of its message, from which a retry can restore it.
-    # Delete the copies whose jobs no longer exist.
+    # When a job in a workflow is canceled, a copy of its message may be kept so that the job can be
+    # retried. Delete the copies whose jobs no longer exist.
     while (yield canceled_dependents.delete_orphaned_messages()):
         pass
     yield from delete_expired_receipts(full_scan=True)
@@ -245,8 +252,8 @@ def delete_orphans_chunk(table: str, after_id: int, limit: int = CHUNK_ROWS) -> 
     [(last_id,)] = yield Statement(SELECT_LAST_ID_IN_CHUNK[table], (after_id, limit))
     if last_id is None:
         return 0
-    # The SQLite store first tries to run maintenance without the write lock. In that case, check
-    # for an orphan first, because even a DELETE that finds nothing would need the lock.
+    # The SQLite store first runs this operation without the write lock. Any DELETE needs that lock,
+    # even if it finds no rows. So skip the DELETE if the chunk has no orphan.
     if (yield RUNS_WITHOUT_WRITE_LOCK):
         orphan_rows = yield Statement(SELECT_ANY_ORPHAN[table], (after_id, last_id))
         if not orphan_rows:

@@ -1,9 +1,11 @@
 """The background thread that claims messages for the consumers of one Celery channel.
 
 To claim a message is to receive it from its queue, under a lease. The channel's `PrefetchWindow`
-buffers the claimed messages until Celery takes them, and says how many more the fetcher may claim.
+buffers the claimed messages until Celery takes them. The window's *capacity* is the number of
+further messages that the fetcher may claim. Capacity becomes free when Celery *settles* a message,
+that is, acknowledges or rejects it.
 
-Normally that number follows from Celery's prefetch limit. While tasks finish quickly, the fetcher
+Normally the capacity follows from Celery's prefetch limit. While tasks finish quickly, the fetcher
 also *claims ahead*: it claims beyond that limit, because large batches cost less per message.
 """
 
@@ -49,7 +51,8 @@ class Fetcher:
         on_fatal_error: Callable[[Exception], None],
         strict_order: bool,
     ) -> None:
-        # A separate handle on the database, whose `close` ends only this fetcher's long poll.
+        # Use a separate handle on the database. Closing it interrupts this fetcher's wait for
+        # messages (its long poll), and affects no other user of the database.
         self._mq = database.mq.blocking()
         self._admin = database.get_or_create_service(QueueAdmin)
         self._leases = database.get_or_create_service(LeaseKeeper)
@@ -99,23 +102,22 @@ class Fetcher:
                 self._stopped.wait(backoff_s)
 
     def _wait_for_capacity(self) -> int:
-        """Waits until the window has room, and returns how many messages to claim; 0 after `stop`.
+        """Waits for free capacity, and returns how many messages to claim. Returns 0 after `stop`.
 
-        If there is room for only a small batch, it first waits briefly for more.
+        If the capacity allows only a small batch, this method first waits briefly for more.
         """
         window = self._window
         waited_for_full_batch = False
         while True:
             window.capacity_changed.clear()
             window.update_claim_ahead()
-            # Celery frees room when it settles (acknowledges or rejects) a message. The flag below
-            # makes a settlement wake this thread. Set it before reading the capacity, so that a
-            # settlement just after the read is not missed.
+            # Ask to be woken by the next settlement. Do so before reading the capacity, or a
+            # settlement just after the read could be missed.
             window.wake_on_next_settlement = True
             capacity = window.free_capacity  # negative if the window holds too many messages
             is_claiming_ahead = window.claim_ahead_count > 0
-            # Keep the flag set only if this round will end in the last of the three waits below.
-            # The other two have a timeout, and need no wake-up.
+            # The wake-up is needed only if the window is full and the fetcher is not claiming
+            # ahead, because the thread then waits without a timeout. Otherwise, turn it off.
             window.wake_on_next_settlement = capacity <= 0 and not is_claiming_ahead
             if self._stopped.is_set():
                 return 0
@@ -125,7 +127,8 @@ class Fetcher:
                 self._release_surplus(-capacity)
             waited_for_full_batch = capacity > 0
             if is_claiming_ahead:
-                # Wake up in time for `update_claim_ahead` to notice if the tasks have become slow.
+                # Wake up regularly, so that `update_claim_ahead` can stop the claiming ahead if the
+                # tasks have become slow.
                 window.capacity_changed.wait(SAMPLE_PERIOD_S)
             elif capacity > 0:
                 window.capacity_changed.wait(_FULL_BATCH_WAIT_S)

@@ -1,11 +1,15 @@
-"""The store on a PostgreSQL database, which any number of processes share.
+"""The store (mqlite's database backend) for PostgreSQL. Many processes can share one database.
 
-The engine describes each request as an operation: a generator that yields SQL. The store runs the
-operation on a pooled connection, runs it again after a conflict, and commits it. It then publishes
-the operation's effects, such as wake-ups for receivers.
+Each request reaches the store as an *operation*: a generator that yields SQL statements. The store
+borrows a pooled connection, whose *runner* executes those statements, and then commits. If the
+operation conflicts with another transaction, the store runs it again. After the commit, the store
+publishes the operation's *effects*, such as waking the receivers of a queue.
 
-The store learns what other processes have done from notifications, and from a poller that queries
-the database regularly.
+An operation normally runs in the store's thread pool. To save time, it sometimes runs *inline*,
+which means on the caller's own thread.
+
+The store learns what other processes have done from PostgreSQL's notifications, and from a
+poller that queries the database regularly.
 """
 
 from __future__ import annotations
@@ -62,25 +66,29 @@ T = TypeVar("T")
 
 _SELECT_DATABASE_SIZE: Final = "SELECT pg_database_size(current_database())"
 _SETTLEMENT_CONNECTIONS: Final = 2
-"""Extra connections for completing or otherwise settling messages, so that finished work does not
-wait behind sends."""
+"""The size of a second connection pool, for *settlements*: operations that complete, abandon or
+otherwise act on received messages. Workers can thus finish messages while the main pool is full."""
 _FIRST_LOCK_WAIT_S: Final = 0.05
-"""The lock timeout of an operation's first try. If it expires, the thread pool runs the operation
-again with a long timeout. The thread pool lets only half of the connections make such long waits at
-one time."""
+"""How long an operation waits for a database lock on its first try.
+
+The wait is short, so that blocked operations cannot occupy every connection. After a timeout,
+the thread pool runs the operation again with a long wait. It allows long waits on only half of
+the connections at a time.
+"""
 _FAIL_FAST_LOCK_WAIT_S: Final = 0.25
-"""The lock timeout of an operation that gives up if it is blocked. It is long enough for one of
-mqlite's own transactions to end."""
+"""How long an operation with `fail_fast_if_locked` waits for a lock before it gives up. This is
+long enough for one of mqlite's own transactions to end."""
 _SHORT_POOL_WAIT_S: Final = 1
 """How long a notification, poll or status query waits for a connection."""
 REPLAN_S: Final = 1.0
 """A connection discards its query plans after this much time in operations."""
 _MAX_CATALOG_CONFLICTS: Final = 2
-"""How often an operation that changes the catalog (the queues and topics) may be restarted by
-concurrent changes. After that, it blocks other changes while it runs."""
+"""The *catalog* is the set of queues and topics. An operation that changes the catalog must
+restart if another operation changes it at the same time. After this many restarts, the operation
+blocks all other catalog changes, so that it can finish."""
 _EXPECT_FOLLOW_UPS_S: Final = 10.0
-"""After an application's transaction has stored work to do after its commit (*follow-ups*),
-receives check for that work for this long."""
+"""How long receives keep checking for *follow-ups*: work that an application's own transaction
+has stored, to be done after its commit. See `_expect_follow_ups`."""
 _INTERRUPTED_SEND_WAIT_S: Final = 1.0
 """How long closing waits for a send that a signal handler may have interrupted."""
 # The shortest intervals of maintenance passes; see `_create_maintenance`.
@@ -120,13 +128,13 @@ class PostgresStore(RemoteStore):
         self._settlement_connections = ConnectionPool(self._connect, _SETTLEMENT_CONNECTIONS)
         self._runners: dict[Connection, PostgresRunner] = {}
         self._scan_floors = ScanFloorsByQueue()
-        """For each queue, the index position at which a receive starts its scan. This skips the
-        dead index entries of finished messages."""
+        """For each queue, the index position at which a receive starts to look for messages.
+        Deleted messages stay in an index until PostgreSQL vacuums it, and this position skips
+        them."""
         self._inline_run_lock = new_lock()
-        """Held while an operation runs inline: on the calling thread instead of in the thread pool.
-        Only one operation at a time does so."""
+        """Held while an operation runs inline. Only one operation at a time may do so."""
         self._is_inline_run_interruptible = False
-        """Whether a signal handler or gevent can interrupt that operation."""
+        """Whether a signal handler or gevent can interrupt the inline operation."""
         self._expects_follow_ups_until = float("-inf")
         self._thread_pool = OperationPool(
             self._run_with_retries, self.location.pool_size, _SETTLEMENT_CONNECTIONS
@@ -202,7 +210,7 @@ class PostgresStore(RemoteStore):
         is_interruptible = (
             threading.current_thread() is threading.main_thread() or forks.is_gevent_patched()
         )
-        # Only a send has both of these fields set: it adds data, and may need no transaction.
+        # Recognize a send by these two fields. No other kind of operation sets both.
         is_send = operation.try_without_write_lock and operation.estimated_bytes
         # A send may always run inline, because an interrupted one leaves nothing to undo. Any other
         # operation goes to the thread pool in two cases:
@@ -210,9 +218,9 @@ class PostgresStore(RemoteStore):
         # - The pool can merge it with similar operations, which `merge_spec` indicates.
         may_run_inline = is_send or not (is_interruptible or operation.merge_spec)
         if may_run_inline and not self._thread_pool.is_busy:
-            # This means `acquired = lock.acquire(blocking=False)`. Written that way, a signal
-            # handler could raise between the call and the assignment, and leak the lock. Python
-            # runs no handler while it unpacks a `map`.
+            # This line means `acquired = lock.acquire(blocking=False)`. In that plain form, a
+            # signal handler could raise between the call and the assignment, and the lock would
+            # never be released. Python runs no signal handler while it unpacks a `map`.
             (acquired,) = map(self._inline_run_lock.acquire, (False,))
             if acquired:
                 self._is_inline_run_interruptible = is_interruptible
@@ -241,9 +249,11 @@ class PostgresStore(RemoteStore):
             try:
                 return self._run_and_commit(connection, operation, lock_timeout_s)
             except LockNotAvailable as error:
-                # Re-raising leads to an ordinary retry. LockContended asks for a try with a longer
-                # timeout instead. A wait that ended early needs the ordinary retry, because the
-                # runner shortens the timeout on purpose where it risks a deadlock.
+                # The wait for a lock has timed out. Usually `with_retries` should simply try again,
+                # so re-raise the error. But if a short first wait has used up its whole timeout,
+                # raise LockContended, which asks the thread pool for a long wait.
+                # A wait can also end before `lock_timeout_s`, because the runner shortens waits
+                # that could deadlock. A longer timeout would not help in that case.
                 if waits_for_locks or monotonic() - started < lock_timeout_s:
                     raise
                 raise LockContended from error
@@ -261,10 +271,9 @@ class PostgresStore(RemoteStore):
     ) -> T:
         """Runs and commits the operation on this connection.
 
-        The connection's *runner* executes the operation's SQL. Partway through, it may find that
-        the operation needed a different start, such as more locks. It then raises an exception that
-        says what was missing. This method rolls back, adjusts the settings, and runs the operation
-        again.
+        Partway through, the runner may find that the operation must start differently, for example
+        by taking more locks first. The runner then raises an exception that says what to change.
+        This method rolls back, makes that change, and runs the operation again.
         """
         runner = self.runner_for(connection)
         # A query plan that was made for a nearly empty table gets slow as the table grows, but the
@@ -284,7 +293,6 @@ class PostgresStore(RemoteStore):
                 lock_timeout_s=lock_timeout_s,
                 initial_locks=initial_locks,
                 exclude_other_writers=exclude_other_writers,
-                # Short changes of queues or topics could otherwise restart a long one forever.
                 block_catalog_changes=catalog_conflict_count >= _MAX_CATALOG_CONFLICTS,
                 allow_autocommit_send=allow_autocommit_send,
             )
@@ -313,8 +321,8 @@ class PostgresStore(RemoteStore):
                 connection.commit()
         runner.invalidate_cache_after_commit()
         self.publish_effects(runner.take_effects())
-        # Leases might have expired during the commit. A result that holds leases has a method
-        # which drops or reports the expired ones.
+        # A lease is the time-limited lock on a received message, and can expire during a slow
+        # commit. A result that contains leases has a method to drop or report the expired leases.
         check_leases = getattr(result, "check_leases_after_commit", None)
         return result if check_leases is None else check_leases(self.clock.now())
 
@@ -384,11 +392,12 @@ class PostgresStore(RemoteStore):
         self._expects_follow_ups_until = monotonic() + _EXPECT_FOLLOW_UPS_S
 
     def _create_maintenance(self, passes: Sequence[MaintenancePass]) -> Maintenance:
-        """Runs the periodic maintenance passes less often than they ask for."""
+        """Lengthens the intervals of the maintenance passes (the periodic background tasks)."""
         slowed_passes = []
         for each in passes:
-            # The poller watches for the work of each pass that has a `due_kind`, and starts that
-            # pass within a second of when it is due. Such a pass can have the longest interval.
+            # If a pass has a `due_kind`, the poller sees when the pass has work, and starts it
+            # within a second. Such a pass hardly depends on its interval, which can therefore be
+            # longer.
             min_interval_ms = (
                 _MIN_POLLED_PASS_INTERVAL_MS if each.due_kind else _MIN_OTHER_PASS_INTERVAL_MS
             )

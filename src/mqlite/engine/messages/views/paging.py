@@ -1,8 +1,10 @@
 """Reads a page of a queue's messages, in the order of their sequence numbers (`seq`).
 
-`find_seqs` first reads the sequence numbers from one or more *sources*. A source is a set of
-messages that one index range covers, such as the scheduled messages or one FIFO group. `read_page`
+Reading a page takes two steps. `find_seqs` finds the sequence numbers of the messages. `read_page`
 then reads as many of these messages as fit into a response.
+
+No single index lists all messages of a queue. So `find_seqs` combines *sources*. A source is a set
+of messages that one index can find, such as the scheduled messages or the messages of a FIFO group.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -29,21 +31,24 @@ from mqlite.engine.steps import (
 from mqlite.types.limits import ReserveMemory
 
 SEQ_SORT_EXPRESSIONS: Final = dict.fromkeys(INDEX_RANGE_CONDITIONS, "seq") | {"locked": "+seq"}
-"""For the index range of each message state, the SQL expression that sorts it by sequence number.
+"""The ORDER BY expression for each source that selects messages by their state.
 
-Locked (leased) messages are indexed only by their deadline, which keeps receives cheap. So reading
-them by sequence number needs a sort, but few are locked at a time. With a plain `seq`, SQLite's
-query planner could scan the whole table to avoid that sort. Writing `+seq` prevents that.
+The expression is `seq`, except for locked messages, which a receiver is working on. Their index
+is ordered by lock deadline, so the database has to sort them. That is cheap, because few
+messages are locked at a time. But SQLite might scan the whole table in `seq` order to avoid the
+sort. `+seq` has the same value as `seq`, and keeps SQLite from choosing that plan.
 """
 FAILED_CONDITIONS: Final = {
     "dead_lettered": INDEX_RANGE_CONDITIONS["dead_lettered"],
     "retrying": "failure_count > 0 AND state <> 'dead_lettered'",
 }
-"""The SQL conditions for the two kinds of message that have failed."""
+"""The SQL conditions for failed messages. A failed message is either dead-lettered (given up on)
+or still being retried."""
 
 
 class _Source(NamedTuple):
-    """The SQL that finds a source's messages, and sorts them by sequence number."""
+    """The SQL that finds and sorts a source's messages. A `?` in the condition stands for the
+    source's *argument*, such as a group id."""
 
     condition: str
     sort_expression: str
@@ -55,15 +60,16 @@ class _Source(NamedTuple):
 
 _SOURCES: Final = {
     "retrying": _Source(FAILED_CONDITIONS["retrying"], "seq"),
-    # One source for each message state. Active messages are in two indexes, so they have two.
+    # One source for each message state. The state "active" has two sources, because its messages
+    # are split between two indexes.
     **{
         name: _Source(INDEX_RANGE_CONDITIONS[name], sort_expression)
         for name, sort_expression in SEQ_SORT_EXPRESSIONS.items()
     },
-    # One FIFO group. The argument is the group id.
+    # The messages of one FIFO group. The argument is the group id, stored in the column `line`.
     "line": _Source("line = ?", "seq"),
-    # The messages with one message id, which is the argument. The index on ids leaves out empty
-    # ones, and is used only if the query does too.
+    # The messages with a given message id. The index on ids omits empty ids, so the database can
+    # use it only if the condition says `message_id <> ''`.
     "id": _Source("message_id = ? AND message_id <> ''", "+seq"),
 }
 

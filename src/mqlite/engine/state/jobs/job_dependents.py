@@ -1,13 +1,20 @@
 """Finds and locks the jobs that wait for other jobs, and keeps count of what they wait for.
 
-A *dependent* runs after other jobs, its *predecessors*. A row of `mqlite_dependencies` links the
-dependent (`job_id`) to one predecessor (`after_id`). The dependent is *waiting* while its
-`waiting_for`, the number of predecessors that still block it, is above 0. A *failure handler*
-(`if_failed`) is a dependent that runs only if a predecessor failed.
+If job B must run after job A, then B is a *dependent* of A, and A is a *predecessor* of B. A row of
+`mqlite_dependencies` records this, with B in `job_id` and A in `after_id`. Jobs that are connected
+in this way form a *workflow*.
 
-The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
-sequence number of its message. In SQL, `+ 0` and `|| ''` keep the planner from choosing a worse
-index.
+These columns of `mqlite_jobs` matter here:
+
+- `seq` is the sequence number of the job's message.
+- `phase` is the job's state, such as 'failed'.
+- `waiting_for` counts the predecessors that still block the job. The job is *waiting* while this
+  count is above 0.
+- `if_failed` is 1 for a *failure handler*: a dependent that runs only if a predecessor failed.
+
+The generators here yield SQL for the store to run; see `engine/steps.py`. In the SQL, `+ 0` and
+`|| ''` leave a value unchanged. They keep the database from choosing a slow index on that
+column.
 """
 
 from __future__ import annotations
@@ -39,7 +46,8 @@ SELECT_DEPENDENTS: Final = Sql.no_lock("""
      WHERE d.after_id IN (SELECT value FROM json_each(?)) AND j.waiting_for > 0
        AND j.if_failed BETWEEN ? AND ?
 """)
-"""Selects the waiting dependents of the given jobs, each with the id of that predecessor."""
+"""Selects the waiting dependents of the given jobs. Each row has the `seq` of a dependent, and
+the id of the given job that it depends on."""
 SELECT_UNNEEDED_HANDLERS: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_jobs WHERE {_SEQ_IN_LIST} AND (
         SELECT a.seq FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
@@ -49,11 +57,13 @@ SELECT_UNNEEDED_HANDLERS: Final = Sql.no_lock(f"""
 SELECT_WORKFLOWS: Final = Sql.no_lock(
     "SELECT DISTINCT workflow FROM mqlite_jobs WHERE job_id IN (SELECT value FROM json_each(?))"
 )
-"""Selects the workflows of the given jobs. A *workflow* is a set of jobs connected by
-dependencies."""
+"""Selects the workflows of the given jobs."""
 _IS_IN_WORKFLOW: Final = "j.followed + j.step > 0"
-"""True if the job has a dependent (`followed`) or a predecessor (`step` is its depth). The index of
-workflows covers only such jobs, so a query needs this condition to use it."""
+"""True if the job `j` has a dependent or a predecessor. `followed` is 1 if the job has a dependent.
+`step` is the job's depth in its workflow, and is above 0 if the job has a predecessor.
+
+The index on `workflow` contains only such jobs. A query must include this condition to use it.
+"""
 SELECT_PENDING_DEPENDENCIES: Final = Sql.no_lock(f"""
     SELECT d.after_id, d.job_id FROM mqlite_jobs AS j
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
@@ -104,7 +114,7 @@ class LockedDependent(NamedTuple):
     queue_id: int
     ref: MessageRef
     predecessor_ids: list[str]
-    """Only the predecessors that were passed to `lock_dependents`."""
+    """The ids of the job's predecessors, limited to the `job_ids` given to `lock_dependents`."""
 
 
 def lock_dependents(
@@ -159,10 +169,12 @@ def subtract_from_waiting_for(amount_by_seq: Mapping[int, int]) -> OperationStep
 
 
 def extend_to_all_dependents(error_by_job_id: Mapping[str, str]) -> OperationSteps[dict[str, str]]:
-    """Returns a copy of the mapping with all direct and indirect waiting dependents added, except
-    for failure handlers. Each inherits the error of a predecessor.
+    """Spreads the errors of jobs to the jobs that wait for them, directly or indirectly.
 
-    The search runs in Python, because Turso has no recursive queries.
+    For example, if B waits for A and C waits for B, then `{A: error}` gives `{A: error, B: error,
+    C: error}`. Failure handlers are not added.
+
+    The search runs in Python, because Turso, a supported database, has no recursive queries.
     """
     rows = yield Statement(SELECT_WORKFLOWS, (json.dumps([*error_by_job_id]),))
     workflows_json = json.dumps([workflow for (workflow,) in rows])

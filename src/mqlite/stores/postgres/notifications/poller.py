@@ -1,8 +1,15 @@
 """Polls the database for what other processes have done, in case a notification was lost.
 
-Every poll wakes a receiver of each queue that has a message. About once a second, a full poll also
-finds out whether queues have changed and when timed work is due. All of that is one statement, so
-an idle process puts little load on the server.
+A *waiter* is a thread or task of this process that waits on a *channel*. A channel is a number. For
+a receiver that waits for a message, the channel is the id of the queue. Other channels stand for
+events, such as the end of a job.
+
+There are two kinds of poll. Each is a single statement, which keeps the load on the server low.
+
+- A *quick poll* finds the queues that have a message for a waiter. It also finds *follow-ups*: work
+  that a transaction has stored in the database, to be done after its commit.
+- A *full poll* runs about once a second, and includes the quick poll. It also checks whether
+  queues or topics have changed, and when maintenance work is next due.
 """
 
 from __future__ import annotations
@@ -24,20 +31,24 @@ _QUICK_POLL: Final = """
                 SELECT 1 FROM mqlite_messages WHERE queue_id = awaited AND state = 'active' AND head = 1)),
            EXISTS (SELECT 1 FROM mqlite_follow_ups WHERE due_at = 0)
 """
-"""`$1` has the ids on which this process waits, which `Waiters` calls channels. Each stands for a
-queue, or for an event such as the end of a job. The statement selects two values:
+"""Takes the channels that have waiters as `$1`, and selects two values:
 
-- The ids of the queues that have a message ready. `head = 1` means that no earlier message of the
-  same FIFO group blocks the message.
-- Whether a follow-up is due at once. That is work which a transaction left for after its commit.
+- The ids of the queues in `$1` that have a message ready. `head = 1` means that the message does
+  not have to wait for an earlier message of its FIFO group.
+- Whether any follow-up should run immediately.
 """
 _FULL_POLL: Final = f"""{_QUICK_POLL},
            ARRAY(SELECT awaited FROM unnest($1::bigint[]) AS awaited WHERE NOT EXISTS (
                 SELECT 1 FROM mqlite_queues WHERE id = awaited AND deleted_at IS NULL)),
            (SELECT version FROM mqlite_catalogue), {due_times.NEXT_DUE_COLUMNS}
 """
-"""Also selects the ids in `$1` that stand for events or deleted queues, the counter of changes to
-queues and topics, and the due times of maintenance work."""
+"""Selects the two values of the quick poll, and then:
+
+- The channels in `$1` that are not the id of an existing queue. Each stands for an event or for a
+  deleted queue.
+- The catalog version, a number that grows whenever a queue or topic changes.
+- Several columns that say when each kind of maintenance work is next due.
+"""
 
 
 class Poller:
@@ -72,12 +83,12 @@ class Poller:
 
     def poll(self, connection: Connection, *, full_poll_interval_s: float) -> None:
         """Runs a full poll if one is due. Otherwise it runs a quick poll, if there are waiters."""
-        awaited_ids = self._waiters.active_channels()
+        channels = self._waiters.active_channels()
         is_full_poll = monotonic() - self._last_full_poll_at >= full_poll_interval_s
-        if not (awaited_ids or is_full_poll):
+        if not (channels or is_full_poll):
             return
         sql = qualify_tables(self._schema, _FULL_POLL if is_full_poll else _QUICK_POLL)
-        [row] = connection.execute(sql, (awaited_ids,)).fetchall()
+        [row] = connection.execute(sql, (channels,)).fetchall()
         ready_queue_ids, has_due_follow_ups, *full_poll_columns = row
         for queue_id in ready_queue_ids:
             self._waiters.wake_one_receiver(queue_id)
@@ -86,11 +97,12 @@ class Poller:
         if not is_full_poll:
             return
         self._last_full_poll_at = monotonic()
-        event_and_deleted_queue_ids, catalog_version, *due_columns = full_poll_columns
+        non_queue_channels, catalog_version, *due_columns = full_poll_columns
         self._name_cache.advance_to(catalog_version)  # drops cached queues and topics if stale
-        # The poll cannot see whether an event has happened, so its waiters check for themselves.
-        for id_ in event_and_deleted_queue_ids:
-            self._waiters.wake_channel(id_)
+        # The poll cannot see whether an event has happened. So wake the waiters of every event, and
+        # let them check. The waiters of a deleted queue must wake up too.
+        for channel in non_queue_channels:
+            self._waiters.wake_channel(channel)
         for due in due_times.due_work_from_row(due_columns, self._clock.now()):
             self._maintenance_due_times.record_due_time(due.kind, due.at)
         if self.is_clock_sync_due:
