@@ -1,8 +1,8 @@
 """Builds the SQL column lists of a message, and converts between messages and rows.
 
 The lists are derived from the fields of `OutMessage` (what a sender sets) and `MessageData` (a
-stored message). Every statement that writes, copies or reads a whole message uses them, so a new
-field needs only a column in a migration, and no other change in the engine.
+stored message). Every statement that writes, copies or reads a whole message uses these lists. So
+to add a field, add its column in a migration; the statements need no change.
 """
 
 from __future__ import annotations
@@ -24,18 +24,21 @@ _SENDER_COLUMNS: Final = (
     "group_id",
     "body_size",
     *_UNCONVERTED_FIELDS,
-    "payload_id",  # refers to a separate row, if that holds the properties and the body
+    "payload_id",  # set if the properties and the body are stored in a separate row
     "properties",
     "body",
 )
 _get_unconverted_values: Final = attrgetter(*_UNCONVERTED_FIELDS)
 
 SENDER_COLUMN_LIST: Final = ", ".join(_SENDER_COLUMNS)
-"""The columns of the sender's fields, which `mqlite_messages` and `mqlite_finished` both have."""
+"""The columns that store what the sender sets. They exist in two tables: `mqlite_messages`, and
+`mqlite_finished`, which keeps messages after they have finished."""
 _NULLABLE_PLACEHOLDERS: Final = {"group_id": "nullif(?, '')", "payload_id": "nullif(?, 0)"}
-"""The placeholders of nullable columns. We bind '' or 0 instead of None, and `nullif` turns that
-into NULL. Binding None is slow: `sqlite3` searches for an adapter each time, which takes as long as
-binding ten numbers."""
+"""The placeholders of the columns that can be NULL.
+
+The parameter for NULL is '' or 0, which `nullif` converts. Passing None would be slow: `sqlite3`
+searches for an adapter for every None, which takes as long as passing ten numbers.
+"""
 SENDER_PLACEHOLDERS: Final = ", ".join(
     _NULLABLE_PLACEHOLDERS.get(name, "?") for name in _SENDER_COLUMNS
 )
@@ -64,8 +67,8 @@ _SQL_BY_FIELD: Final = {
     "properties": PROPERTIES_SQL,
     "body": BODY_SQL,
 }
-"""The SQL for those fields of `MessageData` that need an expression. Every other field is read from
-the column of its name, without the suffix `_ms`."""
+"""The SQL that reads each of these fields of `MessageData`. Every other field is read from the
+column of the same name, without any `_ms`. For example, `expires_at_ms` comes from `expires_at`."""
 
 
 OUT_MESSAGE_COLUMNS: Final = ", ".join(
@@ -82,8 +85,11 @@ def out_message_from_row(row: Row) -> OutMessage:
 
 
 def _message_columns_without(*omitted: str) -> str:
-    """Returns a select list for the fields of `MessageData`, in order. An omitted field keeps its
-    position, but is filled with its default value instead of being read."""
+    """Returns a select list for all fields of `MessageData`, in order.
+
+    The fields named in `omitted` are not read from the table. The list has their default values
+    instead, as SQL literals, so that every field keeps its position in the row.
+    """
     return ", ".join(
         repr(field.default)
         if field.name in omitted
@@ -103,11 +109,11 @@ CLAIM_COLUMNS: Final = _message_columns_without(
 """The select list for receiving (claiming) messages."""
 
 PEEK_COLUMNS: Final = _message_columns_without("lock_token", "lease_ms")
-"""The select list for peeking at messages."""
+"""The select list for peeking: reading messages without receiving them."""
 
 MESSAGE_COLUMN_COUNT: Final = len(MessageData.__struct_fields__)
-"""The number of columns in `CLAIM_COLUMNS` and in `PEEK_COLUMNS`. A statement may select more after
-them."""
+"""The number of columns in `CLAIM_COLUMNS` and in `PEEK_COLUMNS`. A statement may select further
+columns after these."""
 _PROPERTIES_INDEX: Final = MessageData.__struct_fields__.index("properties")
 
 

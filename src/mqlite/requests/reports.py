@@ -1,7 +1,11 @@
 """Requests for a queue's status, metrics and statistics.
 
-The functions validate their arguments and build the requests. `requests/base.py` makes them methods
-of `MQ` and `AsyncMQ`. A generator function yields each request, and is sent that request's result.
+Each class is a request, and `Request[T]` means that its result has the type `T`. The functions
+validate their arguments and build the requests. Each function becomes a method of `MQ` and
+`AsyncMQ` that sends the request and returns the result. The docstrings describe those methods.
+
+A function that may need several requests is a generator. It yields each request, and receives the
+result as the value of the `yield`.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ class Status(Request[StoreStatus]):
 
 
 class GetResultLimit(Request[int]):
-    """For workers: the queue's `max_result_bytes`."""
+    """Asks for `max_result_bytes`, the size limit for a job's result. Workers send this request."""
 
 
 class Observe(Request[Observation]):
@@ -31,8 +35,8 @@ class Observe(Request[Observation]):
 
 
 class ObserveRecent(Observe):
-    """Like `Observe`, but cheaper, for a page that refreshes: counts above 20,000 may be up to a
-    minute old."""
+    """A cheaper `Observe`, for web console pages that refresh regularly. Counts above 20,000 may be
+    up to a minute old."""
 
 
 class History(Request[Samples]):
@@ -45,8 +49,8 @@ class ListStats(Request[list[QueueOverview]]):
 
 
 class ListRecentStats(Request[list[QueueOverview]]):
-    """Like `ListStats`, but cheaper, for a page that refreshes: counts above 20,000 may be up to a
-    minute old."""
+    """A cheaper `ListStats`, for web console pages that refresh regularly. Counts above 20,000 may
+    be up to a minute old."""
 
 
 def status() -> Request[StoreStatus]:
@@ -55,18 +59,22 @@ def status() -> Request[StoreStatus]:
 
 
 def observe() -> Request[Observation]:
-    """Return a metrics snapshot: the contents of the queues, and counters since the database was
-    opened. If the database cannot be read, `queues` is None and the counters are still present."""
+    """Return a metrics snapshot: how many messages the queues hold, and counters of the events
+    since the database was opened. If the database cannot be read, the snapshot has only the
+    counters, and its `queues` is None."""
     return Observe()
 
 
 def history(queue: str = "", *, since_ms: int = 0) -> Request[Samples]:
-    """Return one sample per minute after `since_ms`. The history covers a day for the total of all
-    queues, and six hours for each of the first hundred queues.
+    """Return the statistics of `queue` after the time `since_ms`, as one sample per minute.
 
-    A broker takes samples from its start, but an embedded queue only when this is called. For
-    earlier minutes, the traffic is reconstructed from the rows that are still in the database, and
-    there is no backlog.
+    Without `queue`, the samples are totals of all queues, and go back up to a day. Samples of a
+    single queue go back up to six hours, and are kept only for the first hundred queues.
+
+    A broker takes a sample every minute while it runs. An embedded database takes a sample only
+    when you call this method. For minutes without a sample, the traffic (such as the number of
+    messages enqueued) is reconstructed from the rows that are still in the database. The number
+    of messages that were waiting in those minutes is unknown, and is reported as None.
     """
     return History(
         queue=checks.validate_text(queue, "queue"),
@@ -75,10 +83,11 @@ def history(queue: str = "", *, since_ms: int = 0) -> Request[Samples]:
 
 
 def list_stats() -> RequestGenerator[list[QueueOverview]]:
-    """Return the counts of all queues and backing queues, sorted by name, from one read."""
+    """Return the message counts of all queues, sorted by name, from a single database read. The
+    list includes the queues that hold the messages of topic subscriptions."""
     try:
         overviews: list[QueueOverview] = yield ListStats()
-    except Unsupported:  # an older broker needs a request for each queue
+    except Unsupported:  # an older broker lacks `ListStats`, so request each queue separately
         overviews = []
         for queue in (yield ListQueues()):
             stats = asdict((yield Stats(queue=queue.name)))

@@ -1,8 +1,11 @@
 """Detects forks and gevent's monkey-patching, and resets process state after them.
 
-Modules register functions that reset their state with `on_fork` and `after_gevent_patch`.
-`reset_if_forked_and_get_pid` runs those functions when needed. Every public entry point of mqlite
-calls it, because Python's fork hooks do not run if a server forks in C, as uWSGI does.
+Both events make existing locks, threads and connections unusable. gevent's *patch* replaces the
+standard library's threads with greenlets, which take turns on a single thread.
+
+Modules register functions that reset their state, using `on_fork` and `after_gevent_patch`.
+`reset_if_forked_and_get_pid` runs those functions when needed. Python's own fork hooks do not run
+if a server forks in C, as uWSGI does. So every public entry point of mqlite makes this check too.
 """
 
 from __future__ import annotations
@@ -23,8 +26,8 @@ _JOIN_TIMEOUT_S: Final = 2.0
 last_seen_pid = os.getpid()
 """The process id at the last reset. If `os.getpid()` differs, the process has forked."""
 _lock_factory = threading.Lock
-"""`threading.Lock` at the last reset. gevent replaces it when it patches, so a difference shows
-that gevent has patched since."""
+"""The value of `threading.Lock` at the last reset. gevent's patch replaces `threading.Lock`, so a
+different value shows that gevent has patched since then."""
 
 _after_fork: Final[list[Callable[[], object]]] = []
 _before_patch: Final[list[Callable[[], object]]] = []
@@ -32,8 +35,8 @@ _after_patch: Final[list[Callable[[], object]]] = []
 _reset_locks: Final[dict[object, threading.Lock]] = {}
 """The locks that let only one thread run the resets, by process id and lock factory.
 
-Each fork gets a new lock, because a child could inherit the old one while it is locked. Each patch
-gets one too, because a lock from before gevent's patch would block all greenlets.
+A forked child needs a new lock, because it could inherit the parent's lock while that is held.
+A new lock is also needed after gevent's patch: waiting for an older lock would block all greenlets.
 """
 
 
@@ -71,8 +74,11 @@ def reset_if_forked_and_get_pid() -> int:
 
 
 def prepare_for_patch(event: Any) -> None:
-    """A gevent plugin that stops mqlite's threads before gevent patches. This is needed because an
-    import that applies the patch fails if another thread is running meanwhile."""
+    """Stops mqlite's threads. gevent calls this function, as a plugin, just before it patches.
+
+    Applications often apply the patch while a module is being imported. That import fails if
+    another thread is running at the time.
+    """
     if is_gevent_patched() or not event.will_patch_module("thread"):
         return
     reset_if_forked_and_get_pid()
@@ -92,11 +98,14 @@ def is_gevent_patched(module: str = "threading") -> bool:
 
 
 def is_prefork_master() -> bool:
-    """Whether this is a server's master process, in which no background thread may run.
+    """Whether this is the master process of a web server, which forks the server's workers.
 
-    uWSGI's master can fork at any moment, and the new worker hangs if another thread holds the GIL
-    at that moment. In a gunicorn master that gevent has patched, background threads are greenlets.
-    The master stops running them, so they never release the locks that they hold.
+    mqlite must not run background threads in these masters:
+
+    - uWSGI's master can fork at any moment. If a background thread holds the GIL at that moment,
+      the new worker hangs.
+    - In a gunicorn master that gevent has patched, background threads are greenlets. The master
+      stops running its greenlets, so they would never release the locks that they hold.
     """
     uwsgi = sys.modules.get("uwsgi")
     if uwsgi is not None and hasattr(uwsgi, "masterpid"):
@@ -108,9 +117,9 @@ def is_prefork_master() -> bool:
 def _in_arbiter() -> bool:
     """Whether this is gunicorn's master, which gunicorn calls the arbiter.
 
-    Only the main greenlet's stack distinguishes the master from a worker. A worker is forked from
-    the master, so its stack has the arbiter's frames too, with its own frames on top. Therefore the
-    innermost frame from either the arbiter or a worker decides.
+    Only the call stack of the main greenlet distinguishes the master from a worker. A worker is
+    forked from the master, so its stack has the arbiter's frames, followed by the worker's frames.
+    The search therefore starts at the innermost frame, and stops at the first frame of either kind.
     """
     main = sys.modules["greenlet"].getcurrent()
     while main.parent is not None:

@@ -16,17 +16,21 @@ class NameCache(Protocol):
         """Returns the queue or topic with this name, or None if it is not cached."""
 
     def get_queue_by_id(self, id_: int) -> Queue | None:
-        """Returns the live queue with this id, or None if it is not cached."""
+        """Returns the queue with this id, or None if it is not cached."""
 
     def remember(self, found: Queue | Topic) -> None:
         """Caches a queue or topic that was read from the database."""
 
     def invalidate(self, name: str) -> None:
-        """Invalidates the entry for this name."""
+        """Forgets the queue or topic with this name, because it has been changed or deleted."""
 
 
 class NullNameCache:
-    """Caches nothing. For connections whose view of the database may differ from the writer's."""
+    """Caches nothing.
+
+    This is for connections other than the one on which the store writes, such as a reader. They may
+    see a different state of the database, so they cannot share the writing connection's cache.
+    """
 
     def get_by_name(self, name: str) -> None:
         return None
@@ -42,11 +46,15 @@ class NullNameCache:
 
 
 class CatalogCache:
-    """Caches the queues and topics that were found. Misses are not cached, because names come from
-    callers, and a flood of unknown ones must not fill the memory.
+    """Caches the queues and topics that were found in the database.
 
-    The cache is updated inside the writing transaction, which therefore sees its own changes. Each
-    change increments `version`, so that a rollback can detect it and clear the cache.
+    Names that were not found are not cached. Callers can send any number of unknown names, which
+    would fill the memory.
+
+    A transaction that changes a queue or topic invalidates the entry immediately, so that the
+    transaction sees its own change. If the transaction is then rolled back, the cache may hold data
+    that was never committed. To detect this, each invalidation increments `version`. After a
+    rollback, the store clears the cache if `version` has changed.
     """
 
     def __init__(self) -> None:

@@ -6,9 +6,13 @@ A task does not block while it waits. Instead:
 1. `run.park` raises an exception that ends the current run of the task's function. The job is then
    *parked*: it has no worker, and the database has a *record* of what it waits for.
 2. When the wait is over, a worker runs the function again from the top.
-3. That run reaches the same wait, learns from the record how it ended, and continues.
+3. The new run reaches the same wait, reads from the record how the wait ended, and continues.
 
-The functions here yield database requests, so that sync and async tasks can share them.
+In this module, `run` is the current run, and `run.records` is its cache of the job's records. A
+record is a `JobStep`, identified by a kind and a name. Each wait starts with `run.begin`, which
+returns the record that an earlier run stored for the wait, or None.
+
+The functions are generators that yield database requests, so sync and async tasks can share them.
 """
 
 from __future__ import annotations
@@ -31,7 +35,7 @@ from mqlite.types.times import Duration
 
 
 def sleep(run: JobRun, name: str, duration: Duration) -> RequestGenerator[None]:
-    """Parks the job, unless this sleep is already over."""
+    """Parks the job for `duration`. If an earlier run has slept already, returns immediately."""
     duration_ms = to_ms(duration, "duration")
     record = yield from run.begin("sleep", name)
     if record is None or record.state != "completed":
@@ -42,22 +46,22 @@ def sleep(run: JobRun, name: str, duration: Duration) -> RequestGenerator[None]:
 def wait_signal(run: JobRun, name: str, timeout: Duration | None) -> RequestGenerator[JobStep]:
     """Returns the signal's record, raises TimeoutError, or parks the job.
 
-    A task may catch a timeout and wait for the same name again. Every run must take the same
-    branches as the runs before it, so the wait's record counts the timeouts. For example, if it has
-    counted two, a new run's first two calls raise TimeoutError at once. Only the third call looks
-    for the signal. `run.timeouts_raised` counts the timeouts that the current run has raised so
-    far.
+    Two records can have this `name`. The record of kind "signal" holds the value that was sent.
+    The record of kind "wait" holds the wait's deadline and counts its timeouts.
+
+    The count is needed because a task may catch a timeout and wait for the same name again, and
+    every run must take the same branches as the runs before it. Suppose that earlier runs timed out
+    twice. In a new run, the first two calls *replay* those timeouts: they raise TimeoutError
+    immediately, even if the signal has arrived since. Only the third call looks for the signal.
     """
     timeout_ms = None if timeout is None else to_ms(timeout, "timeout")
-    # The run caches the job's records. If it loaded them before this call, a signal may have
-    # arrived since. Otherwise `begin` loads them now.
+    # If the cache was loaded before this call, it may lack a signal that has arrived since.
     cache_may_be_stale = run.records.is_loaded
-    # `begin` returns the record from an earlier run, or None. Two kinds of record can have this
-    # name: the "wait" for the signal, and the "signal" itself.
     wait_record = yield from run.begin("wait", name)
     if wait_record is None or run.timeouts_raised[name] >= _stored_timeout_count(wait_record):
-        # This run has repeated all stored timeouts, so look for the signal. A stored wait always
-        # needs a refresh, which also reads the database's time to compare with the wait's deadline.
+        # No timeouts are left to replay, so look for the signal. If an earlier run began the wait,
+        # refresh even a fresh cache: checking the deadline requires the database's current time,
+        # which the refresh returns.
         needs_refresh = cache_may_be_stale or wait_record is not None
         signal = yield from _find_signal_or_park(run, name, timeout_ms, refresh=needs_refresh)
         if signal is not None:
@@ -71,8 +75,8 @@ def wait_signal(run: JobRun, name: str, timeout: Duration | None) -> RequestGene
 
 
 def _stored_timeout_count(wait_record: JobStep) -> int:
-    """Returns how often the wait for a signal has timed out. The record's value is that count. If
-    it has no value, its state tells whether there was one timeout or none."""
+    """Returns how often the wait for a signal has timed out. The count is stored as the record's
+    value. A record that has timed out but has no value counts as one timeout."""
     if wait_record.value:
         return int(wait_record.value)
     return 1 if wait_record.state == "timed_out" else 0
@@ -85,7 +89,7 @@ def _find_signal_or_park(
 
     With `refresh`, a signal that is not in the run's cache is looked up in the database.
     """
-    has_timed_out = timeout_ms == 0  # a new wait can time out only with a timeout of zero
+    has_timed_out = timeout_ms == 0  # a timeout of zero means "do not wait"
     signal = yield from run.records.find("signal", name)
     if signal is None and refresh:
         now_ms = yield from run.records.refresh(name)
@@ -103,10 +107,11 @@ def _find_signal_or_park(
 def decode_signal(run: JobRun, signal: JobStep, value_type: Any) -> RequestGenerator[Any]:
     """Returns the signal's value as a `value_type`. Raises InvalidArgument if it does not fit."""
     if signal.fatal:
-        # An earlier attempt failed because it could not decode this value, and set `fatal`. While
-        # that flag is set, a sender may replace the signal. This run is about to use the value, so:
-        # 1. Save the record. That clears the flag, and the value can no longer change.
-        # 2. Read the record again, in case a sender has just replaced it.
+        # The flag `fatal` means that an earlier run failed because it could not decode the value.
+        # While the flag is set, a sender may replace the signal with a corrected value. Once this
+        # run uses the value, the value must no longer change. So:
+        # 1. Clear the flag by saving the record. Saving a signal keeps its value, ignoring `value`.
+        # 2. Read the record again, in case a sender replaced the signal just before the save.
         yield run.build_save_request("signal", signal.name, value=None)
         yield from run.records.refresh(signal.name)
         signal = (yield from run.records.find("signal", signal.name)) or signal
@@ -117,9 +122,13 @@ def decode_signal(run: JobRun, signal: JobStep, value_type: Any) -> RequestGener
 
 
 def gather(run: JobRun, name: str, calls: Iterable[OutJob]) -> RequestGenerator[list[Job]]:
-    """Parks the job until its child jobs have finished, and then returns them. The first run also
-    enqueues them. Raises JobFailed if a child failed or was canceled."""
-    # Building an enqueue request flattens and validates the calls. The request is not sent.
+    """Runs `calls` as child jobs, and returns the children once all of them have finished.
+
+    The first run enqueues the children and parks the job. Raises JobFailed if a child failed or was
+    canceled.
+    """
+    # `enqueue_batch` is used only to validate the calls and turn them into a flat list of jobs.
+    # The request that it builds is never sent.
     new_jobs = cast(jobs.Enqueue, jobs.enqueue_batch(calls)).jobs
     if len(new_jobs) > MAX_JOBS_PER_ENQUEUE:
         raise MessageTooLarge(
@@ -132,7 +141,7 @@ def gather(run: JobRun, name: str, calls: Iterable[OutJob]) -> RequestGenerator[
             return []
         request = Gather(**run.lease_fields, name=name, jobs=new_jobs)
         run.park(request, waiting_for=f"children {name!r}")
-    # `run.park` never returns, so an earlier run has stored `record` and enqueued the children.
+    # `run.park` always raises. So at this point, an earlier run has enqueued the children.
     if record.state != "failed":
         children = yield from list_children(run.job_id, name)
         if not all(child.finished for child in children):
@@ -149,13 +158,14 @@ def gather(run: JobRun, name: str, calls: Iterable[OutJob]) -> RequestGenerator[
 
 def _find_unsuccessful_child(children: list[Job]) -> Job | None:
     """Returns the first failed child, or else the first canceled one, or else None."""
-    # Ignore `on_failure` jobs that were canceled only because nothing had failed.
+    # An `on_failure` job runs only if another job fails. Otherwise it is canceled with
+    # `HANDLER_NOT_NEEDED_ERROR`, which does not make the gather fail.
     unsuccessful = [
         child
         for child in children
         if child.state != "completed" and child.error != HANDLER_NOT_NEEDED_ERROR
     ]
-    # Prefer a failed child, because in a chain of jobs the failure causes the cancellations.
+    # Prefer a failed child as the likely cause: a failure cancels the jobs that depend on it.
     for child in unsuccessful:
         if child.state == "failed":
             return child
@@ -163,9 +173,9 @@ def _find_unsuccessful_child(children: list[Job]) -> Job | None:
 
 
 def _store_failure(run: JobRun, kind: StepKind, name: str, value: Any) -> RequestGenerator[JobStep]:
-    """Stores a timeout or a failed gather, and returns the record.
+    """Records that a wait has timed out or that a `gather` has failed, and returns the record.
 
-    Later runs then take the same branch, even if the signal arrives or the child is retried.
+    Later runs then raise the same error, even if the signal arrives or the child is retried.
     """
     yield run.build_save_request(kind, name, value)
     yield from run.records.refresh(name)

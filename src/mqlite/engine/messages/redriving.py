@@ -1,10 +1,13 @@
 """*Redrives* dead letters: makes them active again, in their own queue or in another.
 
-Each function here works within one transaction; `deadletters.py` splits a large redrive into
-several. If a dead letter belongs to a failed job, that job becomes unfinished again. But if a later
-job with the same debounce key has taken its place, the job is *superseded* and is canceled instead.
+A dead letter is a message that is no longer delivered, for example because it failed too often.
+If the message belongs to a failed job, redriving it makes the job unfinished again.
 
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+The exception is a *superseded* job: a later job with the same debounce key has taken its place.
+A superseded job is canceled, and its message is not delivered again.
+
+The generators here yield SQL to the store, which runs it and sends back the rows. Each generator
+works within one transaction. A message is identified by its sequence number, `seq`.
 """
 
 from __future__ import annotations
@@ -29,10 +32,15 @@ LOCK_CHOSEN_DEAD: Final = Sql.for_update(f"""
 """Locks those of the given messages that are dead letters of the queue, and selects the fields of
 `LockedDeadLetter`."""
 
-# Both statements below put messages back into their FIFO groups, using two columns:
-# - `line` names the group. In a strict FIFO queue, all messages form one group, named ''.
-# - `head` is 1 if receivers may claim (take) the message. A message in a group gets 0 here, and
-#   `_make_claimable` then sets it to 1 for the first message of each group.
+# A FIFO group is a set of messages that are delivered one at a time, in order. The two statements
+# below put each redriven message back into its group by setting two columns:
+#
+# - `line` is the group's name, which is normally the message's `group_id`. In a strict FIFO queue,
+#   all messages form one group, named ''.
+# - `head` is 1 if a receiver may claim (take) the message. A message in no group gets 1. A message
+#   in a group gets 0, and `_make_claimable` later sets 1 for the first message of each group.
+#
+# In both statements, `? = 1` tests whether the queue is a strict FIFO queue.
 
 REDRIVE_IN_PLACE: Final = Sql.write("""
     UPDATE mqlite_messages
@@ -65,7 +73,7 @@ class LockedDeadLetter(NamedTuple):
     """A dead letter whose row this transaction has locked."""
 
     ref: MessageRef
-    """Its sequence number, and the ids of related rows such as its job."""
+    """The message's sequence number, and the ids of related rows such as its job."""
     enqueued_at: int
     group_id: str | None
 
@@ -76,8 +84,11 @@ class LockedDeadLetter(NamedTuple):
 
 
 def redrive_messages(queue: Queue, seqs: Iterable[int]) -> OperationSteps[set[int]]:
-    """Redrives each of these messages that is a dead letter of the queue. Returns the sequence
-    numbers of the messages that will be delivered again, which excludes superseded jobs."""
+    """Makes the messages `seqs` active again, skipping any that are not dead letters of `queue`.
+
+    Returns the sequence numbers of the messages that will be delivered again. The messages of
+    superseded jobs are not among them.
+    """
     rows = yield Statement(LOCK_CHOSEN_DEAD, (json.dumps([*seqs]), queue.id))
     letters = [LockedDeadLetter.from_row(row) for row in rows]
     if not letters:
@@ -93,12 +104,14 @@ def redrive_in_place(
     """Makes dead letters active in their own queue. Returns the ids of the superseded jobs."""
     now: int = yield GET_TIME
     refs = [letter.ref for letter in letters]
-    sort_at = queue.sort_time_for(now)  # `now`, or 0 if the queue's order ignores due times
+    # The messages are due immediately. Their due time is `now` if the queue delivers in order of
+    # due time, and otherwise 0.
+    due_at = queue.sort_time_for(now)
     parameters = (
         queue.is_strict_fifo,  # decides `line`
         queue.is_strict_fifo,  # decides `head`
-        sort_at,  # `visible_at`
-        sort_at,  # `sort_at`
+        due_at,  # `visible_at`
+        due_at,  # `sort_at`
         now,  # tests whether the time to live has run out
         now,  # starts the new time to live
         json.dumps([ref.seq for ref in refs]),
@@ -106,12 +119,15 @@ def redrive_in_place(
     rows = yield Statement(REDRIVE_IN_PLACE, parameters)
     expiry_times = [expires_at for _, expires_at in rows if expires_at]
     if expiry_times:
+        # Tell background maintenance when the first of these messages expires.
         yield WorkDue(TTL_EXPIRY_DUE, min(expiry_times))
+    # So far, only the messages that are in no FIFO group have `head = 1`.
     ungrouped_count = sum(is_head for is_head, _ in rows)
     yield from _make_claimable(queue, letters, ungrouped_count)
 
     seq_by_job_id = {ref.job_id: ref.seq for ref in refs if ref.job_id}
     yield from job_phases.reopen_failed_jobs(queue, seq_by_job_id)
+    # A superseded job's successor is the later job that has taken its place.
     successor_by_superseded_id = yield from superseded.find_successor_ids([*seq_by_job_id.values()])
     yield from superseded.cancel_superseded_jobs(successor_by_superseded_id)
     return successor_by_superseded_id.keys()
@@ -150,8 +166,11 @@ def move_to_queue(
 def _make_claimable(
     queue: Queue, letters: Sequence[LockedDeadLetter], ungrouped_count: int
 ) -> OperationSteps[None]:
-    """Wakes receivers for the messages that are in no FIFO group, and makes the first message of
-    each affected group claimable."""
+    """Lets receivers claim the redriven messages.
+
+    The `ungrouped_count` messages that are in no FIFO group are claimable already, so receivers
+    only need to be woken for them. In each FIFO group, the first message is made claimable.
+    """
     if ungrouped_count:
         yield MessagesReady(queue.id, ungrouped_count)
     if queue.is_strict_fifo:

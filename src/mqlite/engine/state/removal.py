@@ -9,8 +9,8 @@ Removing a message can have three consequences:
 `dead_letter`, `finish_messages` and `purge_messages_of_deleted_queue` each perform a complete
 removal. The other functions are building blocks.
 
-The generators here yield SQL for the store to run; see `engine/steps.py`. They take each message as
-a `MessageRef`, which has its sequence number (`seq`), job id, FIFO group and payload id.
+The generators here yield SQL for the store to run. They take each message as a `MessageRef`, which
+holds the message's sequence number (`seq`), its FIFO group, and the ids of its job and its body.
 """
 
 from __future__ import annotations
@@ -45,9 +45,11 @@ DEAD_LETTER: Final = Sql.write(
     """,
     stores_error_text=True,
 )
-"""Dead-letters a message. `line = NULL, head = 1` takes it out of its FIFO group. Parameters: the
-number of failures to add, the reason, the description (NULL keeps the old one), the time and the
-sequence number."""
+"""Dead-letters a message. Setting `line = NULL, head = 1` takes the message out of its FIFO group.
+
+The parameters are the number of failures to add, the reason, the description, the time and the
+sequence number. A NULL description keeps the old description.
+"""
 DELETE: Final = Sql.write("DELETE FROM mqlite_messages WHERE seq = ?")
 DELETE_SEVERAL: Final = Sql.write("""
     DELETE FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
@@ -66,9 +68,9 @@ def dead_letter(
     """Dead-letters messages of one queue, fails their jobs, and adds `added_failures` to their
     failure counts.
 
-    `at_ms` is the time of the dead-lettering; 0 means now. A caller that has just recorded a
-    rejection in the failure history must pass that record's time. The module `failure_causes` links
-    the record to the dead letter by their equal times.
+    `at_ms` is the time of the dead-lettering; 0 means now. If the caller has just added an entry to
+    the messages' failure history, it must pass the time of that entry. Equal times are how mqlite
+    later recognizes the failure that caused a dead letter.
     """
     now: int = at_ms or (yield GET_TIME)
     yield ExecuteMany(
@@ -96,7 +98,9 @@ def finish_messages(
 
     If the queue retains finished messages, they are copied to `mqlite_finished` with the `reason`.
     With `retain_only_with_idempotency_key`, only messages that have an idempotency key are copied.
-    `results` and `reports` are keyed by sequence number, and are stored with the jobs.
+
+    `results` has the jobs' return values, and `reports` describes their last attempts. Both are
+    keyed by sequence number, and are stored with the jobs.
     """
     not_retained = yield from finished.retain_and_return_rest(
         queue, refs, outcome, reason, only_with_idempotency_key=retain_only_with_idempotency_key
@@ -121,8 +125,10 @@ def end_jobs(
     reports: Mapping[int, AttemptReport] | None = None,
     results: Mapping[int, str] | None = None,
 ) -> OperationSteps[None]:
-    """Ends the jobs of messages that are being removed, and deletes the messages of the dependent
-    jobs that this cancels."""
+    """Ends the jobs of messages that are being removed.
+
+    Ending a job can cancel other jobs that depend on it. The messages of those jobs are deleted.
+    """
     if seqs := [ref.seq for ref in refs if ref.job_id]:
         error = text_truncation.truncate_for_storage(error)
         canceled = yield from job_propagation.end_jobs_and_update_dependents(
@@ -134,8 +140,11 @@ def end_jobs(
 def delete_canceled_job_messages(
     refs_by_queue: Mapping[int, Sequence[MessageRef]],
 ) -> OperationSteps[None]:
-    """Deletes the messages of jobs that were canceled as a consequence of another job's end. If
-    that job failed, copies are kept, so that retrying it can restore them."""
+    """Deletes the messages of jobs that were canceled because a job that they depend on has ended.
+
+    For example, job B depends on job A, and A fails, so B is canceled. After such a failure, a copy
+    of B's message is kept, so that retrying A can restore B.
+    """
     yield from canceled_dependents.keep_messages_for_retry(
         [ref.seq for refs in refs_by_queue.values() for ref in refs]
     )
@@ -145,7 +154,8 @@ def delete_canceled_job_messages(
 
 
 def delete_and_clean_up(queue_id: int, refs: Sequence[MessageRef]) -> OperationSteps[None]:
-    """Deletes messages of an existing queue. Their jobs, if any, must have ended."""
+    """Deletes messages and their dependent rows, and lets their FIFO groups continue. The queue
+    must still exist, and the caller must already have ended the messages' jobs."""
     yield delete_rows_step(refs)
     yield from clean_up_after_delete(queue_id, refs)
 
@@ -171,6 +181,6 @@ def delete_rows_step(refs: Sequence[MessageRef]) -> ExecuteMany:
 
 def delete_rows_by_seq_step(seqs: Sequence[int]) -> ExecuteMany:
     """Like `delete_rows_step`, for messages given by sequence number."""
-    if len(seqs) == 1:  # a JSON list of one takes five times as long
+    if len(seqs) == 1:  # for a single row, `DELETE` is five times as fast as `DELETE_SEVERAL`
         return ExecuteMany(DELETE, [(seqs[0],)])
     return ExecuteMany(DELETE_SEVERAL, [(json.dumps(seqs),)])

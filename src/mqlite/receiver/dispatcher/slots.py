@@ -1,13 +1,17 @@
 """Computes how many more messages a worker may receive from a queue.
 
-The worker's dispatcher has a lane (`QueueLane`) for each queue in each process, which holds the
-counters for that queue. A lane's `group` holds the totals of the process, and `max_running`, the
-most handlers that the process may run at once.
+A worker runs *handlers*, the functions that process messages, in one or more processes. The terms:
 
-Capacity is counted in slots. A slot is room for one batch, which is the messages for one handler
-call. A lane normally has one slot for each concurrent handler. If its handlers are fast, it gets
-extra slots so that it can prefetch: receive messages before a handler is free. For example, a lane
-with 4 handlers that finished 20 calls in the last 50 ms has 20 slots, of which 16 are for
+- A *batch* is the messages for one call of a handler.
+- A *slot* is room for one batch. The worker receives messages only for free slots.
+- A *lane* (`QueueLane`) holds the counters of one queue in one process. The lane may run
+  `lane.concurrency` handlers at once.
+- A *group* (`lane.group`) is all the lanes of one process. Together they may run
+  `group.max_running` handlers at once.
+
+A lane normally has one slot for each handler that it may run. If the handlers are fast, the lane
+gets extra slots to *prefetch*: to receive messages before a handler is free. For example, a lane
+with 4 handlers that finished 20 calls in the last 50 ms has 20 slots. Of these, 16 are for
 prefetching.
 """
 
@@ -23,11 +27,11 @@ from mqlite.receiver.state import Batch, QueueLane
 from mqlite.types.limits import MAX_RECEIVE_BATCH
 
 MAX_UNSETTLED: Final = 2 * MAX_RECEIVE_BATCH
-"""A lane stops receiving when about this many finished messages wait for their outcomes to be
-stored (settled)."""
+"""A message is *unsettled* if its handler has ended, but the outcome is not stored yet. A lane
+stops receiving when it has about this many unsettled messages."""
 PREFETCH_WINDOW_MS: Final = 50
-"""A lane that prefetches gets one slot for each handler call that ended within this period. It thus
-holds only as much work as its handlers are likely to finish in the next such period."""
+"""A lane that prefetches gets one slot for each handler call that ended within this recent period.
+The lane thus holds only the work that its handlers can soon finish."""
 
 
 def count_idle_handlers(lane: QueueLane) -> int:
@@ -38,12 +42,17 @@ def count_idle_handlers(lane: QueueLane) -> int:
 
 
 def refresh_capacity(lane: QueueLane, clock: Clock) -> int:
-    """Returns the lane's total number of slots, and updates its `refill_threshold` to match. The
-    lane receives only while the number of slots in use is at most that threshold."""
+    """Returns the lane's capacity, which is its total number of slots.
+
+    Also updates `lane.refill_threshold`. The lane receives more messages only when the number of
+    slots in use has dropped to that threshold.
+    """
     capacity = lane.concurrency
     must_not_prefetch = (
-        lane.last_response_had_redelivery  # a redelivered message may crash the process
-        or lane.group.has_queue_priorities  # prefetched messages would overtake preferred queues
+        # A message that is delivered again may have crashed the process before, and may do so now.
+        lane.last_response_had_redelivery
+        # Prefetched messages would run before newer messages of a queue with a higher priority.
+        or lane.group.has_queue_priorities
         or lane.queue_seems_empty
     )
     if not must_not_prefetch:
@@ -60,15 +69,14 @@ def count_reservable_slots(lane: QueueLane, capacity: int, idle_handlers: int) -
     """Returns how many of the lane's `capacity` slots the next receive request may fill."""
     if lane.slots_in_use > lane.refill_threshold:
         return 0
-    # A queue delivers a message only a limited number of times, and then dead-letters it. So a
-    # batch that may be on its last delivery must start before more messages arrive. Otherwise a
-    # newer message could crash the process, and the batch would never run.
+    # A queue delivers a message only a limited number of times. `batch_blocking_receive` is a batch
+    # that may be on its last delivery, so receive nothing until that batch has started. Otherwise a
+    # newer message could crash the process first, and the batch would never run.
     batch_to_start_first = lane.batch_blocking_receive
     if batch_to_start_first and batch_to_start_first.began_at is None:
         return 0
-    # A redelivered message might have crashed the process last time. Another crash would use up a
-    # delivery of every message whose outcome is not stored yet. So after a redelivery, hold as few
-    # messages as possible.
+    # After a redelivery the process may crash again. Every unsettled message would then lose its
+    # outcome and use up one of its deliveries. So in that case, hold as few messages as possible.
     max_held = lane.concurrency + (0 if lane.last_response_had_redelivery else MAX_UNSETTLED)
     usable_slots = min(capacity, max_held - lane.unsettled_count)
     free_slots = max(usable_slots - lane.slots_in_use, 0)
@@ -79,8 +87,8 @@ def count_reservable_slots(lane: QueueLane, capacity: int, idle_handlers: int) -
 def has_prefetched(lane: QueueLane) -> bool:
     """Returns whether the lane has batches that wait for a handler."""
     group = lane.group
-    # `slots_in_use` alone cannot tell, because it includes the empty slots that a long poll has
-    # reserved. So count the actual batches too.
+    # A receive request that is still waiting for messages has reserved slots. `slots_in_use`
+    # includes those empty slots, so the actual batches must be counted too.
     has_more_batches_than_handlers = len(group.batches) > min(lane.concurrency, group.max_running)
     return has_more_batches_than_handlers and (
         lane.slots_in_use > lane.concurrency or group.slots_in_use > group.max_running
@@ -88,7 +96,8 @@ def has_prefetched(lane: QueueLane) -> bool:
 
 
 def select_prefetched(batches: Sequence[Batch]) -> list[Batch]:
-    """Given all active batches, returns those for which no handler is free, newest first."""
+    """Returns the batches for which no handler is free, newest first. `batches` must contain all
+    running and waiting batches, oldest first."""
     prefetched = []
     count_by_lane = Counter(batch.lane for batch in batches)
     count_by_group = Counter(batch.lane.group for batch in batches)
@@ -106,7 +115,9 @@ def select_prefetched(batches: Sequence[Batch]) -> list[Batch]:
 
 
 def partial_batch_deadline(lane: QueueLane) -> int:
-    """Returns the time at which the lane's incomplete batch must start without waiting for more
-    messages, or `NEVER` if there is no such batch."""
+    """Returns when the lane must start its partial batch, or `NEVER` if it has none.
+
+    A partial batch is not full yet. It waits up to `batch_wait_ms` for more messages.
+    """
     batch = lane.partial_batch
     return batch.claimed_at + lane.settings.batch_wait_ms if batch else NEVER

@@ -17,12 +17,16 @@ class SharedWriteLock:
     """Lets ordinary operations write concurrently, but gives the application's transaction
     (`mq.transaction()`) exclusive access.
 
-    The server ends an open transaction if another writer is waiting for it. So the other writers of
-    this process wait here instead.
+    The server ends an open transaction if another writer is waiting for that transaction. To
+    prevent this, the other writers of this process wait for this lock instead of at the server.
 
-    An operation holds `lock` only for a moment, to add itself to `_active_writers`. A transaction
-    keeps `lock`, which stops new operations, and then waits for the active ones to finish. The
-    methods raise Unavailable at their deadline (monotonic seconds).
+    - An operation takes shared access. It holds `self.lock` only for a moment, to add itself to
+      `_active_writers`.
+    - A transaction takes exclusive access. It keeps holding `self.lock`, so that no new operation
+      can start, and then waits for the active operations to finish.
+
+    Each `deadline` is a `time.monotonic()` value. A method raises Unavailable if it has not got
+    access by then.
     """
 
     def __init__(self) -> None:
@@ -50,15 +54,14 @@ class SharedWriteLock:
                 self._writer_finished.notify_all()
 
     def acquire_exclusive(self, lock_handle: LockHandle, deadline: float) -> None:
-        """Takes exclusive access, which lasts until the caller releases `lock` through
-        `lock_handle`.
+        """Takes exclusive access, which lasts until the caller releases `lock_handle`.
 
-        `lock_handle.held` says whether the lock was acquired. It can be true even if this method
-        raises, so the caller must always release the handle.
+        This method sets `lock_handle.held` to record whether it has acquired `self.lock`. The
+        method can still raise after that, so the caller must release the handle in every case.
         """
-        # This means `lock_handle.held = lock.acquire(True, timeout)`. After a plain call, Ctrl-C
-        # could arrive before the assignment, and the lock would never be released. Unpacking a
-        # `map` makes the call without giving signal handlers that chance to run.
+        # The next line means `lock_handle.held = self.lock.acquire(True, timeout)`. With that plain
+        # call, Ctrl-C could raise between the call and the assignment, and the lock would never be
+        # released. When `map` makes the call, Python runs no signal handler between the two.
         (lock_handle.held,) = map(self.lock.acquire, (True,), (max(0.0, deadline - monotonic()),))
         if not lock_handle.held:
             raise _timeout_error()
@@ -70,8 +73,7 @@ class SharedWriteLock:
 
     def _acquire_counting_waits(self, deadline: float) -> None:
         """Acquires `lock`, and updates the statistics if it had to wait."""
-        # `try_acquire` acquires a lock within a timeout, by default 0, and returns whether it did.
-        if try_acquire(self.lock):
+        if try_acquire(self.lock):  # without a timeout, this does not wait
             return
         started = monotonic()
         if not try_acquire(self.lock, max(0.0, deadline - started)):

@@ -1,8 +1,13 @@
 """Sends many rows to PostgreSQL in one statement.
 
-Each column becomes one array parameter, or a single value if it is the same in all rows. For
-example, the rows (1, "a") and (2, "a") become the parameters "{1,2}" and "a". Array literals are
-built here, because psycopg takes four times as long for them.
+The rows are passed column by column, with one parameter for each column:
+
+- A column whose values differ becomes an array. The SQL turns the arrays back into rows.
+- A constant column, which has the same value in all rows, becomes that single value.
+
+For example, the rows (1, "a") and (2, "a") become the parameters "{1,2}" and "a". The text "{1,2}"
+is an array literal. This module formats the literals itself, because psycopg takes four times as
+long to convert a list.
 """
 
 from __future__ import annotations
@@ -40,7 +45,8 @@ class Columns(NamedTuple):
     """Rows converted to the parameters of one statement."""
 
     types: ColumnTypes
-    """The statement's SQL depends only on these, so it can be cached."""
+    """How each column is sent. The SQL depends on the types but not on the values, so the SQL can
+    be cached."""
     parameters: list[Any]
 
     @classmethod
@@ -64,7 +70,8 @@ class Columns(NamedTuple):
                 parameters.append(first)
                 types.append(_CONSTANT_COLUMNS[_base_type(column)])
         if not any(column_type.is_array for column_type in types):
-            # All rows are equal, so no array shows how many there are.
+            # The server normally learns the number of rows from the length of the arrays. All rows
+            # are equal here, so there is no array, and the number needs its own parameter.
             parameters.append(len(rows))
         return cls(tuple(types), parameters)
 
@@ -82,8 +89,8 @@ def _constant_column_type(value_type: type) -> ColumnType:
 
 
 def _base_type(column: Sequence[Any]) -> type:
-    """Returns the base type of a column that is not all NULL. Values may be subclasses, such as
-    enums."""
+    """Returns `int`, `str` or `bytes`, whichever the column's values are instances of. At least one
+    value must not be None."""
     value = next(value for value in column if value is not None)
     return next(kind for kind in _SQL_TYPES if isinstance(value, kind))
 
@@ -119,17 +126,28 @@ def format_array_literal(column: Sequence[Any]) -> str:
 
 
 class _ColumnSql(NamedTuple):
-    """The pieces of SQL through which a statement reads the parameters of `Columns`."""
+    """The pieces of SQL that turn the parameters of `Columns` back into rows.
+
+    For the rows (1, "a") and (2, "a"), the pieces form this query:
+
+        SELECT c0, $2::text FROM unnest($1::bigint[]) WITH ORDINALITY AS v (c0, n)
+    """
 
     expressions: list[str]
-    """Each column's value in the current row: a placeholder, NULL, or a column of `from_item`."""
+    """One expression for each column. In the example, they are `c0` and `$2::text`."""
     from_item: str
-    """For the FROM clause: a table `v` with one row for each original row, numbered by `n`."""
+    """The text after FROM. It defines a table `v` that has one row for each original row. The
+    table's column `n` numbers the rows from 1."""
 
 
 def _build_column_sql(
     types: ColumnTypes, *, preceding_parameter_count: int = 0, array_name_prefix: str = ""
 ) -> _ColumnSql:
+    """Builds the SQL that reads columns of these types.
+
+    Placeholder numbers start after `preceding_parameter_count`. In the expressions,
+    `array_name_prefix` is put before the name of each array column, as in `v.c0`.
+    """
     parameter_numbers = count(preceding_parameter_count + 1)
     expressions: list[str] = []
     array_placeholder_by_name: dict[str, str] = {}
@@ -163,8 +181,12 @@ def build_insert_sql(
 ) -> str:
     """Returns an INSERT ... SELECT that takes the parameters of `Columns` with these types.
 
-    `insert_prefix` is like "INSERT INTO t (a, b) VALUES", and `row_template` like "(?, ?)". If
-    `guard_subquery` is given and returns no row, nothing is inserted. Its parameters come first.
+    `insert_prefix` is like "INSERT INTO t (a, b) VALUES", and `row_template` is like "(?, ?)".
+
+    `guard_subquery` makes the INSERT conditional: if the subquery returns no row, nothing is
+    inserted. The subquery uses the statement's first `guard_parameter_count` parameters.
+
+    `is_single_row` says that the `Columns` hold exactly one row.
     """
     column_sql = _build_column_sql(types, preceding_parameter_count=guard_parameter_count)
     # Replace each `?` of the template with its column's expression.
@@ -172,7 +194,9 @@ def build_insert_sql(
     for expression, text_after in zip(column_sql.expressions, texts_after, strict=True):
         select_list += expression + text_after
     insert_into = insert_prefix.rstrip().removesuffix("VALUES")
-    if is_single_row:  # with the row count as a parameter, the server would replan every execution
+    if is_single_row:
+        # Leave out `from_item`. It takes the number of rows as a parameter, which would make the
+        # server plan the statement again for every execution.
         from_clause = f"FROM {guard_subquery}" if guard_subquery else ""
         return f"{insert_into} SELECT {select_list} {from_clause}"
     sources = [guard_subquery, column_sql.from_item] if guard_subquery else [column_sql.from_item]
@@ -181,14 +205,16 @@ def build_insert_sql(
 
 @cache
 def build_select_for_each_sql(sql: str, types: ColumnTypes) -> str:
-    """Rewrites a SELECT with numbered parameters, so that it runs once for each row of `Columns`.
+    """Rewrites a SELECT so that one statement runs it for many rows of parameters.
 
-    At least one column must be an array. Each result row starts with the number of the row of
-    parameters that produced it, counted from 1.
+    `sql` has placeholders such as `$1`. The new statement takes the parameters of `Columns`, of
+    which at least one must be an array. Each result row starts with an extra number: 1 if the first
+    row of parameters produced it, 2 for the second, and so on.
     """
     column_sql = _build_column_sql(types, array_name_prefix="v.")
     select = re.sub(r"\$(\d+)", lambda match: column_sql.expressions[int(match[1]) - 1], sql)
-    # OFFSET keeps the planner from flattening the subquery into a join, which would lose its order.
+    # `OFFSET 0` makes PostgreSQL run the subquery separately for each row. Otherwise PostgreSQL
+    # could turn the subquery into a join, which would lose the order of its results.
     return f"""
         SELECT v.n, found.* FROM {column_sql.from_item},
                LATERAL ({select} OFFSET 0) AS found"""
