@@ -38,10 +38,13 @@ _NOT_COUNTED_WARNING: Final = "queues and subscriptions could not be counted, an
 
 
 class Observer:
-    """Reports on one store. Thread-safe.
+    """Reports on one store (an open database). Thread-safe.
 
-    The numbers of messages in each state are read from the database. Running totals of events, such
-    as deliveries, come from `store.meters`, which keeps them in memory.
+    The reports combine two kinds of numbers:
+
+    - *Counts* say how many messages are in each state now. They are read from the database.
+    - *Totals* say how often an event, such as a delivery, has happened. `store.meters` keeps them
+      in memory.
     """
 
     def __init__(self, store: Store) -> None:
@@ -134,11 +137,11 @@ class Observer:
             )
 
     def _read_traffic(self, now: int) -> traffic.Traffic | None:
-        """Counts the messages that all processes have recently sent, completed and failed, from the
-        rows in the database. Returns None if that fails or is not needed.
+        """Reads from the database how many messages all processes have recently sent, completed and
+        failed. Returns None if the read fails or is not needed.
 
-        With SQLite, the in-memory totals already cover all processes. So only the first sample
-        reads the database, to fill in the time before the database was opened.
+        With SQLite, the processes share their in-memory totals, so the read is needed only for the
+        first sample. That read fills in the history from before the database was opened.
         """
         if self._throughput.has_sampled and self._store.location.backend in _SQLITE_BACKENDS:
             return None
@@ -169,9 +172,9 @@ class Observer:
         error_code = ""
         meters = self._store.meters
         meters.merge_other_processes()
-        # To detect deleted queues, note which queues have in-memory totals before counting. Any of
-        # them that the counts lack has been deleted. Skip this for cached counts, which may simply
-        # be older than a queue.
+        # A queue has been deleted if it had in-memory totals before the count, but the count does
+        # not find it. This test does not work with cached counts: they also lack any queue that was
+        # created after they were cached.
         queue_ids_before_count = (
             set() if get_cached_counts else meters.message_events.counted_queue_ids()
         )

@@ -1,8 +1,10 @@
 """Regular expressions for the `matches` operator of filter expressions.
 
-The RE2 library does the matching. The filter language comes from Go, so this module gives RE2 Go's
-syntax and error messages. It also keeps each search within the `Budget`, which limits the work and
-time of one evaluation.
+The RE2 library does the matching. The filter language comes from Go, so this module accepts only
+Go's syntax, and rewords RE2's error messages to match Go's.
+
+Each evaluation of a filter has a `Budget`, which limits its work and time. This module keeps every
+search within that budget.
 """
 
 from __future__ import annotations
@@ -46,7 +48,8 @@ _UNCHECKED_S = 0.001
 _MAX_SEARCH_FRACTION = 0.5
 _STEP_FRACTION = 0.2
 
-# The work that is charged to the budget for every search, and additionally for a search in steps.
+# Every search charges `_SEARCH_COST` units of work to the budget. A search that is split into steps
+# also charges `_STEPPED_SEARCH_COST`.
 _SEARCH_COST = 4
 _STEPPED_SEARCH_COST = 2000
 
@@ -69,8 +72,8 @@ class Pattern:
         ) * _SECONDS_PER_INSTRUCTION
 
     def search(self, budget: Budget, text: str | bytes) -> bool:
-        """Returns whether the pattern matches anywhere in the text. An invalid byte counts as
-        U+FFFD."""
+        """Returns whether the pattern matches anywhere in the text. A byte that is not valid UTF-8
+        counts as the replacement character U+FFFD."""
         budget.charge_work(_SEARCH_COST)
         if isinstance(text, bytes):
             text = text.decode("utf-8", "surrogateescape")
@@ -85,12 +88,14 @@ class Pattern:
         return self._compiled.search(data) is not None
 
     def _search_in_steps(self, budget: Budget, data: bytes) -> bool:
-        """Searches growing prefixes of the text, and checks the budget between them.
+        """Searches a long text in steps, and checks the budget between the steps.
 
-        This uses an `re2.Set` with a single pattern. A set keeps the states of its automaton (DFA)
-        between searches, so rescanning the previous prefix is nearly free, and each step pays only
-        for its new bytes. An ordinary compiled pattern would not do: RE2 falls back to a slower
-        engine for it when the cache of states seems ineffective.
+        Each step searches a longer prefix of the text, starting from the beginning again. RE2
+        spends most of its time building the states of an automaton as it scans. If those states are
+        cached, scanning the previous prefix again is nearly free.
+
+        The pattern is compiled as an `re2.Set`, because a set always uses that cache. With an
+        ordinary compiled pattern, RE2 may give up on the cache and switch to a slower algorithm.
         """
         budget.charge_work(_STEPPED_SEARCH_COST + self._instructions)
         pattern_set = re2.Set.SearchSet(_options(_STEPPED_SEARCH_MAX_MEMORY_BYTES))
@@ -103,7 +108,8 @@ class Pattern:
             budget.charge_scan(prefix)
             budget.check_limits()
             found = pattern_set.Match(prefix)
-        # Only the last search counts, because `$` can match at the end of a prefix.
+        # Only the last step, which searches the whole text, decides the result. An earlier match
+        # can be wrong: `a$` matches the prefix "a" of the text "ab".
         return found is not None
 
 
@@ -156,8 +162,8 @@ def _refuse_non_go_syntax(pattern: str) -> None:
         elif pattern[position] == "\\":
             position += 2  # Skip the escaped character too.
         elif in_brackets:
-            # A `]` ends the set, unless it belongs to a named class such as `[:alpha:]`. So skip
-            # such a class as a whole. The names are short: 16 characters suffice to find the end.
+            # A `]` closes the brackets, unless it belongs to a named class such as `[:alpha:]`. So
+            # skip a named class as a whole. No named class is longer than 16 characters.
             class_end = (
                 pattern.find(":]", position, position + 16)
                 if pattern.startswith("[:", position)
@@ -167,8 +173,8 @@ def _refuse_non_go_syntax(pattern: str) -> None:
             position = position + 1 if class_end < 0 else class_end + 2
         elif pattern[position] == "[":
             in_brackets = True
-            # Skip the bracket and a negation. A `]` directly after them is a literal character,
-            # so skip that too. Each `startswith` adds 1 if it is true.
+            # Skip the `[`, and a `^` if one follows. A `]` directly after them is a literal
+            # character, so skip that too. Each `startswith` adds 1 if it is true.
             position += 1 + pattern.startswith("^", position + 1)
             position += pattern.startswith("]", position)
         else:

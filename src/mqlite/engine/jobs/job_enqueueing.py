@@ -1,8 +1,11 @@
-"""Enqueues jobs, and returns the existing job for each one whose id or unique key is taken.
+"""Enqueues jobs, without creating duplicates.
 
-A single job without special options takes a fast path: one statement, for which the store need not
-take the database's write lock in advance. All other requests go through `unique_jobs`, which
-removes duplicates, and `job_insertion`, which writes the rest.
+A job is a duplicate if a stored job has the same id or the same unique key. The caller then gets
+the stored job. There are two ways to enqueue:
+
+- The *fast path* is for a single job without special options. It writes the job in one statement,
+  so the store need not take the database's write lock in advance.
+- The *general path* is for all other requests. It removes the duplicates, and inserts the rest.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -50,11 +53,14 @@ SELECT_CALL_IDS: Final = Sql.no_lock(
 
 
 def enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int = 0) -> Operation[list[Job]]:
-    """Enqueues jobs in one transaction. For each, it returns the new job, or the existing job that
-    it duplicates. Raises InvalidArgument, MessageTooLarge, NotFound, GroupRequired.
+    """Returns an operation that enqueues the jobs in one transaction. For each job, the result has
+    the new job, or the stored job that it duplicates.
 
-    `call_id` is a random number that a request shares with its retries. It is stored with each job,
-    so that a retry does not report the jobs of its own first try as duplicates.
+    `call_id` is a random number that a request shares with its retries, and is stored with each
+    job. A retry may find the jobs that its first try has stored. The matching `call_id` shows that
+    these jobs should not be reported as duplicates.
+
+    The operation raises InvalidArgument, MessageTooLarge, NotFound or GroupRequired.
     """
     estimated_bytes = send.estimate_bytes([job.message for job in jobs])
     try_fast_path = len(jobs) == 1 and _fits_fast_path(jobs[0])
@@ -76,19 +82,22 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationS
     check_jobs(jobs, max_bytes)
     now: int = yield GET_TIME
     if all(map(_get_id, jobs)):
-        # Every job has an id, so a second run finds the jobs instead of enqueueing them again.
+        # The caller has given every job an id. So a retry would find the stored jobs by their ids,
+        # and would not enqueue them again.
         yield MARK_SAFE_TO_RETRY
     else:
         jobs = [job if job.id else replace(job, id=new_uuid(now)) for job in jobs]
 
-    # The store runs this generator without the write lock only if `enqueue` chose the fast path.
-    # If the lock is needed after all, the store takes it and starts the generator over.
+    # The store replies whether it is running this generator without the write lock. It does so only
+    # if `enqueue` chose the fast path. If the lock is needed after all, the store takes the lock
+    # and starts the generator over.
     if (yield RUNS_WITHOUT_WRITE_LOCK):
         try:
             return [(yield from _insert_in_one_statement(jobs[0], now, call_id))]
         except (NotFound, GroupRequired):
-            # These errors do not matter if a job with this id already exists. The general path
-            # below returns that job, or else raises the error again.
+            # The queue is missing, or requires a group id that the job lacks. Neither matters if a
+            # job with this id already exists. The general path below returns that job, or else
+            # raises the error again.
             pass
 
     existing_rows = yield Statement(SELECT_CALL_IDS, (json.dumps([job.id for job in jobs]),))
@@ -99,9 +108,9 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationS
         queues[name] = yield from require_queue(name)
     deduplicated = yield from unique_jobs.deduplicate_jobs(jobs_with_new_ids, queues, now)
     yield from insert_jobs(deduplicated.new_jobs, queues, now, call_id)
-    # A debounced job is normally merged into the earlier job with its key. If it came too late for
-    # that, it has just been inserted as a new job. It then replaces (supersedes) the earlier job,
-    # which must not be retried.
+    # A *debounced* job normally just postpones the earlier job with the same unique key. That is
+    # impossible once the earlier job has started, so the debounced job was inserted above as a new
+    # job. The new job replaces (supersedes) the earlier job, which must therefore not be retried.
     yield from superseded.cancel_after_enqueue(deduplicated.supersedable_ids)
 
     # For a job whose unique key was taken, the result is the job that has the key.

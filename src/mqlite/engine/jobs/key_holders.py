@@ -1,19 +1,26 @@
 """Finds the stored jobs that have the same unique keys as a batch of new jobs.
 
-A job *holds* its unique key until it ends. A new job with the same key is usually a duplicate, and
-the holder is then its *original*. `unique_jobs` uses this lookup to drop the duplicates. A
-*debounced* duplicate also postpones its original, provided that the original has not started.
+An application gives a job a unique key, such as "report", to prevent duplicates. The job *holds*
+the key until the job ends. A new job with the same key is usually a duplicate, and is not stored.
+The holder is then called the duplicate's *original*.
 
-Two jobs can have the same key without being duplicates, so a key may be stored with a suffix. The
-key "report" is stored as:
+Two features complicate this rule:
+
+- A *debounced* job waits a while before it runs, and each duplicate postpones it further. Once the
+  holder has started, it is too late to postpone it. The new job is then stored after all, and
+  *supersedes* (replaces) the holder.
+- A *dependent* is a job that runs after other jobs, its *predecessors*. A report that runs after
+  job A is not a duplicate of a report that runs after job B. A dependent is *ready* when it no
+  longer waits for any predecessor.
+
+So several stored jobs can have the same key, but the database column allows each value only once
+per queue. A suffix keeps the values apart. The key "report" is stored as:
 
 - "report" in the usual case.
-- "report<tab><job id>" if another job already holds "report", but is not the original. For example,
-  that job has started, so it is too late to postpone it.
-- "report<newline><digest>" if the job is a *dependent*: it runs after other jobs, its
-  *predecessors*. The digest is a hash of their ids.
+- "report<tab><job id>" if another job, such as a superseded job, is already stored as "report".
+- "report<newline><digest>" for a dependent. The digest is a hash of the predecessors' ids.
 
-These forms sort next to each other, so the lookups read ranges of stored keys.
+These forms sort next to each other, so a query finds them by reading a range of stored keys.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -55,15 +62,16 @@ _SELECT_HOLDERS_IN_RANGE: Final = """
 """Selects the fields of `KeyHolder` for each job of the queue `?1` whose stored key is at least
 `?2` and less than `?3`.
 
-The last column is `is_ready_and_current`: the job waits for no predecessor, and no later debounced
-job `n` with the same key has superseded (replaced) it.
+The last column is the field `is_ready_and_current`. It is true if both of these conditions hold:
+
+- The job is ready: `waiting_for`, the number of predecessors that it waits for, is 0.
+- The job has not been superseded: the subquery finds no later debounced job `n` with the same key.
 """
 SELECT_HOLDERS: Final = Sql.no_lock(_SELECT_HOLDERS_IN_RANGE)
 SELECT_READY_DEPENDENT: Final = Sql.no_lock(
     f"{_SELECT_HOLDERS_IN_RANGE} AND waiting_for = 0 LIMIT 1"
 )
-"""Like `SELECT_HOLDERS`, but selects at most one job, which must be ready: it no longer waits for
-its predecessors."""
+"""Like `SELECT_HOLDERS`, but selects at most one job, which must be ready."""
 SELECT_LAST_DEBOUNCED: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_jobs WHERE queue_id = ?1 AND debounce_key = ?2 AND debounce_key <> ''
      ORDER BY seq DESC LIMIT 1
@@ -73,29 +81,38 @@ LOCK_UNSTARTED: Final = Sql.for_update(f"""
     SELECT seq, payload_id FROM mqlite_messages
      WHERE {_SEQ_IN_LIST} AND delivery_count = 0 AND state <> 'dead_lettered' AND NOT {waits.HAS_CHECKPOINTS_SQL}
 """)
-"""Locks each given message whose job has never run. A job that has saved a checkpoint has run, even
-if its delivery count is 0."""
+"""Takes a list of sequence numbers, and locks the messages of the jobs that have never started.
+
+Each job has a message in its queue, and a worker starts the job by receiving that message. A job
+that has saved its progress in a checkpoint has started, even if its delivery count is 0.
+"""
 
 
 class KeyHolderLookup:
-    """The holders of one batch's keys. Run `load` before `original_of`."""
+    """Finds the originals for one batch of new jobs. Run `load` before calling `original_of`.
+
+    A `UniqueKey` is a pair of a queue's id and the text of a key.
+    """
 
     def __init__(self, queues: Mapping[str, Queue], now: int) -> None:
         self.taken_keys: set[UniqueKey] = set()
-        """The keys whose exact text is already stored. A new job with such a key needs its job id
-        as a suffix."""
+        """The keys that a stored job uses without a job id as a suffix. If "report" is in this set,
+        a new job with that key can only be stored as "report<tab><job id>"."""
         self.payload_id_by_unstarted_seq: dict[int, int | None] = {}
-        """The holders that debounced duplicates can still change, by sequence number. These holders
-        have not started, and this transaction has locked their messages. Each value is the id of
-        the separate row that stores a large body, or None."""
+        """Has an entry for each holder that a debounced duplicate can still postpone. These holders
+        have not started, and this transaction has locked their messages.
+
+        An entry maps the holder's sequence number to its payload id. A large message body is stored
+        in a separate row, and the payload id identifies that row. The id is None for a small body.
+        """
         self._queues = queues
         self._now = now
         self._holders: dict[UniqueKey, list[KeyHolder]] = {}
-        """The holders that can be the original of a new job, by that job's key."""
+        """For the key of each new job, the holders that could be that job's original."""
         self._ready_dependents: dict[UniqueKey, KeyHolder] = {}
-        """The fallback for a key without holders: a dependent with that key, which no longer waits
-        for its predecessors. For example, a new job "report" duplicates the stored job
-        "report<newline><digest>" once that job is ready to run."""
+        """The ready dependents that can serve as originals when `_holders` has none. For example, a
+        new job "report" duplicates the stored job "report<newline><digest>" once that stored job is
+        ready."""
 
     def key_of(self, job: OutJob, predecessor_ids: Sequence[str]) -> UniqueKey:
         """Returns the job's queue id and key text. The text of a dependent includes the digest."""
@@ -113,11 +130,11 @@ class KeyHolderLookup:
         return newest_holder or self._ready_dependents.get(key)
 
     def _holder_to_postpone(self, job: OutJob, key: UniqueKey) -> KeyHolder | None:
-        """Returns the newest holder of a debounced job's key. Returns None if there is none, or if
-        it has already been postponed for the longest time allowed (`max_debounce_ms`).
+        """Returns the newest holder of a debounced job's key, or None if the key has no holder.
 
-        Returning None also keeps the overdue holder from being locked. Otherwise a steady stream of
-        duplicates could keep its message locked forever, and no worker could receive it.
+        Also returns None if the holder has already been postponed for the longest time allowed
+        (`max_debounce_ms`). The holder's message is then not locked. Otherwise a steady stream of
+        duplicates could keep the message locked forever, and no worker could receive it.
         """
         holder = max(self._holders.get(key, ()), default=None)
         if holder and debounce_delay_ms(job, waited_ms=self._now - holder.enqueued_at):
@@ -140,8 +157,8 @@ class KeyHolderLookup:
         while True:
             this_round: dict[str, tuple[OutJob, UniqueKey]] = {}
             for job in pending:
-                # Look the job up once each of its predecessors (`after`) is known to be a stored
-                # job, or a duplicate of one.
+                # A job's key is known once each predecessor in `job.after` is either outside this
+                # batch, or has turned out to duplicate a stored job.
                 if all(id_ in original_ids or id_ not in batch_ids for id_ in job.after):
                     predecessor_ids = [original_ids.get(id_, id_) for id_ in job.after]
                     this_round[job.id] = job, self.key_of(job, predecessor_ids)
@@ -156,16 +173,20 @@ class KeyHolderLookup:
     def _read_and_lock(
         self, jobs_with_keys: Sequence[tuple[OutJob, UniqueKey]]
     ) -> OperationSteps[None]:
-        """Reads the holders of these keys, and locks only the keys that will be written. A
-        duplicate that is not debounced writes nothing, so it blocks no other transaction."""
+        """Reads the holders of these keys, and takes the locks that are needed for writing.
+
+        A key is locked if its job is new, or if its job is debounced and may thus change the
+        holder. Any other job is a duplicate that writes nothing, so it need not block other
+        transactions.
+        """
         yield from self._read_holders([key for job, key in jobs_with_keys if not job.debounce_ms])
         keys_to_write = [
             key for job, key in jobs_with_keys if job.debounce_ms or not self.original_of(job, key)
         ]
         if not keys_to_write:
             return
-        # Read the holders after taking the locks, even those that were read above: another
-        # transaction may have inserted a holder in between.
+        # Take the locks, and then read these keys, including the keys that were read above. Another
+        # transaction may have inserted a holder since that first read.
         yield lock_keys_statement(keys_to_write)
         yield from self._read_holders(keys_to_write)
         to_postpone = [
@@ -191,10 +212,9 @@ class KeyHolderLookup:
             holders = [KeyHolder(*row) for row in rows]
             if any(holder.unique_key == key_text for holder in holders):
                 self.taken_keys.add(key)
-            # If the key has no digest, the new job has no predecessors. Two kinds of holder cannot
-            # be its original:
-            # - A holder that a later debounced job has superseded.
-            # - A holder that still waits for predecessors. Version 0.2 gave these no digest.
+            # A key without a digest belongs to a new job without predecessors. The original of such
+            # a job must be ready, and must not have been superseded. (A holder in this range can be
+            # a waiting dependent, because mqlite 0.2 stored dependents without a digest.)
             if DIGEST_SEPARATOR not in key_text:
                 holders = [holder for holder in holders if holder.is_ready_and_current]
                 if not holders:
@@ -219,8 +239,9 @@ class KeyHolderLookup:
     def find_supersedable_ids(self, keys: Sequence[UniqueKey]) -> OperationSteps[set[str]]:
         """Returns the ids of the stored jobs that new debounced jobs with these keys supersede.
 
-        These are the keys' holders, and also the latest debounced job with each key. The latest job
-        is not always a holder: a job gives up its key when it fails, but can be retried later.
+        For each key, the result has the holders and the latest debounced job. That latest job may
+        have failed, and so no longer holds the key. It must still be superseded, because it could
+        otherwise be retried later.
         """
         if not keys:
             return set()

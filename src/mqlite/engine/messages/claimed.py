@@ -1,5 +1,15 @@
-"""The result of a claim, which takes messages from a queue for a receiver. A claim either leases
-the messages or, in receive-and-delete mode, deletes them."""
+"""Defines `ClaimedMessages`, the result of a claim.
+
+A *claim* takes a batch of messages from a queue for a receiver. Normally the claim *leases* the
+messages: it reserves them for that receiver for a limited time. In receive-and-delete mode, the
+claim deletes the messages instead.
+
+The batch may fail to reach the receiver. There are two ways to recover from that:
+
+- mqlite undoes the claim, which puts the messages back in the queue.
+- The receiver retries its request. If the request has an *attempt id*, mqlite has recorded the
+  batch under that id. A retry with the same id then gets the same batch.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +27,15 @@ class ClaimedMessages(list[MessageData]):
     has_more = False
     """Whether the queue has further messages to claim."""
     replayed = False
-    """Whether this is a retry, which returns the batch of an earlier receive again."""
+    """Whether the request was a retry, and got the batch that was recorded under its attempt id."""
     truncated = False
-    """Whether the size limit of a response ended the batch."""
+    """Whether messages were left out because the response would have been too large."""
     were_deferred = False
-    """Whether the messages were deferred, and not active, before the claim."""
+    """Whether a receiver had deferred the messages (set them aside for later) before this claim.
+    Undoing the claim makes such messages deferred again."""
     batch_id = b""
-    """Distinguishes this batch from an earlier one that was recorded with the same `attempt_id`."""
+    """A random id for a batch that was recorded under an attempt id. A receiver may reuse the
+    attempt id for a later batch, so `batch_id` says which batch to undo."""
 
     def __init__(
         self, messages: Iterable[MessageData] = (), *, queue_id: int = 0, attempt_id: str = ""
@@ -31,19 +43,23 @@ class ClaimedMessages(list[MessageData]):
         self.extend(messages)
         self.queue_id = queue_id
         self.attempt_id = attempt_id
-        """The id by which a retry of this receive is recognized, or "" if the client gave none."""
+        """The attempt id of the request, or "" if the request has none."""
         self.deleted_messages: list[DeletedMessage] = []
         """For receive-and-delete, the data that is needed to restore each message."""
         self.visible_at_by_seq: dict[int, int] = {}
-        """When each leased message became claimable, by sequence number."""
+        """The time at which each leased message became available to receivers. The key is the
+        message's sequence number."""
 
     def leases(self) -> list[Lease]:
         return [(message.seq_number, message.lock_token) for message in self]
 
     def check_leases_after_commit(self, now: int) -> ClaimedMessages:
-        """Drops the messages whose leases have expired by `now`, and sets `lease_ms` of the others
-        to their remaining time. A deleted message has no lease (`locked_until_ms` is 0), and
-        stays."""
+        """Removes the messages whose leases have expired by `now`, as can happen during a slow
+        commit. Sets `lease_ms` of every other leased message to the time that its lease has left.
+
+        In receive-and-delete mode, the messages have no lease (`locked_until_ms` is 0), so they all
+        stay in the list.
+        """
         any_expired = False
         for message in self:
             if message.locked_until_ms > now:
@@ -57,7 +73,8 @@ class ClaimedMessages(list[MessageData]):
 
 
 def count_deliveries(claimed: ClaimedMessages) -> OperationSteps[None]:
-    """Yields the engine steps that add these deliveries to the queue's metrics."""
+    """Adds these deliveries to the queue's metrics. The store (the database layer) runs this
+    generator, and counts each event that the generator yields."""
     yield CountMessageEvent("delivered", claimed.queue_id, len(claimed))
     redelivered_count = sum([message.delivery_count > 1 for message in claimed])
     if redelivered_count:

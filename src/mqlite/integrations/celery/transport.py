@@ -1,8 +1,11 @@
 """The kombu transport, which represents one Celery connection to mqlite.
 
-Each channel of the connection receives messages in a background thread. When it has some, it rings
-the connection's `Doorbell`. That wakes Celery's thread or event loop, which calls this transport to
-deliver the messages.
+kombu is Celery's messaging library, and a *transport* is its driver for one kind of message broker.
+A connection has several *channels*, through which Celery sends and receives messages.
+
+Each channel receives in a background thread. When messages arrive, the channel rings the
+connection's `Doorbell`, a signal that wakes Celery's thread or event loop. Celery then calls this
+transport, which *delivers* the messages: it passes them to Celery's callbacks.
 """
 
 from __future__ import annotations
@@ -59,14 +62,15 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
     def __init__(self, client: Any, **_: Any) -> None:
         super().__init__(client)
         self._unmasked_url = _extract_url_and_hide_secret(client)
-        # A relative SQLite path is normally absolute by now, because importing this package patches
-        # Celery to resolve it. But the connection that triggers the import predates that patch.
+        # Importing this package patches Celery to make relative SQLite paths absolute. But the
+        # first connection is created before that import, so its path may still be relative.
         with using_base_directory(default_directory()):
             self._address = urls.parse_url(self._unmasked_url)
         self._raw_options = redis_options.supported_broker_options(
             self._address, client.transport_options
         )
-        """`broker_transport_options` as a dictionary, without those that only Redis needs."""
+        """Celery's setting `broker_transport_options`, without the options that only Redis
+        needs."""
         self.options = settings.parse_broker_options(self._address, self._raw_options)
         self.doorbell = Doorbell()
         self.channels: list[KombuChannel] = []
@@ -111,7 +115,8 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
     def close_connection(self, connection: Any) -> None:
         for channel in self.channels.copy():
             channel.close()
-        # A forked child must not change the poller that it shares with its parent.
+        # Unregister only in the original process. A forked child shares the event loop's list of
+        # watched sockets with its parent, and must not change that list.
         if self._database_pid == forks.reset_if_forked_and_get_pid():
             self.unregister_from_event_loop(connection, self._loop)
         self.doorbell.close()
@@ -163,8 +168,8 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
                 self.doorbell.ring()
 
     def _deliver_next(self) -> bool:
-        """Delivers one message, and returns whether there was one. Remote-control commands have
-        priority; the other channels are served round-robin."""
+        """Delivers one message, and returns whether there was one. Celery's commands to the worker,
+        such as `revoke`, come first. Otherwise the channels take turns."""
         channels = self.channels.copy()
         for channel in channels:
             if channel.consumers.has_command_queue and channel.consumers.deliver_next():
@@ -183,10 +188,12 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
 
 
 def _extract_url_and_hide_secret(client: Any) -> str:
-    """Returns the URL of kombu's connection `client`, which keeps it in `hostname`.
+    """Returns the broker URL of `client`, kombu's connection object, and hides any secret in it.
 
-    If the URL contains a secret, this masks `hostname` and moves the full URL to `password`, the
-    only field that Celery omits from `inspect stats`. Clones of the connection read it from there.
+    kombu keeps the URL in `client.hostname`, which `celery inspect stats` prints. That command
+    omits only `client.password`. So if the URL contains a secret, this function masks the secret in
+    `hostname`, and stores the full URL in `password`. When kombu later copies the connection, this
+    function finds the URL in the copy's `password`.
     """
     # kombu splits a URL at ";" into failover URLs, which it keeps in `alt`.
     if client.alt and len(client.alt) > 1:

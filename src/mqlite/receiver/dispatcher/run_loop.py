@@ -2,22 +2,27 @@
 
 A message passes through the dispatcher like this:
 
-1. The `Claimer` leases it from its queue. A `Claim` object now stands for the message.
+1. The `Claimer` leases the message, which reserves it for a limited time. From then on, a `Claim`
+   object stands for the message. The lease is *lost* if it expires before step 4.
 2. The claims for one handler call form a `Batch`. An *executor*, the object that calls handlers in
    this process or in a child process, runs the handler on that batch.
 3. The executor reports the outcome, such as "complete", to `Dispatcher.submit_outcomes`.
 4. The `Settler` *settles* the message, which means that it stores the outcome in the database.
 
-This module connects those parts. They run as timer callbacks on three threads, each of which has
-its own `TimerScheduler`:
+The dispatcher keeps a *lane* for each queue, which holds that queue's settings and counters. Each
+executor has its own set of lanes. The executor and its lanes together form a `LaneGroup`.
 
-- The *loop* thread receives messages, starts their handlers, settles them, and sends heartbeats.
+The dispatcher's work runs as timer callbacks on three threads, each of which has its own
+`TimerScheduler`:
+
+- The *loop* thread receives messages, starts their handlers, and settles the messages. It also
+  sends heartbeats, which report that this worker is alive.
 - The *watchdog* thread detects handler timeouts and expired leases, and drives the shutdown. It
   sends no requests, so a slow database cannot delay it.
 - The *renewer* thread renews leases, even while the loop waits for a database lock.
 
-With a database server or a broker, receiving and heartbeats move to two more threads, so that their
-round trips overlap.
+With a database server or a broker, every request waits for the network. Receiving and heartbeats
+then get a thread each, so that these waits can overlap.
 """
 
 from __future__ import annotations
@@ -52,7 +57,8 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 HARD_STOP_MS: Final = 1000
-"""How long a shutdown waits for interrupted handlers, and again for the last settlements."""
+"""How long a shutdown waits for handlers to end after it has interrupted them. The shutdown then
+waits up to the same time for the last messages to be settled."""
 _REJECT_AS_INTERRUPTED: Final = Reject(
     "Interrupted", "the worker stopped, and the job has only one attempt"
 )
@@ -78,11 +84,10 @@ class Dispatcher:
         self.error: BaseException | None = None
         """The first error that stopped the dispatcher."""
         self.groups = groups
-        """One group for each process that runs handlers. A group has the process's executor, and a
-        *lane* for each queue, which holds that queue's settings and counters."""
+        """One group for each process that runs handlers."""
         self.lanes = lanes = groups[0].lanes
-        """The first group's lanes, by queue name. They supply each queue's settings and error
-        reporter."""
+        """The first group's lanes, by queue name. The dispatcher uses them to find a queue's
+        settings, and its `reporter`, which reports errors and counts outcomes."""
         self._wait_for_queues = wait_for_queues
         self._clock = clock = mq.clock
         self._left_messages_unsettled = False
@@ -125,7 +130,8 @@ class Dispatcher:
         inflight.on_receive_possible = self._claimer.timer.wake
         self._settler = Settler(mq, inflight, loop, self.stop_with_error)
         self._skipped_runs = SkippedRunLogger(mq, inflight.held_claims, self._heartbeat_scheduler)
-        """Logs a warning when a schedule skips a run while its function is running here."""
+        """Logs a warning when a periodic job skips a run because this worker is still busy with the
+        previous run."""
         self._heartbeats = Heartbeats(mq, self, self._heartbeat_scheduler, login_refusals)
         self._deadlines = DeadlineWatch(
             inflight, self.watchdog, self._report_lost, self._release_unstarted
@@ -205,7 +211,8 @@ class Dispatcher:
         return batches_by_child or {os.getpid(): self._inflight.active_batches()}
 
     def stop_with_error(self, error: BaseException) -> None:
-        """Records the error in `error`, unless there was an earlier one, and stops."""
+        """Stops the dispatcher. Stores the error in `self.error`, unless an earlier error is stored
+        there."""
         if self._wait_for_queues and isinstance(error, NotFound):
             return
         with self._error_lock:
@@ -244,8 +251,8 @@ class Dispatcher:
             self._deadlines.handler_timer.schedule_by(began_at + batch.timeout_ms)
 
     def end_attempt(self, batch: Batch) -> bool:
-        """Called by the executor when a handler ends. Returns False if the batch had already
-        ended."""
+        """Called by the executor when a handler ends. Returns False if the dispatcher has already
+        ended the batch, for example by returning its messages to the queue."""
         return bool(self._inflight.end_batches((batch,)))
 
     def complete_batches(self, batches: Sequence[Batch]) -> None:
@@ -262,8 +269,11 @@ class Dispatcher:
         self._settler.schedule_settlement(to_settle)
 
     def submit_outcomes(self, batch: Batch, outcomes: Iterable[tuple[Claim, Outcome]]) -> None:
-        """Schedules each message to be settled with its handler's outcome. If the handler has
-        already settled a message itself, that settlement stands and the outcome is ignored."""
+        """Passes each message to the settler, together with its handler's outcome.
+
+        A handler may also settle a message itself, for example by completing it explicitly. That
+        settlement stands, and the outcome given here is ignored.
+        """
         to_settle = []
         for claim, outcome in outcomes:
             if claim.settled:  # by the handler itself
@@ -275,8 +285,9 @@ class Dispatcher:
             elif not claim.settled:  # The lease is lost, or another thread is settling the message.
                 self._resubmit_or_drop(batch, claim, outcome)
             elif claim.reply is not None or (claim.is_dead_lettered and claim.message.reply_to):
-                # The message is settled, but its sender still waits for the reply or the failure.
-                # The settler sends that. Settling the message a second time has no effect.
+                # The handler has settled the message, but the message's sender still waits for a
+                # reply or for a report of the failure. Pass the claim to the settler, which sends
+                # that response. Settling the message a second time has no effect.
                 to_settle.append(claim)
             else:  # The message is settled, and nothing remains to be sent.
                 batch.lane.reporter.increment_count(claim.outcome.counted_as)
@@ -296,7 +307,7 @@ class Dispatcher:
         if not claim.settled and claim.lost:
             self._report_lost([claim], "expired")
             self._settler.drop_without_settling(claim)
-        else:  # The other settlement has succeeded or failed just now.
+        else:  # The handler's own settlement has just ended, so there is no need to wait.
             resubmit()
 
     def release_batches(
@@ -318,9 +329,11 @@ class Dispatcher:
             self._settler.schedule_settlement(taken_claims)
 
     def _report_lost(self, claims: Sequence[Claim], how: str) -> None:
-        """Marks the claims as lost, and reports them. `how` ends the sentence "the lease on X ...".
+        """Marks the claims as lost, and reports them. `how` completes the error message, as in "the
+        lease on <message> expired".
 
-        All are marked before any is reported, because the application's `on_error` may be slow.
+        All claims are marked before the first report, because a report calls the application's
+        `on_error` callback, which may be slow.
         """
         # Keep the messages now, because a claim drops its message when its handler ends.
         messages = {claim: claim.message for claim in claims}
@@ -337,9 +350,10 @@ class Dispatcher:
         if not claims or self.stopping:
             return
         now = self._clock.elapsed()
-        # A claim's `deadline` assumes that the lease began when the receive request was sent. If
-        # the request waited long for a message, the lease then seems almost over although it has
-        # just begun. So renew it at once if less than a quarter is left, even without `auto_renew`.
+        # `claim.deadline` is a cautious estimate of when the lease ends: it counts from the time at
+        # which the receive request was sent. Suppose that the request waited 25 s for a message,
+        # and got a 30 s lease. The estimate then leaves only 5 s. A renewal corrects the estimate,
+        # so renew immediately if less than a quarter is left, even without `auto_renew`.
         expiring_soon = [claim for claim in claims if claim.deadline - now < claim.lease_ms // 4]
         if expiring_soon:
             self.renewer.renew(expiring_soon)
@@ -363,8 +377,8 @@ class Dispatcher:
         lane = batches[0].lane
         lane.group.executor.start(batches)
         if has_prefetched(lane):
-            # Some batches must wait for a free handler. If that takes long, the watchdog returns
-            # their messages to the queue.
+            # Some batches were prefetched: they were received before a handler was free to run
+            # them. If they wait too long, the watchdog returns their messages to the queue.
             self._deadlines.handler_timer.schedule_by(batches[0].claimed_at + PREFETCH_WAIT_MS)
         if self._inflight.stopped:  # the shutdown has begun since the check above
             self._release_unstarted(batches)

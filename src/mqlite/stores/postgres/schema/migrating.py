@@ -2,9 +2,10 @@
 triggers and stored functions.
 
 The table `mqlite_ledger` records which migrations have been applied. Several processes may open a
-schema at the same time, so they take an advisory lock before they change it. A migration also takes
-the *catalog lock* exclusively. Every writing transaction holds that lock in shared mode, so nothing
-else writes during the migration.
+schema at the same time, so they take an advisory lock before they change the schema.
+
+A migration must also keep out all other writers. For that it takes a second lock, the *catalog
+lock*, exclusively. Every writing transaction holds the catalog lock in shared mode.
 """
 
 from __future__ import annotations
@@ -50,12 +51,13 @@ INSERT INTO mqlite_catalogue SELECT 1 WHERE NOT EXISTS (SELECT 1 FROM mqlite_cat
 """Creates the ledger, and `mqlite_catalogue`, whose one row counts the changes to queues and
 topics."""
 _DISABLE_TIMEOUTS: Final = "SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0"
-"""A migration may take long, or wait for another process that is running it."""
+"""Turns the timeouts off, because a migration may take long. This process may also have to wait
+while another process migrates."""
 
 # Makes two changes:
 #
-# - It installs the trigger that keeps an older release of mqlite from deleting a queue or changing
-#   its ordering mode.
+# - It installs the "old version trigger". This trigger keeps an older release of mqlite from #
+# deleting a queue, or from changing the order in which a queue delivers messages.
 # - It gives `mqlite_catalogue` a replica identity. The table has no primary key, so the server
 #   would otherwise refuse to update it under logical replication.
 #
@@ -93,9 +95,12 @@ def migrate(
 ) -> tuple[Migration, ...]:
     """Applies the missing migrations in one transaction, and returns them.
 
-    If none is missing, the role needs no privilege to change the schema. `allow_unfinished_copy`
-    accepts the target of an interrupted `mqlite copy`, so that the copy can be resumed. Raises
-    SchemaMismatch, and the driver's errors.
+    If no migration is missing, the database role needs no privilege to change the schema.
+
+    An interrupted `mqlite copy` leaves its target schema incomplete, so such a schema is normally
+    refused. `allow_unfinished_copy` accepts the schema, so that the copy can be resumed.
+
+    Raises SchemaMismatch, and psycopg's errors.
     """
     if not allow_unfinished_copy and UNFINISHED_COPY_TABLE in list_tables(connection, location):
         raise unfinished_copy_error(location)
@@ -118,8 +123,8 @@ def migrate(
             ) from error
         except InsufficientPrivilege as error:
             if tables_and_trigger_are_current:
-                # Only the stored function `mqlite_send` differs, as it does if another release
-                # installed it. That is no reason to refuse the schema.
+                # Only the stored function `mqlite_send` is not current, probably because another
+                # release of mqlite installed it. The schema is still usable.
                 return ()
             raise SchemaMismatch(
                 f"the schema of {location} is not up to date, and this role may not change it: run"

@@ -1,16 +1,20 @@
 """Group commit: the writer thread runs many waiting operations in one transaction.
 
-An operation is one unit of database work, such as a send. Sharing a transaction saves a commit for
-each of them. A waiting operation is wrapped in a `Ticket`, and the tickets wait in the `Backlog`, a
-FIFO queue. This module stores each result or error in its ticket, and the writer thread later
-delivers it to the caller.
-
-A ticket runs *outside the group*, by itself, in two cases: it probably needs no transaction, or the
-group's transaction has failed.
+An operation is one unit of database work, such as a send. Commits are slow, so it pays to let a
+*group* of operations share one commit. A waiting operation is wrapped in a `Ticket`, and the
+tickets wait in the `Backlog`, a FIFO queue. This module stores each result or error in its ticket.
+The writer thread later delivers the result or error to the caller.
 
 On a nearly full disk, the last free space is reserved (`_reserve`), so that consumers can still
-empty the queues. Sends may not use it. This code recognizes a send by its size in bytes, which is 0
-for every other operation.
+empty the queues. Sends may not use the reserved space. Only a send has a size in bytes, so this
+code recognizes a send by a size other than 0.
+
+A ticket runs alone, *outside the group*, in these cases:
+
+- Its operation probably needs no transaction.
+- The group's transaction has failed. Each of the group's tickets is then retried alone.
+- A ticket in the group is short of disk space, which can be freed only between transactions. The
+  group is then rolled back on purpose, and each ticket is retried alone.
 """
 
 from __future__ import annotations
@@ -40,8 +44,11 @@ MAX_GROUP_DURATION_S: Final = 0.02
 _ANY_SIZE: Final = 2**63
 """A size limit for `Backlog.take_operation` that every ticket meets."""
 _CLEANUP_TICKET_CLASS: Final = Ticket
-"""The exact class of a ticket for cleanup work. No caller waits for such work or would retry it, so
-it runs even after its deadline. The tickets of waiting callers are subclasses of `Ticket`."""
+"""Identifies the tickets for mqlite's own cleanup work. They are plain `Ticket` objects, whereas a
+ticket with a waiting caller belongs to a subclass.
+
+A cleanup ticket runs even after its deadline, because it has no caller that would retry the work.
+"""
 
 
 class GroupCommitter(Committer):
@@ -51,15 +58,17 @@ class GroupCommitter(Committer):
     """
 
     def run_group(self, backlog: Backlog, taken: list[Ticket]) -> None:
-        """Runs a group of tickets from the backlog in one transaction, and stores their outcomes in
-        them. If the transaction fails, each ticket is retried in one of its own.
+        """Runs a group of tickets from the backlog in one transaction, and stores each result or
+        error in its ticket. If the transaction fails, each ticket is retried outside the group.
 
-        Tickets are appended to `taken` as they leave the backlog, so that the writer thread has
-        them even if this method raises.
+        Tickets are appended to `taken` as they leave the backlog. So the writer thread can respond
+        to their callers even if this method raises.
         """
         if self._try_run_first_outside_group(backlog, taken):
             return
-        if self._reserve.needs_checkpoint:  # the disk is nearly full; a checkpoint can free space
+        # A checkpoint moves the contents of SQLite's write-ahead log into the database file. On a
+        # nearly full disk, that can free space.
+        if self._reserve.needs_checkpoint:
             self.disk_full_recovery.checkpoint()
         try:
             if self._try_begin() is BUSY:  # another connection has the write lock
@@ -75,8 +84,9 @@ class GroupCommitter(Committer):
             return
         try:
             self._run_until_group_is_full(backlog, taken)
-            # Estimate how much the write-ahead log has grown. `_commit` uses that estimate to
-            # decide when to check the log's size.
+            # Estimate how much the write-ahead log has grown: one unit for each ticket, plus more
+            # units for a large send. `_commit` uses the estimate to decide when to check the log's
+            # size.
             write_units = sum(1 + ticket.size_bytes // BYTES_PER_WRITE_UNIT for ticket in taken)
             self._commit(write_units)
         except (sqlite3.Error, TransactionLost):
@@ -103,16 +113,17 @@ class GroupCommitter(Committer):
         if first is None or operation is None or not operation.try_without_write_lock:
             return False
 
-        # If this is the only ticket, a group would save nothing. Run it to the end, with a
-        # transaction of its own if it turns out to need one.
+        # If this is the only ticket, a group would save nothing. `_run_outside_group` starts a
+        # transaction if the operation turns out to need a transaction.
         if len(backlog.waiting) == 1:
             if (ticket := backlog.take_operation(_ANY_SIZE)) is not None:
                 taken.append(ticket)
                 self._run_outside_group(ticket)
             return True
 
-        # An operation that is expected to write is better off in the group. That is a send, or a
-        # receive from a queue that probably has messages.
+        # Leave the operation to the group if it will probably write. A send always writes. A
+        # receive writes if its queue has messages. The "hint" is a flag that is set when the queue
+        # gets messages, and reading the flag clears it.
         is_send = operation.estimated_bytes != 0
         if is_send or self._consume_messages_expected_hint(operation):
             return False
@@ -145,14 +156,18 @@ class GroupCommitter(Committer):
                 return
 
     def _run_ticket(self, ticket: Ticket, run: Callable[[Operation[Any]], Any]) -> None:
-        """Runs one ticket, and stores its result or error. Raises TransactionLost to make
-        `run_group` roll back and retry each ticket outside the group."""
+        """Calls `run` with the ticket's operation, and stores the result or error in the ticket.
+
+        Raises TransactionLost if the group's transaction has failed, or must be given up for lack
+        of disk space. `run_group` then rolls back, and retries each ticket outside the group.
+        """
         is_send = ticket.size_bytes != 0
-        # In a group, the transaction has already begun. Outside one, `run` has yet to begin it.
+        # `_attempt_in_progress` is true here only if a transaction is already open, which must be
+        # the group's transaction.
         is_in_group = self._attempt_in_progress
         if is_in_group and is_send and self._reserve.needs_measurement_for(ticket.size_bytes):
-            # The send exceeds the estimated free disk space. A checkpoint frees space and measures
-            # it again, but can run only outside a transaction.
+            # The send is larger than the estimated free disk space. The send must wait for a
+            # checkpoint and a new measurement, and a checkpoint cannot run inside a transaction.
             raise TransactionLost
         if ticket.deadline <= monotonic() and type(ticket) is not _CLEANUP_TICKET_CLASS:
             ticket.error = Unavailable(
