@@ -3,9 +3,18 @@
 Each check pairs the description of a problem with a query that finds the affected rows. A healthy
 database returns no rows for any of them.
 
-Many checks concern FIFO groups, whose messages are delivered one at a time, in order. A message's
-column `line` is its group, or NULL for none. Its column `head` is 1 if it may be delivered. That
-must be true of the first message of each group, and of every message without a group.
+The checks rely on these parts of the schema:
+
+- A message is identified by its sequence number, `seq`. Each job has a message, which delivers the
+  job to a worker and has the same `seq`.
+- A message is in the state 'locked' while a receiver processes it. The receiver then holds a
+  *lease*, which consists of a token (`lock_token`) and a deadline (`locked_until`).
+- The messages of a *FIFO group* are delivered one at a time, in order. The column `line` names a
+  message's group, and is NULL for a message without a group.
+- The column `head` is 1 if a message does not have to wait for an earlier message. So `head` must
+  be 1 for the first message of each FIFO group, and for every message without a group.
+- A message that is published to a topic is delivered to each of the topic's subscriptions. Each
+  subscription has a queue of its own.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -43,8 +52,8 @@ _SUBSCRIPTION_LACKS_TOPIC: Final = (
 )
 _IS_UNUSED_IMPLICIT_TOPIC: Final = """lasting = 0
     AND NOT EXISTS (SELECT 1 FROM mqlite_subscriptions AS s WHERE s.topic = mqlite_topics.name)"""
-"""A topic that was created implicitly, for a subscription, has `lasting = 0`. It should go away
-with its last subscription."""
+"""Subscribing to a missing topic creates the topic implicitly, with `lasting = 0`. Such a topic
+should be deleted together with its last subscription."""
 _IS_STILL_IN_QUEUE: Final = "seq IN (SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = f.seq)"
 """The row `f` of `mqlite_finished` records a finished delivery, but its message still exists."""
 _LOCKED_WITHOUT_LEASE: Final = "state = 'locked' AND (lock_token IS NULL OR locked_until = 0)"
@@ -75,7 +84,8 @@ _MESSAGE_CHECKS: Final = {
     "a message has no queue": """
         SELECT seq FROM mqlite_messages AS m
          WHERE NOT EXISTS (SELECT 1 FROM mqlite_queues AS q WHERE q.id = m.queue_id)""",
-    # A payload is a separate row for a message's large or shared body and properties.
+    # If a message's body and properties are large, or shared with other messages, they are stored
+    # in a separate row. That row is called a payload.
     "a payload is missing": """
         SELECT seq FROM mqlite_messages AS m WHERE payload_id IS NOT NULL
            AND NOT EXISTS (SELECT 1 FROM mqlite_payloads AS p WHERE p.id = m.payload_id)""",
@@ -85,8 +95,8 @@ _MESSAGE_CHECKS: Final = {
 _TOPIC_CHECKS: Final = {
     "a finished delivery is still in its queue": f"""
         SELECT seq FROM mqlite_finished AS f WHERE {_IS_STILL_IN_QUEUE}""",
-    # A payload has a fingerprint if it was published with an idempotency key. The message's id must
-    # then be a UUID, which has 36 characters.
+    # A publisher can pass an idempotency key to prevent duplicates, and the payload then has a
+    # `fingerprint`. The id of such a message must be a UUID, which has 36 characters.
     "a message published with a key cannot be found by its id": """
         SELECT m.seq FROM mqlite_payloads AS p JOIN mqlite_messages AS m ON m.payload_id = p.id
          WHERE p.fingerprint IS NOT NULL AND length(m.message_id) <> 36""",
@@ -106,8 +116,8 @@ _JOB_CHECKS: Final = {
     "a message has lost its job": """
         SELECT seq FROM mqlite_messages AS m WHERE job_id <> '' AND NOT EXISTS (
             SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = m.seq AND j.job_id = m.job_id)""",
-    # A job's row has a coarse state of its own, `phase`. The list has the valid pairs of that phase
-    # and the state of the job's message, which is 'gone' if there is no message.
+    # A job has a `phase`, and its message has a `state`. The query lists the valid combinations,
+    # each written as '<phase> <state>'. The state 'gone' stands for a message that does not exist.
     "a job is not in the state of its message": """
         SELECT j.job_id FROM mqlite_jobs AS j
           LEFT JOIN mqlite_messages AS m ON m.seq = j.seq AND m.job_id = j.job_id
@@ -115,9 +125,10 @@ _JOB_CHECKS: Final = {
             'open active', 'open locked', 'open scheduled', 'open deferred', 'blocked deferred',
             'limited deferred', 'limited active',
             'failed dead_lettered', 'failed gone', 'completed gone', 'canceled gone')""",
-    # `waiting_for` must equal the number of the job's unfinished predecessors. A job is unfinished
-    # while it has no deletion time (`forget_at = 0`). `place >= 0` excludes the rows that link a
-    # job to its child jobs.
+    # A job's predecessors are the jobs that must end before it can run. They are the job's rows
+    # in `mqlite_dependencies` that have `place >= 0`. The job's `waiting_for` must equal the number
+    # of its unfinished predecessors. `forget_at` is the time at which an ended job will be deleted,
+    # so `forget_at = 0` means that a job is unfinished.
     "a job's pending dependencies do not match its predecessors": """
         SELECT job_id FROM mqlite_jobs AS j
          WHERE forget_at = 0 AND waiting_for > 0 AND waiting_for <> (
@@ -131,21 +142,23 @@ _JOB_CHECKS: Final = {
     "a job waits for a slot, and none is taken": f"""
         SELECT job_id FROM mqlite_jobs AS j WHERE {_WAITS_FOR_UNUSED_LIMIT}""",
 }
+# A checkpoint is a row in which a job records its progress, or what it has paused to wait for.
 _CHECKPOINT_CHECKS: Final = {
     "a checkpoint belongs to no job": """
         SELECT id FROM mqlite_checkpoints AS c
          WHERE NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.job_id = c.job_id)""",
-    # A blocked job waits either for predecessors, or in a sleep or other wait that its task began.
-    # `parked_in` is the id of the checkpoint that describes that wait.
+    # A job is blocked for one of two reasons: it has unfinished predecessors, or it has paused, for
+    # example to sleep. For a paused job, `parked_in` is the id of the checkpoint for that pause.
     "a job is blocked, and has nothing to wait for": f"""
         SELECT j.job_id FROM mqlite_jobs AS j LEFT JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
          WHERE j.phase = 'blocked' AND j.waiting_for = 0 AND (c.id IS NULL OR {waits.WAIT_IS_OVER_SQL})""",
 }
-# A database with an older schema lacks some features. Each group of checks runs only if the table
-# that is its key exists.
+# A database from an older version of mqlite lacks some tables. So each set of checks is listed
+# under the name of a table, and runs only if that table exists.
 _CHECKS_BY_REQUIRED_TABLE: Final = {
     "mqlite_messages": _MESSAGE_CHECKS,
-    # `mqlite_failures` only indicates the schema's age: if it exists, so do the tables of topics.
+    # The topic checks do not read `mqlite_failures`. But every schema that is new enough to have
+    # that table also has the tables that the topic checks need.
     "mqlite_failures": _TOPIC_CHECKS,
     "mqlite_jobs": _JOB_CHECKS,
     "mqlite_checkpoints": _CHECKPOINT_CHECKS,
@@ -155,32 +168,33 @@ CHECKS: Final = {
     for group in _CHECKS_BY_REQUIRED_TABLE.values()
     for description, sql in group.items()
 }
-"""The query for each problem. It reads one row more than is shown, to detect that there are
-more."""
+"""The query for each problem. Each query reads one row more than the report shows, so that the
+report can say whether it has left rows out."""
 _REPAIRED_BY_FOLLOW_UPS: Final = (
     "a FIFO group has no head, or more than one",
     "a job's pending dependencies do not match its predecessors",
     "a job waits for a slot, and none is taken",
     *_CHECKPOINT_CHECKS,
 )
-"""A transaction can postpone work until after its commit, by recording a *follow-up*. These
-problems are normal while a follow-up is pending."""
+"""The problems that can appear briefly in a healthy database. A transaction can postpone part of
+its work until after its commit, by recording a *follow-up*. These problems may exist until the
+follow-up has run."""
 CHECKS_UNLESS_FOLLOW_UPS_PENDING: Final = {
     description: Sql.no_lock(f"""
         SELECT * FROM ({CHECKS[description].text}) AS found
          WHERE NOT EXISTS (SELECT 1 FROM mqlite_follow_ups)""")
     for description in _REPAIRED_BY_FOLLOW_UPS
 }
-"""Variants of those checks that report nothing while any follow-up is pending."""
+"""Queries for the same problems, which return no rows while any follow-up has yet to run."""
 SELECT_TABLE_EXISTS: Final = Sql.no_lock(
     "SELECT 1 FROM sqlite_master WHERE name = ?", postgres="SELECT $1::text"
 )
 """Returns a row if the table exists. On PostgreSQL, every table is assumed to exist."""
 
-# The repairs run in this order. None deletes a message that is still in a queue, even if its queue
-# or payload is missing.
+# The repairs run in this order. No repair deletes a row of `mqlite_messages`, even if the message's
+# queue or payload is missing.
 REPAIRS: Final = (
-    # Put each message into the right FIFO group. Dead letters belong in none.
+    # Put each message into the right FIFO group. A dead letter must not be in any group.
     Sql.exclusive(
         "UPDATE mqlite_messages SET line = NULL, head = 1 WHERE state = 'dead_lettered'"
         " AND line IS NOT NULL"
@@ -200,7 +214,7 @@ REPAIRS: Final = (
     Sql.exclusive(
         f"UPDATE mqlite_messages SET lock_token = NULL, locked_until = 0 WHERE {_UNLOCKED_WITH_LEASE}"
     ),
-    # Delete leftover rows. A subscription whose queue is missing stays while it has messages.
+    # Delete leftover rows. A subscription without a queue is kept if it still has messages.
     Sql.exclusive(f"DELETE FROM mqlite_finished AS f WHERE {_IS_STILL_IN_QUEUE}"),
     Sql.exclusive(f"DELETE FROM mqlite_payloads WHERE {content.IS_UNREFERENCED_SQL}"),
     Sql.exclusive(f"DELETE FROM mqlite_failures WHERE {failure_history.IS_ORPHANED_SQL}"),

@@ -1,8 +1,8 @@
-"""Enqueues the child jobs of a *gather*.
+"""Enqueues child jobs: jobs that another job starts and then waits for.
 
-In a gather, a running job (the parent) starts other jobs, and pauses until they have all ended.
-`parking.py` does the pausing, and calls this module when the parent first reaches the gather. A
-child that could never end while its parent waits is refused.
+A running job (the *parent*) can start several children, and pause until they have all ended. This
+is called a *gather*. This module enqueues the children and links them to their parent. It refuses
+a child that would itself have to wait for the parent, because neither job could ever end.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -31,31 +31,36 @@ MARK_CHILDREN_AWAITED: Final = Sql.write("""
        SET awaited = max(awaited, 1), parent_id = CASE WHEN parent_id = '' THEN ? ELSE parent_id END
      WHERE job_id IN (SELECT value FROM json_each(?))
 """)
-"""Marks jobs as awaited (`awaited` above 0), so that their end wakes the jobs that wait for them.
-It also sets `parent_id` where that is empty. Parameters: the parent's id and the children's ids."""
+"""Marks jobs as awaited, so that each job wakes its waiting parents when it ends. The statement
+also sets the `parent_id` of each job that has no parent yet.
+
+The parameters are the parent's id, and the children's ids as a JSON list.
+"""
 SELECT_ANCESTOR: Final = Sql.no_lock("""
     SELECT j.parent_id, m.queue_id, m.line
       FROM mqlite_jobs AS j CROSS JOIN mqlite_messages AS m ON m.seq = j.seq WHERE j.job_id = ?
 """)
-"""Selects a job's parent, and the queue and FIFO group (`line`) of the job's own message."""
+"""Selects the id of a job's parent, and also the job's own queue and FIFO group (column `line`).
+The jobs of a FIFO group run one at a time, in order."""
 
 
 def enqueue_children(
     parent_id: str, gather_id: int, requested: Sequence[OutJob], max_bytes: int
 ) -> OperationSteps[None]:
-    """Enqueues the children, and links them to the parent's gather. Raises InvalidArgument for a
-    deadlock, and the errors of an enqueue."""
+    """Enqueues the children, and links them to the parent's gather. Raises InvalidArgument if the
+    gather would deadlock, and any error that an ordinary enqueue can raise."""
     # `create_steps` runs the enqueue within the current transaction.
     children: list[Job] = yield from job_enqueueing.enqueue(requested, max_bytes).create_steps()
     yield from _check_no_deadlock(parent_id, requested, children)
-    # A child is a `duplicate` if a job with its id or unique key existed already.
+    # If a job with a child's id or unique key already exists, the enqueue returns the existing job
+    # with `duplicate` set. The parent then waits for the existing job.
     if new_ids := [child.id for child in children if not child.duplicate]:
         yield ExecuteMany(MARK_CHILDREN_AWAITED, [(parent_id, json.dumps(new_ids))])
     # This parent did not create the duplicates, so they do not get it as their `parent_id`.
     if existing_ids := [child.id for child in children if child.duplicate]:
         yield ExecuteMany(MARK_CHILDREN_AWAITED, [("", json.dumps(existing_ids))])
-    # Record each child as a dependency of the parent. `place` numbers the dependencies, and each
-    # gather of the parent has its own range of numbers.
+    # Record that the parent waits for each child. `place` numbers these rows. A parent can gather
+    # several times, so each gather uses a separate range of numbers.
     first_place = waits.first_child_place(gather_id)
     rows = [(parent_id, place, child.id) for place, child in enumerate(children, first_place)]
     yield ExecuteMany(job_predecessors.INSERT_DEPENDENCY, rows)
@@ -64,14 +69,16 @@ def enqueue_children(
 def _check_no_deadlock(
     parent_id: str, requested: Sequence[OutJob], children: Sequence[Job]
 ) -> OperationSteps[None]:
-    """Raises InvalidArgument if a child would wait for its parent or another ancestor, which in
-    turn waits for the child. That happens in three cases:
+    """Raises InvalidArgument if a child and one of its ancestors would wait for each other.
+
+    The ancestors are the parent, the parent's parent, and so on. Every ancestor waits for the
+    child, so each of these cases is a deadlock:
 
     - The child has the ancestor's id or unique key, and so is the ancestor itself.
     - The child must run `after` the ancestor.
     - The child is behind the ancestor in a FIFO group.
     """
-    # Collect the existing jobs that are children, or that a child must run after.
+    # Collect the ids for the first two cases, and the FIFO groups for the third case.
     prerequisite_ids = {child.id for child in children if child.duplicate}
     prerequisite_ids.update(id_ for job in requested for id_ in job.after)
     child_fifo_groups = set()

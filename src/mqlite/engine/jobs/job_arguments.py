@@ -1,7 +1,8 @@
 """Reads and searches the arguments of jobs, for listings.
 
-A job's arguments are the body of its message. When the job ends, the first bytes of the body are
-copied to the job's row. A job and its message share one sequence number, `seq`.
+Each job has a message, which delivers the job to a worker. The two share a sequence number, `seq`.
+The job's arguments are the body of that message. The message may be deleted once the job has ended,
+so the first bytes of the body are then copied to the job's column `arguments`.
 
 `load_arguments` yields SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -22,16 +23,16 @@ from mqlite.engine.steps import OperationSteps, Statement
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES, Job
 
 MAX_BYTES_PER_LISTING: Final = 32 * 1024 * 1024
-"""The most bytes that one listing or search reads. Whole bodies count, because SQLite loads a whole
-body even to return its beginning."""
+"""The most bytes that one listing or search may read. A message's body counts with its full size,
+because SQLite loads the whole body even to return only its beginning."""
 
 _BODY_START_SQL: Final = job_ending.JOB_ARGUMENTS_SQL.format("j")
-"""SQL for the first `MAX_ARGUMENT_BYTES` of the message body of the job `j`, and one more byte,
-which shows that the body is longer."""
+"""SQL for the beginning of the message body of the job with the table alias `j`. The SQL returns up
+to `MAX_ARGUMENT_BYTES + 1` bytes. The extra byte reveals that a body must be truncated."""
 STORED_ARGUMENTS_SQL: Final = f"""
     CASE WHEN j.keep_arguments = 1 THEN coalesce(j.arguments, {_BODY_START_SQL}) END
 """
-"""SQL for the beginning of the arguments of the job `j`; NULL if the job does not keep them."""
+"""SQL for the beginning of the arguments of the job `j`; NULL if `keep_arguments` is off."""
 READ_SIZE_SQL: Final = """
     CASE WHEN j.keep_arguments = 1 THEN coalesce(length(j.arguments), m.body_size, 0) ELSE 0 END
 """
@@ -43,12 +44,12 @@ SELECT_ARGUMENTS: Final = Sql.no_lock(
 
 
 def set_arguments(job: Job, stored: bytes | None) -> None:
-    """Sets the job's `arguments` from a value of `STORED_ARGUMENTS_SQL`, and `arguments_cut` if
-    they were truncated."""
+    """Decodes a result of `STORED_ARGUMENTS_SQL` into `job.arguments`. Also sets
+    `job.arguments_cut` if the arguments had to be truncated."""
     if stored:
         job.arguments_cut = len(stored) > MAX_ARGUMENT_BYTES
-        # The cut may fall inside a character. The decoder drops such an incomplete character if
-        # it is told that the input is not final.
+        # Truncating may split a multi-byte character. With `is_final` false, the decoder drops the
+        # incomplete character instead of treating it as invalid.
         is_final = not job.arguments_cut
         job.arguments, _ = codecs.utf_8_decode(
             stored[:MAX_ARGUMENT_BYTES], "backslashreplace", is_final
@@ -67,7 +68,8 @@ def arguments_contain(job: Job, text: str) -> bool:
     """Whether the job's arguments contain the text, plain or JSON-escaped, ignoring case."""
     versions = [job.arguments.casefold()]
     if not text.isascii():
-        # A letter has different escapes in upper and lower case, so also search with them decoded.
+        # JSON may write "É" as \u00c9 and "é" as \u00e9. `casefold` cannot match those two escapes,
+        # so also search a copy of the arguments in which the escapes are decoded.
         versions.append(_UNICODE_ESCAPES.sub(_decode_escapes, job.arguments).casefold())
     return any(spelling in version for version in versions for spelling in _spellings(text))
 

@@ -1,7 +1,11 @@
-"""Sends a signal to a job: a named value from outside, for which the job's task can wait.
+"""Sends a signal to a job.
 
-A signal is stored as a row of `mqlite_checkpoints`, so it may arrive before the job waits for it.
-The first signal of each name is final, unless the task could not decode its value.
+A *signal* is a named value, such as an approval, that an application sends to one job. The job can
+pause until the signal arrives. The signal is stored in the table `mqlite_checkpoints`, so it is not
+lost if it arrives before the job begins to wait.
+
+A job keeps only the first signal of each name. There is one exception: if the job could not decode
+the first signal's value, a later signal replaces the first.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -35,9 +39,11 @@ REPLACE_SIGNAL: Final = Sql.write("""
     UPDATE mqlite_checkpoints SET saved_at = ?3, call_id = ?4, value = ?5, fatal = 0
      WHERE job_id = ?1 AND name = ?2 AND kind = 'signal' AND fatal = 1 RETURNING id
 """)
-"""Replaces a signal that is marked `fatal` because the task could not decode it. It takes the same
-parameters as `INSERT_SIGNAL`. An upsert could do both, but on PostgreSQL it would lock the row for
-every duplicate."""
+"""Replaces a signal that the job could not decode. Such a signal has `fatal = 1`.
+
+The parameters are the same as for `INSERT_SIGNAL`. The two statements are not combined into an
+upsert, because on PostgreSQL an upsert locks the existing row even if it changes nothing.
+"""
 SELECT_SIGNAL: Final = Sql.no_lock(
     "SELECT call_id FROM mqlite_checkpoints WHERE job_id = ? AND name = ? AND kind = 'signal'"
 )
@@ -48,11 +54,16 @@ COUNT_SIGNALS: Final = Sql.no_lock(
 
 @operation()
 def signal(job_id: str, name: str, value: bytes | None, call_id: int) -> OperationSteps[Job]:
-    """Stores a signal, wakes the job if it is waiting for it, and returns the job. The signal is
-    also stored for a failed or canceled job, because a retry may run that job again.
+    """Stores a signal, wakes the job if the job is waiting for the signal, and returns the job.
 
-    The job's `duplicate` is set if another request has already sent this signal. `call_id`
-    identifies this request, or is 0 if unknown. Raises InvalidArgument, NotFound, MessageTooLarge.
+    A completed job ignores new signals. A failed or canceled job still accepts them, because the
+    job may be retried later.
+
+    If another request has already sent this signal, the returned job has `duplicate` set. `call_id`
+    identifies the request, so that a resent request does not count as another request. A `call_id`
+    of 0 means that the request has no id.
+
+    Raises InvalidArgument, NotFound, MessageTooLarge.
     """
     check_name(job_id, "id")
     check_name(name)
@@ -69,7 +80,8 @@ def signal(job_id: str, name: str, value: bytes | None, call_id: int) -> Operati
         job.duplicate = yield from _was_sent_by_another_request(job_id, name, call_id)
         return job
 
-    # Signals have the same limit as a job's steps. The error rolls the new signal back.
+    # `MAX_STEPS` also limits the number of signals for each job. Raising the error rolls back the
+    # transaction, which removes the signal that was just stored.
     [(signal_count,)] = yield Statement(COUNT_SIGNALS, (job_id,))
     if signal_count > MAX_STEPS:
         raise MessageTooLarge(f"job {job_id!r} already has {MAX_STEPS} signals, which is the limit")
@@ -82,7 +94,7 @@ def signal(job_id: str, name: str, value: bytes | None, call_id: int) -> Operati
 def _try_store_signal(
     job_id: str, name: str, value: bytes | None, call_id: int, now: int
 ) -> OperationSteps[bool]:
-    """Stores the signal. Returns False if the job already has a final signal of this name."""
+    """Stores the signal. Returns False if the job keeps an earlier signal of this name instead."""
     params = (job_id, name, now, call_id, value)
     inserted_rows = yield Statement(INSERT_SIGNAL, params)
     if inserted_rows:

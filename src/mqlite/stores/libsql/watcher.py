@@ -1,9 +1,13 @@
 """Polls the server for what other processes have done, because libSQL has no notifications.
 
-Threads and tasks wait on numbered channels: either for a queue's messages, or for a signal such as
-the end of a job. A poll reads the current state of the queues, so it also finds messages whose
-wake-up was lost in an outage or a crash. While nothing is ready, a poll reads only a few rows,
-because Turso (the hosted service) bills by rows read.
+Threads and tasks in this process (*waiters*) wait on numbered *channels*. There are two kinds:
+
+- A queue's channel is the queue's id. Each poll checks whether the queue has a message to receive.
+- Any other channel stands for an event, such as the end of a job. The process that causes the event
+  stores a *signal* in the database, and each poll reads the new signals.
+
+Turso, the hosted libSQL service, bills for every row read. So a poll is designed to read only a few
+rows while there is nothing to report.
 """
 
 from __future__ import annotations
@@ -33,13 +37,15 @@ from mqlite.stores.waiters import Waiters
 _MIN_PAUSE_S: Final = 0.05
 _MAX_PAUSE_S: Final = 0.5
 _PAUSE_FRACTION: Final = 0.25
-"""While anyone waits, the pause between polls is this fraction of the time since the last activity,
-so polls slow down as the database stays idle. Activity is a new awaited channel, an awaited signal,
-or a queue that has become ready."""
+"""While there are waiters, the pause between polls is this fraction of the time since the last
+activity. For example, after one second without activity, the pause is 0.25 seconds. Three things
+count as activity: a wait on a new channel, a signal for a waiter, and a message in an awaited queue
+that had no message before."""
 _REFRESH_S: Final = 1.0
-"""How often a poll also refreshes the clock, the cache and the due times of maintenance."""
+"""The interval between refreshes. A *refresh* is a poll that also reads the server's time, whether
+any queue or topic has changed, and when maintenance work is next due."""
 _SENDER_REFRESH_S: Final = 10.0
-"""The refresh interval of a process that has only sent so far."""
+"""Replaces `_REFRESH_S` as long as this process has done nothing but send messages."""
 _PAUSE_AFTER_FAILURE_S: Final = 1.0
 _STOP_TIMEOUT_S: Final = 1.0
 
@@ -64,22 +70,21 @@ neither the queue nor the topic that it subscribes to is paused.
 
 The parameters are the lowest awaited queue id, the highest one, and all of them as a JSON list.
 
-The CASE keeps an idle poll cheap. It first looks for any claimable message in the whole range of
-ids. If there is none, it replaces the list of ids with an empty one, so that no queue is read.
+The CASE saves row reads while the queues are empty. It first looks for a claimable message in any
+queue from the lowest id to the highest. If there is no such message, the CASE replaces the JSON
+list with an empty list, so that the query does not read the queues one by one.
 """
 SELECT_DUE_TIMES: Final = Query(f"SELECT {due_times.NEXT_DUE_COLUMNS}")
 """Selects when each kind of maintenance work is next due."""
 
 
 def _is_queue_channel(channel: int) -> bool:
-    """Whether the channel is a queue's id, rather than the number of a signal."""
+    """Whether the channel is a queue's id, rather than the channel of another event."""
     return channel < WakeWaiters.FIRST_CHANNEL
 
 
 class Watcher:
-    """Wakes the threads and tasks that wait in this process. At a longer interval, it also
-    refreshes the store's clock, its cache of queues and topics, and the due times of
-    maintenance."""
+    """Runs the thread that polls the server, wakes the waiters, and does the refreshes."""
 
     def __init__(
         self,
@@ -116,8 +121,8 @@ class Watcher:
         self._thread.start()
 
     def use_short_refresh_interval(self) -> None:
-        """Switches to the short refresh interval, because this process does more than send, and
-        needs timely maintenance."""
+        """Switches to `_REFRESH_S`. A process that does more than send messages needs the shorter
+        interval, so that it learns promptly when maintenance work is due."""
         if self._refresh_interval_s != _REFRESH_S:
             self._refresh_interval_s = _REFRESH_S
             self._wake_poller.set()
@@ -147,7 +152,8 @@ class Watcher:
                 else:
                     self._try_poll()
         finally:
-            # If the store has closed during a slow poll, it could not close that poll's connection.
+            # `stop` waits only briefly for this thread, so a slow poll can outlast the store. Close
+            # the connection that such a poll has left open.
             self._server.close()
 
     def _next_poll_at(self) -> float:
@@ -174,8 +180,8 @@ class Watcher:
         self._polled_at = monotonic()
 
     def _poll(self) -> None:
-        """Reads new signals and ready queues in one request, refreshes if that is due, and wakes
-        the waiters."""
+        """Reads the new signals and the ready queues in one request, and wakes their waiters. If a
+        refresh is due, the same request also does the refresh."""
         self._awaited_channels = {*self._waiters.active_channels()}
         queue_ids = sorted(filter(_is_queue_channel, self._awaited_channels))
         queries = [self._signal_reader.query()]
@@ -218,7 +224,7 @@ class Watcher:
         for channel in self._waiters.active_channels():
             if _is_queue_channel(channel):
                 continue
-            # None means that some signals were missed, so all their waiters must check.
+            # None means that signals were missed. Any channel may be affected, so wake them all.
             if signaled_channels is None or channel in signaled_channels:
                 self._last_activity_at = monotonic()
                 self._waiters.wake_channel(channel)

@@ -1,13 +1,18 @@
 """Wakes this process's waiting threads and tasks when another process commits a change for them.
 
+Such a thread or task is a *waiter*. A waiter waits on a *channel*, which is a number that stands
+for an event. A channel below `WakeWaiters.FIRST_CHANNEL` is a queue's id, and stands for a new
+message in that queue. The higher channels stand for other events, such as the end of a job.
+
+Processes wake each other through flags in shared memory. Space there is limited, so the channels
+are hashed into a fixed number of *buckets*, and each process has one flag for each bucket.
+
 For example, a receiver waits for a message in queue 7:
 
-1. The receiver waits on the *channel* 7. A channel is a queue's id or, from
-   `WakeWaiters.FIRST_CHANNEL` up, a number for another event, such as the end of a job.
-2. This process hashes the channel to a *bucket* in shared memory. It *arms* the bucket, which
-   asks for one wake-up.
-3. Another process commits a message to queue 7, and signals the bucket.
-4. `WakeupRelay.relay` arms the bucket again, and wakes the receiver.
+1. This process *arms* its flag in the bucket of channel 7. An armed flag requests one wake-up.
+2. Another process commits a message to queue 7, and marks the armed flag as *signaled*.
+3. This process notices the signaled flag, and calls `WakeupRelay.relay`.
+4. `relay` arms the flag again for the next message, and wakes the receiver.
 """
 
 from __future__ import annotations
@@ -38,36 +43,39 @@ class WakeupRelay:
         self._clock = clock
 
     def request_wakeups(self) -> None:
-        """Has other processes signal the channels of all current and future waiters."""
+        """Arms the flag of every current waiter, and of every waiter that arrives later."""
         self._waiters.on_wait = self._listener.arm
         for channel in self._waiters.active_channels():
             self._listener.arm(channel)
 
     def relay(self, signaled_buckets: list[int]) -> None:
-        """Wakes the waiters whose buckets were signaled. Some buckets instead mean that a kind of
-        maintenance work has become due."""
+        """Wakes the waiters of the signaled buckets, and notes which maintenance work is due."""
         for channel in self._waiters.active_channels():
             if wakeups.bucket_of(channel) in signaled_buckets:
                 is_queue = channel < WakeWaiters.FIRST_CHANNEL
-                # If no other process waits on this queue, our receiver will probably get the
-                # message. So let it take SQLite's write lock without first checking for messages.
+                # A receiver normally checks for messages before it takes SQLite's write lock. If
+                # no other process competes for the new message, the receiver can skip that check.
                 if is_queue and self._listener.is_only_waiter(channel):
                     self._committer.expect_messages(channel)
                 self._wake(channel)
+        # Each kind of maintenance work, such as expiring leases, has a bucket of its own. Another
+        # process signals that bucket to make this process look for such work.
         for maintenance_kind, bucket in wakeups.BUCKET_BY_DUE_KIND.items():
             if bucket in signaled_buckets:
                 self._due_times.record_due_time(maintenance_kind, self._clock.now())
 
     def recover_lost_wakeups(self, detection_count: int) -> None:
-        """Makes up for wake-ups that may have been lost. If another connection has committed since
-        the last call, this wakes the waiters and has maintenance look for due work.
+        """Wakes the waiters of every channel if another connection has committed since the last
+        call. This is a fallback, in case the wake-up for that commit never arrived.
 
-        `detection_count` is the number of times so far that another connection was seen to commit.
+        The caller regularly checks for commits by other connections. `detection_count` is the
+        number of checks so far that have found a new commit.
         """
         external_commits = self._committer.external_commits
         if detection_count != external_commits.detection_count_at_invalidation:
+            # The commit may have added maintenance work, so invalidate the cached times at which
+            # such work is next due. Remember the count, so that the next call can compare with it.
             self._due_times.invalidate(self._clock.now())
-            # Remember the count, for the comparison in the next call.
             external_commits.detection_count_at_invalidation = detection_count
             for channel in self._waiters.active_channels():
                 self._wake(channel)
@@ -77,5 +85,5 @@ class WakeupRelay:
         if channel >= WakeWaiters.FIRST_CHANNEL:
             self._waiters.wake_channel(channel)
         else:
-            # One receiver is enough, because it wakes the next if it finds more messages.
+            # One receiver is enough: if more messages remain, that receiver wakes another.
             self._waiters.wake_one_receiver(channel)

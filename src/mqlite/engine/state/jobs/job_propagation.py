@@ -1,16 +1,22 @@
 """Ends jobs, and passes the consequences on to the jobs that depend on them.
 
-A *dependent* runs after other jobs, its *predecessors*. It is unblocked when they have all
-completed, and canceled if one fails or is canceled. A *failure handler* is the opposite kind of
-dependent: once its predecessors have ended, it runs if one failed, and is canceled otherwise. A
-canceled job can have dependents of its own, so the functions here call each other recursively.
+A *dependent* is a job that runs after other jobs, its *predecessors*. There are two kinds:
 
-A job may also end inside an application's own transaction (`IN_APP_TRANSACTION`). That transaction
-can stay open for long, so it must not lock other jobs. It therefore stores a *follow-up*: a note to
-update those jobs after the commit.
+- An *ordinary dependent* is unblocked (allowed to run) once all its predecessors have completed.
+  It is canceled if a predecessor fails or is canceled.
+- A *failure handler* waits until all its predecessors have ended. It is then unblocked if a
+  predecessor has failed, and canceled otherwise.
 
-The generators yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the sequence
-number of its message.
+A running job can also enqueue *child jobs*, and pause until they have ended. Canceling the parent
+cancels its children. Every canceled job can have dependents and children of its own, so the
+functions here call each other recursively.
+
+A job may end inside a transaction that the application controls (`IN_APP_TRANSACTION`). Such a
+transaction can stay open for a long time, so it must not lock other jobs. The transaction therefore
+stores a *follow-up*: a row that asks background maintenance to update those jobs after the commit.
+
+Each job has a message, which delivers the job to a worker. The two share a sequence number, `seq`.
+The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -35,12 +41,12 @@ from mqlite.types.activity import AttemptReport
 from mqlite.types.jobs import HANDLER_NOT_NEEDED_ERROR
 
 _MAX_DEPTH: Final = 16
-"""Limits how far a cancellation proceeds level by level. Beyond this many levels, all remaining
-dependents are canceled at once, and child jobs are left to a follow-up."""
+"""How many levels of a chain of jobs are canceled one at a time. If B runs after A, and C runs
+after B, then B is at level 1 and C is at level 2. Children and grandchildren count the same way."""
 
 CanceledMessagesByQueue = dict[int, list[MessageRef]]
-"""The messages of the jobs that were canceled as a consequence, by queue id. Each public function
-here returns these, and its caller must pass them to `removal.delete_canceled_job_messages`."""
+"""The messages of canceled dependents and children, by queue id. The functions here do not delete
+these messages. The caller must pass them to `removal.delete_canceled_job_messages`."""
 
 
 def end_jobs_and_update_dependents(
@@ -51,10 +57,10 @@ def end_jobs_and_update_dependents(
     result_by_seq: Mapping[int, str] | None = None,
     depth: int = 0,
 ) -> OperationSteps[CanceledMessagesByQueue]:
-    """Ends those of the jobs that are still unfinished, and unblocks or cancels their dependents.
+    """Ends the given jobs, and unblocks or cancels their dependents.
 
-    It also frees the jobs' *slots*: their places in a concurrency or rate limit, which is named by
-    the job's `limit_key`. `depth` counts the recursive calls through `cancel_children`.
+    Jobs that have already ended are skipped. `depth` is 0 for the jobs that end first, 1 for their
+    children, and so on.
     """
     ended = yield from job_ending.mark_ended(seqs, ending, error, report_by_seq, result_by_seq)
     predecessor_ids = [job.job_id for job in ended if job.has_dependents]
@@ -70,8 +76,9 @@ def end_jobs_and_update_dependents(
     # Only a job that has paused to wait for something can have child jobs.
     if ending == "canceled" and (parent_ids := [job.job_id for job in ended if job.has_paused]):
         _merge_into(canceled, (yield from cancel_children(parent_ids, depth)))
-    # Free the slots last, as that locks their limits until the commit, and so holds up all other
-    # jobs under those limits. Enqueuing a job also locks limits last.
+    # A job under a concurrency or rate limit holds a *slot* in the limit that `limit_key` names.
+    # Freeing a slot locks the limit until the commit, which delays the limit's other jobs. So free
+    # the slots last. An enqueue takes its locks in the same order: first jobs, then limits.
     limit_key_by_seq = {job.seq: job.limit_key for job in ended}
     if any(job.lease_until for job in ended):
         # `lease_until` is set for a job that was canceled while running. Such a job keeps its slot
@@ -84,10 +91,11 @@ def end_jobs_and_update_dependents(
 def cancel_children(
     job_ids: Collection[str], depth: int = 0
 ) -> OperationSteps[CanceledMessagesByQueue]:
-    """For each of these jobs that is canceled, cancels its *children*: the jobs that it has
-    enqueued and paused for. Their children are canceled in turn."""
+    """Cancels the children of these jobs, then the grandchildren, and so on. A job in `job_ids`
+    that has not been canceled is ignored."""
     if depth == _MAX_DEPTH or (yield IN_APP_TRANSACTION):
-        # Postpone the work. For a canceled job, this follow-up cancels the children.
+        # Leave the children to a follow-up. `CHECK_WAITS` looks at a paused job again after the
+        # commit, and cancels the job's children if the job is canceled.
         yield from follow_ups.record(follow_ups.CHECK_WAITS, job_ids)
         return {}
     children = yield from waits.lock_children_of_canceled(job_ids)
@@ -99,8 +107,8 @@ def cancel_children(
 
 
 def update_dependents(job_ids: Collection[str]) -> OperationSteps[CanceledMessagesByQueue]:
-    """Unblocks or cancels the dependents of these jobs, which have ended or were requeued,
-    according to the current state of their predecessors."""
+    """Updates the dependents of jobs that have ended or were requeued. Each dependent is unblocked,
+    canceled or left waiting, according to the current state of all its predecessors."""
     rows = []
     if job_ids:
         rows = yield Statement(
@@ -118,9 +126,11 @@ def update_dependents(job_ids: Collection[str]) -> OperationSteps[CanceledMessag
 def recount_predecessors(
     seqs: Sequence[int],
 ) -> OperationSteps[tuple[CanceledMessagesByQueue, set[int]]]:
-    """Recounts the unfinished predecessors of each job, and unblocks or cancels it accordingly.
-    Also returns the sequence numbers of the jobs that it skipped, because another transaction has
-    locked them."""
+    """Recounts the unfinished predecessors of each job, and unblocks or cancels the job as needed.
+
+    A job that another transaction has locked is skipped. Returns the messages of the canceled jobs,
+    and the sequence numbers of the skipped jobs.
+    """
     rows = (yield Statement(job_dependents.SELECT_WAITING, (json.dumps(seqs),))) if seqs else []
     if not (waiting_seqs := [seq for (seq,) in rows]):
         return {}, set()
@@ -138,8 +148,7 @@ def recount_predecessors(
             newly_ended_counts[seq] = newly_ended_count
     recounted_rows = yield from job_dependents.subtract_from_waiting_for(newly_ended_counts)
 
-    # Cancel the jobs that have an unsuccessful predecessor. They are the predecessors of the next
-    # level, which is canceled in turn.
+    # Cancel the jobs that have an unsuccessful predecessor, and then the dependents of those jobs.
     error_by_predecessor_id: dict[str, str] = {}
     if cancel_error_by_seq:
         error_by_predecessor_id = yield from _cancel_one_level(cancel_error_by_seq)
@@ -182,8 +191,11 @@ def _dependent_error(ending: str, predecessor_id: str) -> str:
 def _cancel_dependents(
     error_by_predecessor_id: Mapping[str, str],
 ) -> OperationSteps[CanceledMessagesByQueue]:
-    """Cancels all direct and indirect dependents of jobs that have just failed or were canceled,
-    with the given errors. Failure handlers are unblocked instead."""
+    """Cancels all direct and indirect dependents of jobs that have just failed or were canceled.
+
+    `error_by_predecessor_id` maps each of those jobs to the error that its dependents will get.
+    Failure handlers follow their own rule: they are unblocked if a predecessor has failed.
+    """
     canceled: CanceledMessagesByQueue = defaultdict(list)
     ended_ids = [*error_by_predecessor_id]
     levels_canceled = 0
@@ -210,8 +222,8 @@ def _cancel_dependents(
 
 
 def _cancel_one_level(error_by_seq: Mapping[int, str]) -> OperationSteps[dict[str, str]]:
-    """Cancels these jobs but not their dependents. Returns the errors of the jobs that have
-    dependents, by job id."""
+    """Cancels these jobs but not their dependents. Returns the errors to pass on to the next level:
+    for each canceled job that has dependents, the job's id and its error."""
     ended = yield from job_ending.mark_canceled(error_by_seq)
     return {job.job_id: error_by_seq[job.seq] for job in ended if job.has_dependents}
 
@@ -219,8 +231,8 @@ def _cancel_one_level(error_by_seq: Mapping[int, str]) -> OperationSteps[dict[st
 def _unblock_dependents(
     ended_ids: Sequence[str], kinds: IfFailedRange
 ) -> OperationSteps[CanceledMessagesByQueue]:
-    """Subtracts these ended jobs from the count of predecessors that each dependent waits for, and
-    activates the dependents whose count reaches 0. `kinds` selects the dependents to update."""
+    """Counts these jobs as ended, and unblocks each dependent that has no predecessor left to wait
+    for. `kinds` is `ALL_DEPENDENTS`, or `FAILURE_HANDLERS` to update only the failure handlers."""
     dependents = yield from job_dependents.lock_dependents(ended_ids, kinds)
     recounted_rows = yield from job_dependents.subtract_from_waiting_for(
         {dependent.ref.seq: len(dependent.predecessor_ids) for dependent in dependents}
@@ -231,8 +243,8 @@ def _unblock_dependents(
 def _activate_if_unblocked(
     recounted_rows: Sequence[Row],
 ) -> OperationSteps[CanceledMessagesByQueue]:
-    """Takes the result of `subtract_from_waiting_for`, and activates the jobs that wait for no more
-    predecessors. A failure handler that is not needed is canceled instead."""
+    """Unblocks each job whose number of unfinished predecessors (`waiting_for`) has reached 0. A
+    failure handler is canceled instead if none of its predecessors has failed."""
     phase_by_seq: dict[int, str] = {}
     handler_seqs = []
     for seq, waiting_for, phase, is_failure_handler in recounted_rows:

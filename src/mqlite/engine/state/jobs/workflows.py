@@ -1,8 +1,11 @@
 """Links new jobs to the jobs that they run after, and merges the workflows that this connects.
 
-A *workflow* is a set of jobs connected by dependencies, which share a number in their `workflow`
-column. A row of `mqlite_dependencies` says that a job (`job_id`) runs after a *predecessor*
-(`after_id`).
+A job can be set to run after other jobs, its *predecessors*. Each such dependency is a row of
+`mqlite_dependencies`, which names the job (`job_id`) and the predecessor (`after_id`).
+
+A *workflow* is a set of jobs that are connected by dependencies. The jobs of a workflow have the
+same number in their `workflow` column. If a new job runs after jobs from two workflows, the two
+workflows must therefore be merged.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
 sequence number of its message.
@@ -26,9 +29,9 @@ _IS_IN_LISTED_WORKFLOW: Final = (
 )
 """The SQL condition that a job is in one of the given workflows.
 
-`followed` is 1 if another job runs after this one, and `step` is above 0 if this job has a
-predecessor. The index of workflows covers only jobs with at least one of the two, so the condition
-must say `followed + step > 0` to use that index.
+`followed + step > 0` means that the job is connected to another job: `followed` is 1 if the job is
+a predecessor, and `step` is above 0 if the job has a predecessor. The index on `workflow` contains
+only connected jobs, and the database uses that index only if the query repeats this condition.
 """
 
 SELECT_DEPENDENCIES: Final = Sql.no_lock("""
@@ -37,8 +40,8 @@ SELECT_DEPENDENCIES: Final = Sql.no_lock("""
      CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE d.job_id IN (SELECT value FROM json_each(?)) AND d.place >= 0
 """)
-"""Selects the `_DependencyRow`s of the given jobs. It ignores rows with a negative `place`, which
-link a parent to a child job that it waits for."""
+"""Selects one row for each predecessor of the given jobs. `d.place >= 0` excludes the table's other
+rows, which record that a running job waits for a job that it has started itself."""
 LOCK_JOBS: Final = Sql.skip_locked_no_delete(
     f"SELECT seq, workflow FROM mqlite_jobs WHERE {_SEQ_IN_LIST}"
 )
@@ -49,7 +52,7 @@ MARK_HAS_DEPENDENTS: Final = Sql.write(
 LOCK_MEMBERS: Final = Sql.skip_locked_no_delete(
     f"SELECT seq FROM mqlite_jobs WHERE {_IS_IN_LISTED_WORKFLOW}"
 )
-"""Locks the jobs of the given workflows, and likewise skips those that are already locked."""
+"""Locks the jobs of the given workflows. Jobs that another transaction has locked are skipped."""
 COUNT_MEMBERS: Final = Sql.no_lock(
     f"SELECT count(*) FROM mqlite_jobs WHERE {_IS_IN_LISTED_WORKFLOW}"
 )
@@ -64,7 +67,10 @@ class _DependencyRow(NamedTuple):
 
 
 class WorkflowUnion:
-    """A union-find of workflow numbers. Merged workflows take the smallest of their numbers."""
+    """Tracks in memory which workflows have been merged (a union-find structure).
+
+    A merged workflow takes the smallest number. For example, merging 3 and 8 gives workflow 3.
+    """
 
     def __init__(self) -> None:
         self._merged_into: dict[int, int] = {}
@@ -83,8 +89,9 @@ class WorkflowUnion:
         self._merged_into.update(dict.fromkeys(others, smallest))
 
     def try_renumber(self, stored_workflows: Collection[int]) -> OperationSteps[bool]:
-        """Writes the new numbers to the jobs of these stored workflows. If another transaction has
-        locked one of the jobs, it changes nothing and returns False."""
+        """Writes the merges to the database. `stored_workflows` are the numbers that the jobs have
+        there now. If another transaction has locked a job that needs a new number, this method
+        changes nothing and returns False."""
         old_by_new: dict[int, list[int]] = defaultdict(list)
         for old in sorted(stored_workflows):
             new = self.find(old)
@@ -106,11 +113,13 @@ class WorkflowUnion:
 def link_to_predecessors(
     job_ids: Collection[str],
 ) -> OperationSteps[job_propagation.CanceledMessagesByQueue]:
-    """Marks the predecessors of these jobs as having dependents, and merges their workflows. This
-    runs after the commit of an enqueue that could not lock the predecessors itself.
+    """Marks the predecessors of these new jobs as `followed`, and merges the connected workflows.
 
-    A predecessor may have ended in the meantime, without updating the new job that waits for it. So
-    this also checks each job's predecessors again, and unblocks or cancels the job as needed.
+    An enqueue normally does this work itself. If the enqueue could not lock the predecessors, this
+    function does the work after the enqueue has committed.
+
+    A predecessor that ended before it was marked has not updated the jobs that run after it. So
+    this function also checks the predecessors' states, and unblocks or cancels the new jobs.
     Returns the messages of the canceled jobs, which the caller must delete.
     """
     if not job_ids:
@@ -121,7 +130,7 @@ def link_to_predecessors(
     locked_rows = yield Statement(LOCK_JOBS, (json.dumps([*involved_seqs]),))
     workflow_by_seq: dict[int, int] = dict(locked_rows)
     # `LOCK_JOBS` skips rows that another transaction has locked. A job that needs such a row cannot
-    # be linked now. The end of this function schedules another call for all such jobs.
+    # be linked now. For such jobs, `record_retry` below schedules another call of this function.
     ids_to_retry = {
         each.job_id
         for each in dependencies

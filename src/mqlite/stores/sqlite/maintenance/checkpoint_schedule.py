@@ -1,8 +1,11 @@
 """Decides when the maintenance thread runs a checkpoint, which copies the commits in SQLite's
 write-ahead log (WAL) into the database file.
 
-A checkpoint blocks writers, so it normally waits for a quiet moment: no commit since the previous
-check. Under load, it runs only once the WAL is large.
+The maintenance thread calls `checkpoint_if_due` periodically. Each such call is a *tick*. The
+database is *quiet* if no connection has committed since the previous tick.
+
+A checkpoint normally blocks all writers, so it is postponed until the database is quiet. If the
+commits never pause, a checkpoint runs anyway once the WAL has grown large.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from mqlite.stores.sqlite.write.wal_tracker import WalTracker
 
 
 class CheckpointSchedule:
-    """Compares the counts of commits from one periodic check to the next."""
+    """Detects a quiet database by comparing the number of commits from one tick to the next."""
 
     def __init__(
         self, checkpointer: Checkpointer, wal: WalTracker, shared_state: SharedMemoryState
@@ -26,14 +29,19 @@ class CheckpointSchedule:
         self._commits_at_last_check = 0
         self._own_commits_at_last_check = 0
         self._checkpoints_at_last_commit = 0
-        """How many complete checkpoints all processes had run when a check last saw a commit."""
+        """The value of `CHECKPOINT_COUNT` at the last tick that found a new commit. That counter is
+        in shared memory, so it includes the checkpoints of other processes."""
 
     def checkpoint_if_due(self) -> TransactionPlan[None]:
-        """Runs one check. It is a generator only because the maintenance scheduler expects one."""
+        """Runs one tick, which starts a checkpoint if necessary.
+
+        The method yields nothing. It is a generator because every maintenance task must be one.
+        """
         commits = self._wal.commit_count  # also counts the commits of other connections
         own_commits = self._wal.own_commit_count
         is_quiet = commits == self._commits_at_last_check
-        # One commit still counts as idle, because it might be only a worker's heartbeat.
+        # A worker without jobs still commits an occasional heartbeat. So this process counts as
+        # idle if it has committed at most once since the previous tick.
         this_process_is_idle = own_commits - self._own_commits_at_last_check <= 1
         others_have_written = commits != own_commits
         only_others_write = this_process_is_idle and others_have_written
@@ -48,8 +56,8 @@ class CheckpointSchedule:
         yield from ()
 
     def _notice_other_processes_checkpoints(self, commits: int, *, is_quiet: bool) -> None:
-        """Records that nothing is left to copy, if any process has completed a checkpoint since the
-        last commit."""
+        """Avoids repeating another process's checkpoint. If any process has finished a checkpoint
+        since the last commit, this method records that all commits have been copied."""
         checkpoints = self._shared_state.numbers[CHECKPOINT_COUNT]
         if not is_quiet:
             self._checkpoints_at_last_commit = checkpoints
@@ -61,14 +69,16 @@ class CheckpointSchedule:
     ) -> None:
         """Runs a checkpoint if the database is quiet or the WAL is large."""
         if is_quiet and self._checkpointer.would_block_others_for_long():
-            # Sync the WAL to disk instead, which needs no lock. The commits are then as durable as
-            # after a checkpoint, so record them as handled.
+            # The threads of this process compete for the GIL, so a checkpoint would be slow and
+            # would keep other processes from writing. Flush the WAL to disk instead, which needs no
+            # lock. The commits are then as durable as after a checkpoint, so treat them as copied.
             sync_wal(self._checkpointer.wal_path)
             self._wal.commit_count_at_checkpoint = commits
         elif is_quiet or self._checkpointer.is_checkpoint_urgent():
             if only_others_write:
-                # Do not take the write lock. If another connection reads and then writes in one
-                # transaction while we hold that lock, SQLite fails its write without waiting.
+                # Avoid the write lock, because holding it can make other connections fail: if their
+                # transaction has already read, SQLite refuses its write instead of waiting.
+                # `may_block_them` allows the lock as a last resort, if the WAL becomes very large.
                 self._checkpointer.checkpoint_beside_other_writers(may_block_them=not is_quiet)
             else:
                 self._checkpointer.checkpoint()

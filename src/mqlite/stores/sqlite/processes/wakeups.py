@@ -1,17 +1,19 @@
 """Wakes other processes that wait for a commit, for example a receiver that waits for messages.
 
-A process waits on a *channel*, an integer such as a queue's id. Channels are hashed into a fixed
-number of buckets. Shared memory has a table of flags, with a row for each bucket and a column for
-each process. The number of a process's column is its *slot*.
+A process waits on a *channel*: a number that stands for an event. For example, a queue's id stands
+for a new message in that queue. Channels are hashed into a fixed number of *buckets*.
 
-1. A process that is about to wait sets its flag in the channel's bucket to `_ARMED`.
-2. After a commit, the writer changes the bucket's armed flags to `_SIGNALED`, and sends each of
-   those processes a datagram, without blocking.
-3. The datagram wakes the process, which reads its flags to learn which buckets were signaled.
+The processes share a table of flags in memory. The table has a row for each bucket and a column for
+each process. The number of a process's column is its *slot*. A wake-up takes three steps:
 
-So a writer makes no system call while no process waits. A process that is slow to react gets only
-one datagram per bucket, because its flag is no longer armed. If a datagram is lost, the process
-still finds the flag at its next check.
+1. The waiting process sets its flag in the channel's bucket to `_ARMED`.
+2. Another process commits a change for the channel. That process changes each armed flag in the
+   bucket to `_SIGNALED`, and sends a one-byte datagram to the socket of the flag's owner.
+3. The datagram wakes the waiting process, which reads its flags to find the signaled buckets.
+
+Because of the flags, a commit sends datagrams only to processes that are waiting. A signaled flag
+is no longer armed, so further commits do not flood a slow process with datagrams. If a datagram is
+lost, the waiting process still finds the signaled flag the next time that it reads its flags.
 """
 
 from __future__ import annotations
@@ -42,25 +44,25 @@ from mqlite.stores.sqlite.processes.shared_memory import (
 )
 
 OUTBOX_BUCKET: Final = 0
-"""Signaled when an application has sent messages inside its own transaction (the outbox pattern),
-and is about to commit."""
+"""An application can add messages to a queue inside its own transaction (the outbox pattern). This
+bucket is signaled just before such a transaction commits."""
 BUCKET_BY_DUE_KIND: Final = {kind: bucket for bucket, kind in enumerate(DUE_KINDS, start=1)}
-"""One bucket for each kind of timed maintenance work. It is signaled when such work will soon be
-due."""
+"""One bucket for each kind of timed maintenance work, such as expiring leases. The bucket is
+signaled when such work will soon be due."""
 _FIXED_BUCKET_COUNT: Final = 1 + len(BUCKET_BY_DUE_KIND)
-"""The number of buckets above. A `WakeupListener` always keeps its flags in these buckets armed.
-Channels share the remaining buckets."""
+"""How many buckets are reserved for the outbox and for maintenance. A listening process always
+keeps its flags in these buckets armed. Channels are hashed into the remaining buckets."""
 
 _IDLE, _ARMED, _SIGNALED = range(3)
 _ARMED_BYTE: Final = bytes([_ARMED])
 _ROW_OFFSETS: Final = tuple(range(WAKEUP_FLAGS_OFFSET, SHARED_MEMORY_BYTES, MAX_PROCESS_SLOTS))
 """Where each bucket's flags start in shared memory. A flag is at `_ROW_OFFSETS[bucket] + slot`."""
 
-# Each listener stores its address in shared memory, as an integer. That is `_NO_ADDRESS`,
-# `_UNIX_ADDRESS`, or the number of a UDP port on `_LOOPBACK`.
+# Each listening process stores the address of its socket in shared memory, as an integer. The
+# integer is `_NO_ADDRESS`, `_UNIX_ADDRESS`, or the number of a UDP port on `_LOOPBACK`.
 _NO_ADDRESS: Final = 0
 _UNIX_ADDRESS: Final = -1
-"""Stands for the slot's Unix socket next to the database."""
+"""Means that the process listens on a Unix socket, whose file is next to the database."""
 _LOOPBACK: Final = "127.0.0.1"
 
 _MAX_CACHED_SENDERS: Final = 16
@@ -86,8 +88,8 @@ class WakeupSender:
             self.wake_bucket(bucket_of(channel))
 
     def wake_bucket(self, bucket: int) -> None:
-        """Signals the bucket's armed flags, and wakes their processes. This process is skipped,
-        except for `OUTBOX_BUCKET`."""
+        """Signals the bucket's armed flags, and wakes the processes that own those flags. This
+        process wakes itself only for `OUTBOX_BUCKET`."""
         memory = self._shared_state.memory
         row_start = _ROW_OFFSETS[bucket]
         row_end = row_start + MAX_PROCESS_SLOTS
@@ -109,9 +111,9 @@ class WakeupSender:
             elif 0 < address < 2**16:
                 self._get_socket(_socket.AF_INET).sendto(b"!", (_LOOPBACK, address))
         except OSError as error:  # the process has ended or is busy
-            # Ignore the error, unless a signal handler raised it. `reraise_if_interrupt` recognizes
-            # that case by the missing `errno`. Python's error for an overlong socket path has no
-            # `errno` either, so rule it out first.
+            # Ignore a failed send, but not an OSError from one of the application's signal
+            # handlers, such as a TimeoutError. `reraise_if_interrupt` re-raises every error that
+            # has no `errno`. Python's "path too long" error also has none, so exclude that error.
             path_is_too_long = error.args and "too long" in str(error)
             if not path_is_too_long:
                 reraise_if_interrupt(error)
@@ -120,7 +122,8 @@ class WakeupSender:
         if family not in self._sockets_by_family:
             sock = _socket.socket(family, _socket.SOCK_DGRAM)
             sock.setblocking(False)
-            if self._sockets_by_family.setdefault(family, sock) is not sock:  # another thread won
+            # Another thread may have stored a socket in the meantime. If so, use that socket.
+            if self._sockets_by_family.setdefault(family, sock) is not sock:
                 sock.close()
         return self._sockets_by_family[family]
 
@@ -134,8 +137,8 @@ class WakeupListener:
 
     def __init__(self, database: Path, shared_state: SharedMemoryState) -> None:
         self.slot = MAX_PROCESS_SLOTS
-        """This process's slot. Until `listen` is called it is `MAX_PROCESS_SLOTS`, which is past
-        the end of the flag table. A listener with such a slot receives nothing."""
+        """This process's slot, which `listen` sets. A value of `MAX_PROCESS_SLOTS` or more means
+        that the process has no column in the table of flags, and so receives no wake-ups."""
         self._database = database
         self._shared_state = shared_state
         self._socket: _socket.socket | None = None
@@ -177,7 +180,8 @@ class WakeupListener:
         return _NO_ADDRESS if sock is None else int(sock.getsockname()[1])
 
     def _bind(self, family: int, address: str | tuple[str, int]) -> _socket.socket | None:
-        # Only listeners import `socket`. Unlike `_socket`, it lets gevent run during a wait.
+        # The rest of this module uses the low-level `_socket`, which is faster to import. A
+        # listener needs `socket`, which gevent patches so that other greenlets run during a wait.
         import socket
 
         with suppress(OSError):
@@ -200,10 +204,9 @@ class WakeupListener:
     def is_only_waiter(self, channel: int) -> bool:
         """Whether no other process waits on this channel's bucket.
 
-        The wake-up flags alone cannot tell, because a dead process leaves them set. So this also
-        checks each process's lease holder flag, which says that the process may have received
-        messages. Unlike the wake-up flags, the lease holder flag is cleared after the process has
-        died.
+        A process that dies leaves its flags set, so the flags alone would count dead processes.
+        Shared memory also records which processes may hold leases on messages (*lease holders*),
+        and that record is cleared after a process has died. So only lease holders count here.
         """
         row_start = _ROW_OFFSETS[bucket_of(channel)]
         flags = self._shared_state.memory[row_start : row_start + MAX_PROCESS_SLOTS].rstrip(b"\0")
@@ -239,8 +242,8 @@ class WakeupListener:
         return signaled
 
     def close(self, *, remove_address: bool = False) -> None:
-        """Closes the socket. `remove_address` also removes the slot's address and socket file,
-        which is safe only while this process still holds the slot."""
+        """Closes the socket. With `remove_address`, also removes the slot's address and socket
+        file. Pass that option only while this process still owns the slot."""
         if self._socket is not None:
             self._socket.close()
             if remove_address:
@@ -251,23 +254,25 @@ class WakeupListener:
 
 class _CachedSender(NamedTuple):
     state_file_id: FileIdentity
-    """The identity of the shared memory's file. The sender is stale once that file is replaced."""
+    """Identifies the file behind the shared memory. If that file is replaced, `sender` is stale."""
     sender: WakeupSender
 
 
 _outbox_senders: Final[dict[Path, _CachedSender]] = {}
-"""The senders of `announce_outbox`, by database."""
+"""The senders that `announce_outbox` keeps for reuse, by the path of the database."""
 
 
 def announce_outbox(database: Path) -> None:
-    """Tells the processes that have the database open that the application's own transaction has
-    sent messages, and is about to commit. The calling process needs no open store."""
+    """Signals `OUTBOX_BUCKET`, because the application is about to commit messages in its own
+    transaction. This works even if mqlite has not opened the database in the calling process."""
     try:
         state_file_id = file_identity(companion_path(database, STATE_FILE_SUFFIX))
     except OSError as error:
         reraise_if_interrupt(error)
         return
-    if sys.platform == "win32":  # a mapped file cannot be deleted there, so nothing is cached
+    if sys.platform == "win32":
+        # A cached sender would keep the shared memory's file mapped, and Windows cannot delete a
+        # mapped file. So use a temporary sender.
         shared_state = SharedMemoryState()
         if shared_state.attach(database):
             with closing(WakeupSender(database, shared_state)) as sender:
