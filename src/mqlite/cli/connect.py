@@ -55,7 +55,7 @@ class BrokerAddress(NamedTuple):
     token: str
 
     def __repr__(self) -> str:
-        return f"Address({without_credentials(self.endpoint)!r})"
+        return f"BrokerAddress({without_credentials(self.endpoint)!r})"
 
 
 class CommandSession(NamedTuple):

@@ -92,7 +92,7 @@ class ClientConfig:
         return Origin(self.base_url, self.headers, tls)
 
     def __repr__(self) -> str:
-        return f"<Target {self.base_url!r}>"
+        return f"<ClientConfig {self.base_url!r}>"
 
 
 class BaseBrokerClient:
