@@ -1,10 +1,13 @@
 """The objects in which a receiver tracks its work in progress.
 
 A receiver runs the application's handlers for the messages of some queues. Its *dispatcher* leases
-the messages from the database, and passes them to an `Executor`, which calls the handlers. The
-dispatcher then *settles* each message: it sends the handler's outcome, such as complete or abandon,
-to the database. If the handlers run in child processes, the dispatcher runs in their parent, the
-*supervisor*.
+the messages from the database, which locks them for a limited time. It passes the messages to an
+`Executor`, which calls the handlers. The dispatcher then *settles* each message: it sends the
+handler's outcome, such as complete or abandon, to the database. A handler may also settle its
+message itself, for example with `message.complete()`.
+
+The handlers may run in child processes. The dispatcher then runs in their parent process, which is
+called the *supervisor*.
 
 From the smallest object to the largest:
 
@@ -68,10 +71,11 @@ TRANSITIONS: Final = {
 
 
 class BlockedSettlement(NamedTuple):
-    """A settlement that the handler requested, and that failed because the database was locked.
+    """A handler's attempt to settle its message, which failed because the database was locked.
 
-    If the handler lets this `error` propagate, its own work has not failed. The dispatcher
-    therefore still settles the message with the `outcome` that the handler requested.
+    For example, `message.complete()` raises `error`, and the handler does not catch it. The handler
+    has done its work, so the dispatcher does not count a failure. Instead, the dispatcher settles
+    the message with the `outcome` that the handler wanted.
     """
 
     error: Unavailable
@@ -165,9 +169,9 @@ class Claim:
     def wants_renewal(self) -> bool:
         """Whether the lease should still be renewed.
 
-        This is also true for a job that was canceled but is still running. The database refuses to
-        renew such a lease. But each request shows the database that the job still runs, so the job
-        keeps counting toward its concurrency limit.
+        A canceled job may still be running, and must count toward its concurrency limit until it
+        stops. So the dispatcher keeps requesting renewals for a canceled job. The database refuses
+        these requests, but learns from them that the job is still running.
         """
         if self.canceled:
             return True
@@ -222,8 +226,8 @@ class Claim:
         self.taken_from_handler = taken
 
     def take_from_handler(self, outcome: Outcome) -> bool:
-        """Begins a settlement with `outcome`, although the handler has not ended. Returns False,
-        and changes nothing, if `try_begin_settlement` fails."""
+        """Lets the dispatcher begin a settlement with `outcome` while the handler is still running.
+        Returns False, and changes nothing, if `try_begin_settlement` fails."""
         if not self.try_begin_settlement():
             return False
         self.taken_from_handler = True
@@ -375,7 +379,7 @@ class WorkerStamp(msgspec.Struct, array_like=True):
 
     id: str = ""
     epoch_ms: int = 0
-    """Add this to a time of `Clock.elapsed` to get the database's time."""
+    """The clock offset: `clock.elapsed() + epoch_ms` is the database's time."""
 
 
 class QueueLane:
@@ -411,27 +415,28 @@ class QueueLane:
         self.refill_threshold = 0
         """The lane receives more messages when `slots_in_use` has fallen to this number."""
         self.queue_seems_empty = False
-        """True if the last receive gave no sign that more messages are waiting. The lane then does
-        not prefetch."""
+        """Whether the queue appeared to have no more messages after the last receive request. The
+        lane then does not prefetch."""
         self.last_response_had_redelivery = False
-        """Whether the last receive returned a message that had been delivered before. The lane then
-        does not prefetch."""
+        """Whether the last receive request returned a message that had been delivered before. That
+        message may have crashed a process, and may do so again, so the lane does not prefetch."""
         self.rank = 0.0
         """Decides which lane receives next. Among the lanes that have messages and free slots, the
         lowest rank wins.
 
-        With `strict_order`, the rank is fixed: it is the lane's index in its group. Otherwise the
-        rank grows by `1 / weight` for each received batch, so a lane of weight 2 gets twice as many
-        turns as a lane of weight 1.
+        With the setting `strict_order`, the rank is fixed: it is the lane's index in its group.
+        Otherwise the rank grows by `1 / weight` for each received batch, where `weight` is a
+        setting of the queue. So a lane of weight 2 gets twice as many turns as a lane of weight 1.
         """
         self.partial_batch: Batch | None = None
         """A batch that is not full yet, and waits for more messages."""
         self.batch_blocking_receive: Batch | None = None
         """A batch that must start before the lane receives again.
 
-        A message may be delivered only a limited number of times, and this batch has a message that
-        may be on its last delivery. If a newer message started first and crashed the process, the
-        waiting message would be dead-lettered without having run.
+        A queue delivers a message only a limited number of times, and then dead-letters it. This
+        batch may hold a message on its last delivery. Suppose that a newer message started first
+        and crashed the process. The crash would use up that last delivery, so the waiting message
+        would be dead-lettered although its handler had not started.
         """
 
 

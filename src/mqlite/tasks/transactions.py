@@ -1,8 +1,8 @@
 """Stores a task's steps in the task's own database transaction.
 
 A task can run more than once, for example after a failure. A *step* is a function call whose result
-is stored, so that later runs can skip the call. If the task passes a transaction as `on=`, the
-result commits together with the task's own writes.
+is stored, so that later runs can skip the call. The task can pass its open transaction in the
+step's `on=` argument. The step's result then commits together with the task's own writes.
 
 In this module, `connection` is whatever the task passed as `on=`. That can be a driver's
 connection, an ORM's session, an mqlite transaction, or an mqlite *handle*: an object such as `MQ`
@@ -24,8 +24,10 @@ from mqlite.stores.transactions import orm
 
 
 class RequestHolder(Protocol):
-    """Holds back requests until the task's transaction commits. `mqlite.testing` uses one if the
-    test's queue cannot take part in that transaction."""
+    """Delays the requests that save steps until the task's transaction commits.
+
+    Only `mqlite.testing` uses a holder, when the test's queue cannot join that transaction.
+    """
 
     def should_hold(self, connection: Any, /) -> bool:
         """Returns whether the requests for this connection must be held."""
@@ -65,8 +67,8 @@ def check_transaction(worker_mq: Any, connection: Any, *, allow_async: bool) -> 
     if _test_holder_for(connection):
         return
     if "sqlalchemy" in libraries and is_sqlite_file:
-        # Skip the checks below. They would begin the session's transaction, which may lock the file
-        # while the step runs.
+        # Skip the checks below, because they would begin the SQLAlchemy session's transaction. That
+        # transaction could keep the SQLite file locked for as long as the step runs.
         return
     _handle_in_transaction(worker_mq, connection)  # only for the errors that it raises
     if library := _autocommitting_library_name(orm.strip_tracing_proxies(connection), libraries):
@@ -138,12 +140,12 @@ def _autocommitting_library_name(connection: Any, libraries: set[str]) -> str:
 class StepTransaction:
     """Remembers the transaction that is open on a connection, so that it can be rolled back later.
 
-    A task can be interrupted before it reaches its own `commit()`, because it is suspended to wait
-    for something or its worker shuts down. On SQLite, the open transaction then blocks every
-    writer.
+    A task may never reach its own `commit()`. For example, the task may be suspended to wait for
+    something, or its worker may shut down. On SQLite, the transaction that is left open would block
+    every other writer.
 
-    Only that same transaction may be rolled back, because a pool may meanwhile have given the
-    connection to other code.
+    By the time of the rollback, a pool may have given the connection to other code. So this class
+    first checks that the open transaction is still the task's.
     """
 
     def __init__(self, connection: Any) -> None:
@@ -178,7 +180,7 @@ class StepTransaction:
             return sync_connection.get_transaction()
         if "sqlite3" in libraries or "aiosqlite" in libraries:
             # SQLite has no transaction ids, so use the connection's count of changed rows instead.
-            # After any further write, the count differs and `is_open` returns False.
+            # Any later write changes the count, so `is_open` then assumes a different transaction.
             with suppress(sqlite3.ProgrammingError, ValueError):  # the connection is closed
                 return connection.total_changes if connection.in_transaction else None
         return None
@@ -187,8 +189,11 @@ class StepTransaction:
 def _raise_if_not_stored(name: str, was_stored: bool) -> None:
     """Raises TransactionConflict if an earlier run has stored the step first.
 
-    That happens when the earlier run's worker died during a commit, and the commit took effect only
-    after this run had read the job's stored steps.
+    That happens in this sequence of events:
+
+    1. The earlier run's worker sends its commit, and dies.
+    2. This run reads the job's stored steps, and does not find the step.
+    3. The earlier commit takes effect.
     """
     if not was_stored:
         raise TransactionConflict(

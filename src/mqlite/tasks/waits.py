@@ -1,16 +1,17 @@
 """Implements the three ways in which a task can wait: for a time, for a signal (a named value that
 is sent to the job), and for child jobs.
 
-A task does not block while it waits. Instead:
+A wait can be long, so the task does not occupy a worker meanwhile. Instead, the task's function is
+called several times. Each call is a *run*:
 
 1. `run.park` raises an exception that ends the current run of the task's function. The job is then
    *parked*: it has no worker, and the database has a *record* of what it waits for.
 2. When the wait is over, a worker runs the function again from the top.
 3. The new run reaches the same wait, reads from the record how the wait ended, and continues.
 
-In this module, `run` is the current run, and `run.records` is its cache of the job's records. A
-record is a `JobStep`, identified by a kind and a name. Each wait starts with `run.begin`, which
-returns the record that an earlier run stored for the wait, or None.
+In this module, `run` is the current run. Each wait starts with `run.begin`, which returns the
+record that an earlier run stored for the wait, or None. A record is a `JobStep`, identified by a
+kind and a name. `run.records` caches the job's records.
 
 The functions are generators that yield database requests, so sync and async tasks can share them.
 """
@@ -49,19 +50,20 @@ def wait_signal(run: JobRun, name: str, timeout: Duration | None) -> RequestGene
     Two records can have this `name`. The record of kind "signal" holds the value that was sent.
     The record of kind "wait" holds the wait's deadline and counts its timeouts.
 
-    The count is needed because a task may catch a timeout and wait for the same name again, and
-    every run must take the same branches as the runs before it. Suppose that earlier runs timed out
-    twice. In a new run, the first two calls *replay* those timeouts: they raise TimeoutError
-    immediately, even if the signal has arrived since. Only the third call looks for the signal.
+    A task may catch a timeout and then wait for the same name again. Every run must take the same
+    branches as the runs before it, so a new run *replays* the counted timeouts. For example, if the
+    count is 2, the run's first two calls raise TimeoutError immediately, even if the signal has
+    arrived since. Only the third call looks for the signal.
     """
     timeout_ms = None if timeout is None else to_ms(timeout, "timeout")
     # If the cache was loaded before this call, it may lack a signal that has arrived since.
     cache_may_be_stale = run.records.is_loaded
     wait_record = yield from run.begin("wait", name)
     if wait_record is None or run.timeouts_raised[name] >= _stored_timeout_count(wait_record):
-        # No timeouts are left to replay, so look for the signal. If an earlier run began the wait,
-        # refresh even a fresh cache: checking the deadline requires the database's current time,
-        # which the refresh returns.
+        # No timeouts are left to replay, so look for the signal. There are two reasons to query the
+        # database instead of relying on the cache:
+        # - The cache may be stale.
+        # - An earlier run began the wait. Its deadline must be compared with the database's clock.
         needs_refresh = cache_may_be_stale or wait_record is not None
         signal = yield from _find_signal_or_park(run, name, timeout_ms, refresh=needs_refresh)
         if signal is not None:
@@ -107,11 +109,12 @@ def _find_signal_or_park(
 def decode_signal(run: JobRun, signal: JobStep, value_type: Any) -> RequestGenerator[Any]:
     """Returns the signal's value as a `value_type`. Raises InvalidArgument if it does not fit."""
     if signal.fatal:
-        # The flag `fatal` means that an earlier run failed because it could not decode the value.
-        # While the flag is set, a sender may replace the signal with a corrected value. Once this
-        # run uses the value, the value must no longer change. So:
-        # 1. Clear the flag by saving the record. Saving a signal keeps its value, ignoring `value`.
-        # 2. Read the record again, in case a sender replaced the signal just before the save.
+        # `fatal` means that an earlier run failed because it could not decode the signal's value.
+        # While that flag is set, a sender may replace the value. This run is about to use the
+        # value, so the value must stop changing.
+        #
+        # The save request only clears the flag; it does not overwrite the value with None. A sender
+        # may have replaced the value just before the save, so read the record again afterwards.
         yield run.build_save_request("signal", signal.name, value=None)
         yield from run.records.refresh(signal.name)
         signal = (yield from run.records.find("signal", signal.name)) or signal
@@ -158,8 +161,8 @@ def gather(run: JobRun, name: str, calls: Iterable[OutJob]) -> RequestGenerator[
 
 def _find_unsuccessful_child(children: list[Job]) -> Job | None:
     """Returns the first failed child, or else the first canceled one, or else None."""
-    # An `on_failure` job runs only if another job fails. Otherwise it is canceled with
-    # `HANDLER_NOT_NEEDED_ERROR`, which does not make the gather fail.
+    # A child may be an `on_failure` job, which runs only if another job fails. If no job fails,
+    # that child is canceled with `HANDLER_NOT_NEEDED_ERROR`. Such a child is not unsuccessful.
     unsuccessful = [
         child
         for child in children

@@ -1,11 +1,12 @@
 """Stores how many attempts of each task succeeded and failed, and how long they waited and ran.
 
 Workers send these numbers with their heartbeats, as a `TaskSample` for each task. This module adds
-each sample to three running totals: for the task's lifetime (in `mqlite_tasks`), and for the
-current minute and hour (in `mqlite_task_periods`, where `span_ms` is the period's length).
+each sample to three running totals: for the task's lifetime, the current minute and the current
+hour. The table `mqlite_tasks` holds the lifetime totals. A minute or an hour is a *period*, and the
+table `mqlite_task_periods` holds the totals of periods. A period's length is called `span_ms`.
 
-The generators here yield SQL to the store, which runs it and sends back the rows. A tuple of
-statements gets a list of rows for each; see `engine/steps.py`.
+The generators here yield SQL statements. The caller runs each statement and sends back its rows. A
+generator that yields a tuple of statements gets one list of rows for each statement.
 """
 
 from __future__ import annotations
@@ -43,8 +44,8 @@ _TASK_IN_LIST: Final = "task_id IN (SELECT value FROM json_each(?))"
 LOCK_TASK_HISTORY: Final = Sql.with_advisory_lock(
     "SELECT CAST(? AS TEXT)", key=LockKeySpec(parameter_indexes=(0,), kind="engine")
 )
-"""Takes a lock that is named by the statement's parameter. `add_samples` needs it because it reads
-totals, adds to them in Python, and writes them back."""
+"""Takes a lock whose name is the statement's parameter. `add_samples` reads totals, adds to them in
+Python, and writes them back. Without the lock, concurrent calls would overwrite each other."""
 SELECT_TOTALS_BY_ID: Final = Sql.no_lock(
     f"SELECT task_id, totals FROM mqlite_tasks WHERE {_TASK_IN_LIST}"
 )
@@ -99,8 +100,8 @@ class RecentTotals(NamedTuple):
 
 
 class DistinctTaskLimit:
-    """Limits the number of distinct tasks. A task's name is a message's subject, which senders
-    choose freely, so the number would otherwise be unbounded."""
+    """Limits the number of tasks that get their own totals. Senders choose task names freely, so
+    the number would otherwise be unbounded."""
 
     def __init__(self) -> None:
         self._known: set[TaskKey] = set()
@@ -230,8 +231,8 @@ _CountsByStartAndQueue = dict[tuple[int, str], _AttemptCounts]
 def read_attempts_by_minute(start: int, now: int) -> OperationSteps[list[MinuteAttempts]]:
     """Returns each queue's attempts per minute, from about `start` on. Minutes are kept for a
     shorter time than hours, so older minutes are estimated from the totals of their hour."""
-    # Minutes are kept for two hours, so in one hour only some of the minutes have expired. At
-    # 12:20, for example, that `expiring_hour` is 10:00, and this function reads:
+    # The totals of a minute are kept for two hours. `expiring_hour` is the start of the hour whose
+    # minutes are being deleted now. At 12:20, for example, it is 10:00, and this function reads:
     #   before 10:00     hourly totals
     #   10:00 to 11:00   the hour's total, and the minutes that remain (from about 10:20)
     #   from 11:00       minutes
@@ -265,7 +266,7 @@ def _sum_by_queue(
 def _subtract_minutes_from_hours(
     hours: _CountsByStartAndQueue, minutes: _CountsByStartAndQueue
 ) -> None:
-    """An hour's totals include its minutes, which must not be counted twice."""
+    """Subtracts each minute's attempts from its hour, so that no attempt is counted twice."""
     for (start, queue), minute in minutes.items():
         hour = hours.get((_period_start(start, _HOUR_MS), queue))
         if hour is not None:

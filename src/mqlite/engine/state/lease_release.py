@@ -1,9 +1,11 @@
 """Releases leased messages: puts them back into their queue as if they had not been delivered.
 
-A leased message has the state "locked". A `Lease` is the pair of its sequence number (`seq`) and
-its lock token.
+A receiver *leases* a message to process it, which puts the message in the state "locked". A `Lease`
+is the pair of the message's sequence number (`seq`) and its lock token. Only a *live* lease, one
+that has not ended, can be released.
 
-The generators here yield SQL for the store to run; see `engine/steps.py`.
+The generators here yield SQL statements, which the caller runs. They also yield effects, such as
+`MessagesReady`, which are actions for after the commit.
 """
 
 from __future__ import annotations
@@ -31,7 +33,11 @@ RELEASE: Final = Sql.write(f"""
     RETURNING head, seq, job_id
 """)
 """Parameters: the new state, the sequence number, the lock token, the queue id and the current
-time. The returned `head` is 1 unless an earlier message of its FIFO group blocks the message."""
+time.
+
+The statement returns `head`, which is 1 if receivers can get the message. It is 0 if the message
+must wait for an earlier message of its FIFO group (a set of messages that are delivered in order).
+"""
 RELEASE_SEVERAL: Final = Sql.write(f"""
     UPDATE mqlite_messages AS m
        SET state = ?, lock_token = NULL, locked_until = 0,
@@ -42,7 +48,7 @@ RELEASE_SEVERAL: Final = Sql.write(f"""
        AND m.queue_id = ? AND m.state = 'locked' AND {lease_is_live_sql(table_prefix="m.")}
     RETURNING head, seq, job_id
 """)
-"""The same for a JSON list of leases."""
+"""Like `RELEASE`, but for a JSON list of leases."""
 RELEASE_LATER: Final = Sql.write(f"""
     UPDATE mqlite_messages
        SET state = 'scheduled', visible_at = ?, sort_at = ?, lock_token = NULL, locked_until = 0,
@@ -67,7 +73,8 @@ def release(
         yield CountMessageEvent("released", queue.id, len(released))
     if job_seqs := [seq for _, seq, job_id in released if job_id]:
         yield from job_phases.reset_after_release(job_seqs)
-        # A job gets no further attempt if a later job with its debounce key has replaced it.
+        # A newer job with the same debounce key may have replaced a job while that job was leased.
+        # The replaced job must not run again.
         yield from superseded.cancel_if_superseded(job_seqs)
     claimable_count = sum([is_head for is_head, _, _ in released])
     if claimable_count and state == "active":

@@ -62,8 +62,8 @@ def translate_schema(script: str) -> str:
 
 # Statements: differences in syntax.
 
-# Some statements shorten a text with `substr(column, 1, length)`. In a database with the encoding
-# SQL_ASCII, `substr` counts bytes, and may cut a multi-byte character in two. In such a database,
+# Some statements shorten a text with `substr(column, 1, length)`. If the database's encoding is
+# SQL_ASCII, `substr` counts bytes, and may cut a multi-byte character in two. For that encoding,
 # the rewritten SQL therefore drops any multi-byte character at the end of a shortened text.
 _SUBSTR_RULE: Final = (
     r"\bsubstr\((\w+\.(?:error|subject|dead_letter_description)), 1, (\d+)\)",
@@ -133,9 +133,8 @@ _LOOKUP_BY_SEQ: Final = re.compile(r"WHERE\s+(\w+\.)?seq (= \?|= json_extract|IN
 def _disable_state_index(match: re.Match[str]) -> str:
     """Turns `state = '...'` into `state || '' = '...'` if the statement looks rows up by `seq`.
 
-    Appending an empty string does not change the result, but keeps the planner from using the index
-    on `state`. With stale statistics, the planner might prefer that index, and scan every row in
-    that state.
+    With stale statistics, the planner might use the index on `state` instead, and scan every row in
+    that state. Appending an empty string does not change the result, but rules that index out.
     """
     statement, column = match.string, match[1]
     return f"AND {column} || '' = '" if _LOOKUP_BY_SEQ.search(statement) else match[0]
@@ -144,9 +143,9 @@ def _disable_state_index(match: re.Match[str]) -> str:
 _STATE_CONDITION_RULE: Final = (r"AND ((?:\w+\.)?(?:state|phase)) = '", _disable_state_index)
 
 # While an old transaction is open, PostgreSQL cannot remove deleted rows, so they pile up in the
-# messages table. The planner ignores deleted rows and takes the table for small. For a join, the
-# planner may then scan a whole index, which is slow. The next two rules therefore replace joins
-# with lookups by `seq`.
+# messages table. The planner does not count deleted rows, so it believes that the table is small.
+# For a join, the planner may then scan a whole index, which is slow. The next two rules therefore
+# replace joins with lookups by `seq`.
 _JOB_MESSAGE_JOIN_RULE: Final = (
     r"LEFT JOIN mqlite_messages AS m ON m\.seq = j\.seq(?! AND)",
     "LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true",
@@ -162,9 +161,9 @@ _LEASE_LIST_JOIN_RULE: Final = (
 """Looks up the messages in a JSON list of `[seq, lock_token]` pairs. `IS TRUE` keeps the planner
 from making this a join again."""
 
-# The server uses the indexes of `_INDEX_RULES` only if a statement compares the hash of `line`, or
-# the prefix of `message_id`. These rules add that to every comparison of those columns. For
-# example, `line = $1` becomes:
+# `_INDEX_RULES` indexes the hash of `line` and the prefix of `message_id`. PostgreSQL uses those
+# indexes only if a statement compares that hash or prefix. So these rules add such a comparison
+# wherever a statement compares one of the two columns. For example, `line = $1` becomes:
 #     `(hashtextextended(line, 0) = hashtextextended($1, 0) AND line = $1)`.
 _INDEXED_COMPARISON_RULES: Final = (
     (
@@ -193,5 +192,5 @@ STATEMENT_RULES: Final[Sequence[RewriteRule]] = (
 
 @cache
 def translate_statement(sql: str) -> str:
-    """Translates a statement of the engine, and numbers its parameters."""
+    """Translates a statement, and numbers its parameters."""
     return _apply_rules(STATEMENT_RULES, sql)

@@ -7,12 +7,14 @@ Every job has a message in a queue, and `seq` is that message's sequence number.
 (receive) only messages in the state "active". So while a job waits for a slot, its message is
 normally in the state "deferred". Giving the job a slot makes the message active.
 
-The exception is a *standby*: a waiting job whose message is active, but has the `standby` flag.
-Workers can find such a message, but must get a slot for the job before they can claim it.
+A key's jobs can be in several queues. A slot could then sit unused in a queue whose workers are all
+busy. To avoid that, a waiting job in another queue becomes a *standby*: its message is active and
+has the `standby` flag, although the job has no slot. When a worker tries to claim a standby, the
+unused slot can move to that job.
 
 Other modules choose which jobs gain or lose a slot. This module writes those changes to the
-database, and updates each key's counts in memory (`LimitKeyState`). The generators yield SQL for
-the store to run; see `engine/steps.py`.
+database, and to the `LimitKeyState` object that describes each key in memory. The generators here
+yield SQL statements, which the caller runs.
 """
 
 from __future__ import annotations
@@ -38,11 +40,16 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 
 SLOT_RESERVATION_MS: Final = 1000
-"""How long a slot stays reserved for a job that a worker has already tried to claim.
+"""How long a job's new slot is reserved: only workers that serve the job's queue may use the slot.
 
-Suppose that queues A and B share one slot. A's worker frees the slot, and at once claims its next
-job. B's worker would always come too late. So if B's worker has failed to claim a job for lack of a
-slot, the slot that this job gets later is reserved for B.
+Reservations keep one queue from starving another. Suppose that queues A and B share one slot:
+
+1. A's worker is using the slot, so B's worker fails to claim B's job.
+2. A's worker finishes, and B's job gets the slot.
+3. A's worker immediately tries to claim A's next job. Without a reservation, the slot would move
+   back to A before B's worker could try again.
+
+So a slot is reserved if a worker has already failed to claim the job, as in step 1.
 """
 
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
@@ -50,8 +57,8 @@ ACTIVATE: Final = Sql.write(f"""
     UPDATE mqlite_messages SET state = 'active', standby = ?, sort_at = max(sort_at, ?) WHERE {_SEQ_IN_LIST}
 """)
 """Makes messages active. A queue delivers messages in the order of their `sort_at` time, so raising
-that time moves a message back. Parameters: the `standby` flag, the lowest allowed `sort_at`, and
-the sequence numbers."""
+that time moves a message toward the end of the queue. Parameters: the `standby` flag, the lowest
+allowed `sort_at`, and the sequence numbers."""
 SET_STANDBY: Final = Sql.write(f"UPDATE mqlite_messages SET standby = ? WHERE {_SEQ_IN_LIST}")
 DEFER: Final = Sql.write(
     f"UPDATE mqlite_messages SET state = 'deferred', standby = 0 WHERE {_SEQ_IN_LIST}"
@@ -107,8 +114,8 @@ def activate_messages(
     """Makes the messages of these jobs active, except those that another transaction has locked.
     A deferred message gets a new position in its queue, unless it is in `keep_position_seqs`.
 
-    Returns how often each message has been delivered, by sequence number. Skipped messages are left
-    out.
+    Returns each message's delivery count, by sequence number. The result omits the messages that
+    another transaction has locked.
     """
     if not chosen:
         return {}

@@ -3,8 +3,8 @@
 A *waiter* is a thread or task that is blocked until something happens. Each waiter waits on an id:
 
 - A receiver waits on the id of its queue.
-- Other waiters wait for a *signal*, which is an event such as the end of a job. Signals have ids
-  too, which are larger than the ids of queues.
+- Other waiters wait for a *signal*, which is an event such as the end of a job. Each signal has an
+  id too.
 
 A notification's payload is a comma-separated list of *wake codes*. The code "7" wakes one waiter on
 the id 7, and the code "-7" wakes all waiters on that id.
@@ -26,16 +26,15 @@ from mqlite.engine.effects import LIMIT_SLOT_DUE, Effect, WakeWaiters, WorkDue
 
 _FOLLOW_UP_ID: Final = 0  # no queue has this id
 FOLLOW_UP_WAKE_CODE: Final = str(_FOLLOW_UP_ID)
-"""The wake code that announces a *follow-up*. A follow-up is work that an application's transaction
-has postponed, and that background maintenance does after the commit."""
+"""The wake code that asks background maintenance to run follow-ups. A *follow-up* is work that an
+application's transaction has postponed until after its commit."""
 FOLLOW_UP_DUE: Final = LIMIT_SLOT_DUE
-"""A `WorkDue` effect tells maintenance that it has work to do, and this `kind` means that the work
-is a follow-up. The same maintenance task also hands out the slots of job limits, so the two
-constants are equal."""
+"""The name of the maintenance timer that runs follow-ups. Follow-ups share this timer with
+concurrency and rate limits, because one maintenance task handles both."""
 
 NOTIFY_ENABLED_CONDITION: Final = "current_setting('mqlite.notify', true) IS DISTINCT FROM 'off'"
-"""SQL: whether notifications are enabled. An application turns them off for two-phase commit, since
-PREPARE TRANSACTION fails after NOTIFY."""
+"""An SQL condition that is true unless the application has turned notifications off. An application
+that uses two-phase commit must turn them off, because PREPARE TRANSACTION fails after NOTIFY."""
 NOTIFY: Final = f"SELECT pg_notify(key, value) FROM json_each_text($1::text::json) WHERE {NOTIFY_ENABLED_CONDITION}"
 """Sends one notification for each entry of a JSON object, which maps channels to payloads."""
 
@@ -46,8 +45,11 @@ miss their code are woken later, by polling."""
 
 
 def has_follow_ups(effects: Sequence[Effect]) -> bool:
-    """Whether a transaction has recorded a follow-up. `effects` are the actions that the
-    transaction has requested for after its commit."""
+    """Whether a transaction has postponed any work as a follow-up.
+
+    `effects` are the actions that must happen after the transaction commits. A `WorkDue` effect
+    sets the maintenance timer that its `kind` names.
+    """
     return any(isinstance(effect, WorkDue) and effect.kind == FOLLOW_UP_DUE for effect in effects)
 
 
@@ -59,12 +61,14 @@ def common_channel(schema: str) -> str:
 
 def channel_for(common_channel_name: str, id_: int) -> str:
     """Returns the channel on which the waiters on an id are woken."""
-    # The ids form three ranges, in ascending order: queues, frequent signals, and rare signals.
-    # Despite their names, the two `WakeWaiters` constants are ids, not PostgreSQL channels.
-    is_rare_signal = id_ >= WakeWaiters.FIRST_RARE_CHANNEL  # the first id of a rare signal
+    # The ids form three ranges, and two constants of `WakeWaiters` mark where the ranges begin:
+    #   from 1                     queues, which are spread over many channels
+    #   from FIRST_CHANNEL         frequent signals, which share one channel
+    #   from FIRST_RARE_CHANNEL    rare signals, which use the common channel
+    is_rare_signal = id_ >= WakeWaiters.FIRST_RARE_CHANNEL
     if id_ == _FOLLOW_UP_ID or is_rare_signal:
         return common_channel_name
-    is_signal = id_ >= WakeWaiters.FIRST_CHANNEL  # the first id of a signal
+    is_signal = id_ >= WakeWaiters.FIRST_CHANNEL
     if is_signal:
         return f"{common_channel_name}_signals"
     return f"{common_channel_name}_{id_ % _QUEUE_CHANNEL_COUNT}"
@@ -76,7 +80,8 @@ def build_notify_parameters(
     """Returns the parameters with which the statement `NOTIFY` sends these codes. The channels in
     `always_notify` get a notification even if there is no code for them."""
     codes_by_channel: dict[str, list[str]] = defaultdict(list, {name: [] for name in always_notify})
-    # Sort short codes first, so that cutting a long list never drops `FOLLOW_UP_WAKE_CODE`.
+    # A payload keeps only its first codes. Sort by length, so that `FOLLOW_UP_WAKE_CODE` ("0") is
+    # always among them.
     for code in sorted(wake_codes, key=len):
         id_ = abs(int(code))
         codes_by_channel[channel_for(common_channel_name, id_)].append(code)

@@ -1,8 +1,9 @@
 """Shares metrics counters between all processes that use one database file.
 
 Any process should be able to report the totals of all processes. So each process writes its counts
-to a memory-mapped file, which the other processes can read. A process has a number, its *slot*, and
-each slot has its own file. When a process exits, its file stays for the next process in that slot.
+to a memory-mapped file, which the other processes can read. Each running process has a unique
+number, its *slot*, and each slot has its own file. When a process exits, its file stays, and the
+next process that gets the slot continues to count in that file.
 
 A slot file is an array of fixed-size *records*, and each record is an array of integers. There are
 two types of record:
@@ -37,11 +38,11 @@ _RECORD_INTEGERS: Final = 32
 _RECORD_BYTES: Final = 8 * _RECORD_INTEGERS
 _INITIAL_RECORDS: Final = 16
 _MAX_RECORDS: Final = 16_384
-"""The most records in a slot file. A program may keep creating and deleting queues, so a full file
-reuses its oldest records."""
+"""The maximum number of records in a slot file. A program may keep creating and deleting queues,
+and each new queue needs a record. When the file is full, its oldest records are reused."""
 
 # The following constants are indexes of the integers within a record. The first record of a file
-# (record 0) is reserved for `registry.py`, and holds no counts.
+# (record 0) holds no counts, because the registry of processes uses that space.
 _KEY_INDEX: Final = 0
 """The index of the record's key, which says what the record counts:
 
@@ -130,8 +131,8 @@ class SharedCounters:
                     record = self._next_record()
                 except (OSError, ValueError):
                     record = None
-                # `record` is None after an error. It can also be an empty view, if another thread
-                # has just called `detach`, which takes no lock. Use a substitute in both cases.
+                # `record` is None after an error. It is an empty view if another thread has just
+                # unmapped the file by calling `detach`. Use a substitute in both cases.
                 if not record:
                     record = memoryview(bytearray(_RECORD_BYTES)).cast("q")
                 self._records_by_key.pop(record[_KEY_INDEX], None)  # if the record is being reused
