@@ -1,8 +1,9 @@
 """Finds out which of a job's stored records made an attempt fail.
 
-A task can wait for something, such as a child job or a signal from outside. The job stores the
-result of each wait as a *record*. When the job runs again, the task starts from the beginning. Each
-wait then returns its stored result, so that the task takes the same branch as before.
+A task is the function that a job runs. It can wait for something, such as a child job or a signal
+(a value that the application sends to the job). The job stores the result of each wait as a
+*record*. When the job runs again, the task starts from the beginning. Each wait then returns its
+stored result, so that the task takes the same branch as before.
 
 Three kinds of result raise an error in the task: a timeout, a failed child job, and a signal whose
 value has the wrong type. Suppose that a wait times out, and the task does not catch the error.
@@ -74,9 +75,10 @@ class RecordErrorTracker:
         causes_by_id: dict[int, BaseException] = {}
         unvisited = [attempt_error]
         if isinstance(attempt_error, Reject) and self._pending_error is not None:
-            # A task raises `Reject` to fail its job without retries. The task has not moved on from
-            # the pending error, so assume that this error was the reason. The exception chain would
-            # miss this reason if the task raised `Reject` after its `except` block.
+            # A task raises `Reject` to fail its job without retries. It may catch a timeout, leave
+            # the `except` block, and raise `Reject` only then. Python does not chain the two errors
+            # in that case. But the task has run no step or wait in between, so assume that the
+            # timeout was the reason.
             unvisited.append(self._pending_error)
         while unvisited:
             cause = unvisited.pop()

@@ -3,8 +3,9 @@
 A dead letter is a message that is no longer delivered, for example because it failed too often.
 If the message belongs to a failed job, redriving it makes the job unfinished again.
 
-The exception is a *superseded* job: a later job with the same debounce key has taken its place.
-A superseded job is canceled, and its message is not delivered again.
+The exception is a *superseded* job. Jobs can share a *debounce key*, which means that only the
+latest of them needs to run. A job is superseded if a later job, its *successor*, has the same key.
+Redriving cancels a superseded job, and its message is not delivered again.
 
 The generators here yield SQL to the store, which runs it and sends back the rows. Each generator
 works within one transaction. A message is identified by its sequence number, `seq`.
@@ -29,7 +30,7 @@ LOCK_CHOSEN_DEAD: Final = Sql.for_update(f"""
     SELECT {MESSAGE_REF_COLUMNS}, enqueued_at, group_id FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'dead_lettered'
 """)
-"""Locks those of the given messages that are dead letters of the queue, and selects the fields of
+"""Locks each given message that is a dead letter of the queue, and selects the fields of
 `LockedDeadLetter`."""
 
 # A FIFO group is a set of messages that are delivered one at a time, in order. The two statements
@@ -104,8 +105,8 @@ def redrive_in_place(
     """Makes dead letters active in their own queue. Returns the ids of the superseded jobs."""
     now: int = yield GET_TIME
     refs = [letter.ref for letter in letters]
-    # The messages are due immediately. Their due time is `now` if the queue delivers in order of
-    # due time, and otherwise 0.
+    # The messages are due immediately. If the queue delivers in order of due time, `due_at` is
+    # `now`. Otherwise it is 0, so that the time does not affect the order of delivery.
     due_at = queue.sort_time_for(now)
     parameters = (
         queue.is_strict_fifo,  # decides `line`
@@ -127,7 +128,6 @@ def redrive_in_place(
 
     seq_by_job_id = {ref.job_id: ref.seq for ref in refs if ref.job_id}
     yield from job_phases.reopen_failed_jobs(queue, seq_by_job_id)
-    # A superseded job's successor is the later job that has taken its place.
     successor_by_superseded_id = yield from superseded.find_successor_ids([*seq_by_job_id.values()])
     yield from superseded.cancel_superseded_jobs(successor_by_superseded_id)
     return successor_by_superseded_id.keys()

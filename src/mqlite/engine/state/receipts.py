@@ -1,10 +1,14 @@
-"""Settlement receipts, which make a retried settlement request idempotent.
+"""Stores receipts, which make it safe to retry a request that settles a message.
 
-A receipt is a digest of the whole request. It is written in the settlement's transaction and is
-valid for 30 minutes. A retry that finds it writes nothing.
+A receiver holds a lease on each message that it has received. A *settlement* ends that lease, for
+example by completing or abandoning the message. If the response gets lost, the receiver repeats its
+request. The repeated request should succeed, although the lease has already ended.
 
-A *settlement* ends a message's lease, for example by completing or abandoning it. `seq` is the
-message's sequence number, and `token` is its lock token.
+So each settlement writes a *receipt* in its transaction: a row with a digest of the whole request.
+A repeated request finds the receipt, and succeeds without writing anything. A receipt is valid for
+30 minutes.
+
+`seq` is the message's sequence number, and `token` is the lock token that identifies the lease.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
@@ -52,8 +56,10 @@ def digest(queue_id: int, seq: int, token: str, settlement_kind: str, *arguments
 
 
 def is_completed(receipts: set[Row], queue_id: int, seq: int, token: str) -> bool:
-    """Whether `receipts`, a result of `load`, has the receipt of this completion. It also checks
-    the hashed digest, which old versions (up to migration 2) stored for completions."""
+    """Whether `receipts`, a result of `load`, shows that the message was completed with this token.
+
+    Old versions of mqlite hashed the digest of a completion, so both forms of digest are accepted.
+    """
     return any(
         (make_digest(queue_id, seq, token, "completed"), seq) in receipts
         for make_digest in (digest, _hashed)
@@ -81,8 +87,8 @@ def insert_parameters(seq: int, request_digest: bytes, now: int) -> Row:
 
 
 def final_insert_statement(seq: int, request_digest: bytes, now: int) -> FinalStatement:
-    """Returns the statement that writes a receipt. A settlement must yield it as its last one,
-    because the store may commit with it."""
+    """Returns the statement that writes a receipt. A settlement must yield no other statement
+    afterwards, because the store may send the commit together with this statement."""
     return FinalStatement(
         ExecuteMany(INSERT_RECEIPT, (insert_parameters(seq, request_digest, now),))
     )

@@ -37,9 +37,9 @@ SELECT_SUCCESSORS: Final = Sql.no_lock("""
 """)
 """Selects the id of each given job `j`, and the id of its successor `n` (NULL if there is none).
 
-The successor is the next debounced job with the same queue and key. A debounced job has its key in
-`debounce_key`. If `j` is not debounced, the query compares its `unique_key` instead: the key that
-prevents duplicate jobs.
+The successor is the next job in the same queue whose `debounce_key` equals the key of `j`. The key
+of `j` is normally its own `debounce_key`. If `j` is not debounced, its key is its `unique_key`,
+which otherwise serves to prevent duplicate jobs.
 """
 SELECT_UNFINISHED: Final = Sql.no_lock("""
     SELECT seq, job_id FROM mqlite_jobs
@@ -73,8 +73,8 @@ def cancel_after_enqueue(older_job_ids: Collection[str]) -> OperationSteps[None]
     """Cancels the older jobs that a newly enqueued job supersedes, with two exceptions:
 
     - A running job finishes its attempt.
-    - A job that has never started still gets its first attempt. For example, a job that has waited
-      for its maximum debounce time must run now, even though a later enqueue created a successor.
+    - A job that has never started still gets its first attempt. Debouncing may delay a job only up
+      to a maximum time. If each new enqueue canceled the delayed job, no job might ever run.
     """
     if not older_job_ids:
         return
@@ -95,9 +95,10 @@ def cancel_superseded_jobs(
     """Cancels the jobs whose ids are the keys of the mapping. Jobs that have never started are
     canceled only if `include_unstarted` is set.
 
-    A running job is left alone. The transaction that ends its attempt looks for a successor, but
-    cannot see a successor that is not committed yet. So this function locks the message row of a
-    running job too. The other transaction must then wait until this transaction has committed.
+    A running job is not canceled here. If its attempt fails, the worker's transaction looks for a
+    successor, and cancels the job then. But the worker would miss a successor that our transaction
+    has not committed yet. So this function locks the job's message even if the job is running. The
+    lock makes the worker wait for our commit.
     """
     if not successor_by_job_id:
         return
@@ -112,8 +113,9 @@ def cancel_superseded_jobs(
         is_running_or_dead = state in ("locked", "dead_lettered")
         if queue is None or is_running_or_dead:
             continue
-        # Moving a failed message back to its queue resets its delivery count. In that case, only
-        # `dead_lettered_at` shows that the job has run before.
+        # `has_run` can be false for a job that failed for good and was then put back into its
+        # queue, because that resets the delivery count. Such a job still has `dead_lettered_at`,
+        # the time of its failure.
         has_started = has_run or ref.dead_lettered_at
         if has_started or include_unstarted:
             successor_id = successor_by_job_id[ref.job_id]

@@ -6,15 +6,19 @@ passes each step to a handler. This module has the handlers that talk to the ser
 An operation also yields *effects*: actions that must wait for the commit, such as waking a
 receiver. To *publish* an effect means to carry it out.
 
-Operations look up queues and topics (the *catalog*) in a cache. The cache becomes stale when
-another process changes the catalog. To detect that, the database has a *catalog version*, which
-increases with every change. The runner restarts an operation if the cache has a different version
-than the database. The versions are compared at one of three points:
+The queues and topics in the database are called the *catalog*. Operations look them up in a cache,
+which becomes stale when another process changes the catalog. To detect that, the database has a
+*catalog version*, which increases with every change. If the cache has a different version than the
+database, the operation must restart.
 
-- When a transaction begins.
-- Inside an INSERT that runs without a transaction.
-- After the operation, if it ran no statement, or if it ran a statement without a transaction and
-  found no rows. In both cases the result may rest on the cache alone.
+The runner normally checks the version when it begins a transaction. An operation that runs without
+a transaction is checked in one of these ways:
+
+- An INSERT includes a condition on the version, and writes nothing if the cache is stale.
+- If any other statement finds no rows, a stale cache may be the reason. So the runner checks the
+  version after the operation.
+- If the operation ran no statement at all, its result came from the cache alone. Here too, the
+  runner checks the version after the operation.
 """
 
 from __future__ import annotations
@@ -94,15 +98,16 @@ class PostgresRunner(Driver):
         """`synchronous` says which commits wait for the disk:
 
         - "OFF": none.
-        - "NORMAL": all except those that only change leases.
+        - "NORMAL": all except those that only change leases. (A lease reserves a message for one
+          receiver.)
         - Any other value: all.
         """
         self.busy_s_since_plan_reset = 0.0
         """The time spent in operations since the connection's query plans were last discarded."""
         self.publish_autocommitted_effects: Callable[[Sequence[Effect]], object] = lambda _: None
-        """A callback that publishes the effects of an autocommitted write. The runner calls it if
-        the same operation goes on to begin a transaction. Otherwise a rollback of that transaction
-        would discard the effects, although the write is committed."""
+        """A callback that publishes the effects of an autocommitted write. The runner calls it just
+        before the same operation begins a transaction. A rollback of that transaction discards all
+        unpublished effects, and must not discard those of a write that is already committed."""
         self._connection = connection
         self._cursor = connection.cursor()
         self._shared_cache = shared_cache
@@ -111,9 +116,8 @@ class PostgresRunner(Driver):
         if floors_by_queue is None:
             floors_by_queue = ScanFloorsByQueue()
         self._scanner = FloorScanner(floors_by_queue, schema, run_probe=self._query_raw)
-        """Runs the engine's statements. When a statement searches for messages to receive, the
-        scanner can skip the index entries of deleted messages. The position where such a search
-        starts is called a *floor*."""
+        """Runs the engine's statements. It speeds up searches for messages to receive, by starting
+        each search after the index entries of deleted messages. That start is called a *floor*."""
         self._locker = TransactionLocker(self.execute)
         self._may_autocommit = True
         """Whether statements may autocommit. mqlite's SQL needs the isolation level READ COMMITTED,
@@ -155,7 +159,8 @@ class PostgresRunner(Driver):
         """
         self.effects.clear()
         self.is_outside_transaction = allow_autocommit_send and self._may_autocommit
-        """Tells the operation that it may try to send its message without a transaction."""
+        """Whether the operation may try to send its message without a transaction. This is a
+        permission; `in_transaction` tells whether a transaction is actually open."""
         self.in_application_transaction = operation is None
         self.is_safe_to_retry = operation is not None and operation.is_safe_to_retry
         self._read_only = operation is not None and operation.read_only
@@ -301,7 +306,8 @@ class PostgresRunner(Driver):
         self._has_contacted_server = True
         cursor = self._cursor
         cursor.execute(sql, parameters)
-        # Test `rownumber`, because `description` would build an object for each column.
+        # `rownumber` is None if the statement has no result set. Testing `description` would tell
+        # us the same, but is slower, because it builds an object for each column.
         return cursor.fetchall() if cursor.rownumber is not None else []
 
     def _adapt_to_encoding(self, sql: Sql, parameters: Sequence[Any]) -> Sequence[Any]:
@@ -398,8 +404,11 @@ class PostgresRunner(Driver):
         return rows
 
     def _insert_single_message(self, step: InsertSingleMessage) -> int:
-        """Inserts a message in one autocommitted statement, and returns its sequence number. Raises
-        NeedsTransaction if one statement is not enough, as for a message in a FIFO group."""
+        """Inserts a message in one autocommitted statement, and returns its sequence number.
+
+        Raises NeedsTransaction if one statement is not enough. That is the case for a message in a
+        FIFO group, whose messages must be delivered in order.
+        """
         queue_id = step.row[0]  # the first column of the message's row
         queue = self._name_cache.get_queue_by_id(queue_id)
         if step.fifo_group is not None or queue is None or self.in_transaction:

@@ -54,8 +54,8 @@ FALLBACK_WAKE_INTERVAL_S: Final = 1.0
 """How often all waiters are woken while other connections commit, in case a wake-up was lost."""
 _DEAD_PROCESS_CHECK_INTERVAL_S: Final = 0.2
 _POLL_LOCK_TIMEOUT_S: Final = 0.5
-"""How long a poll waits for locks. The wait is short because polls also check that the database
-file still exists, and a blocked poll delays the next check."""
+"""How long a poll waits for locks. Each poll also checks that the database file still exists, and a
+long wait would delay the next such check."""
 _MIN_LISTEN_S: Final = 1e-4
 """The shortest wait for wake-ups, which applies even if a poll is overdue."""
 
@@ -99,7 +99,8 @@ class _PollSchedule:
         """
         new_commits = commit_count - self._previous_commit_count
         self._previous_commit_count = commit_count
-        # One commit does not end idleness, because it might be only a worker's heartbeat.
+        # An idle worker still commits now and then, to record that it is alive. So a single commit
+        # does not end idleness.
         min_commits = 2 if self.is_idle else 1
         if new_commits >= min_commits or not receives_wakeups:
             self._last_active_at = now
@@ -168,8 +169,8 @@ class ProcessWatcher:
                 self._logger.exception("could not check for other processes' commits")
 
     def _handle_wakeups(self) -> None:
-        # A bucket is a number that says what a wake-up is about, such as a group of queues. An
-        # outbox send announces its commit with `OUTBOX_BUCKET`.
+        # Each wake-up carries a number, its *bucket*, which says what the wake-up is about. The
+        # number `OUTBOX_BUCKET` means that an outbox send has announced a commit.
         signaled_buckets = self._listener.take_signaled_buckets()
         if signaled_buckets:
             self._relay.relay(signaled_buckets)
@@ -177,9 +178,9 @@ class ProcessWatcher:
                 self._schedule.on_outbox_commit_announced()
 
     def _run_scheduled_poll(self, now: float) -> None:
-        # mqlite must notice soon if the database file is moved or deleted. Every poll checks for
-        # that, so the committer normally need not. But an idle database is polled rarely. In that
-        # case, the committer must check the file itself before its next operation.
+        # mqlite must notice soon if the database file is moved or deleted. Every poll checks the
+        # file, so turn off the committer's own check. If the database is idle, polls become too
+        # rare for that purpose, and the last line below turns the committer's check on again.
         self._committer.next_file_check_at_s = inf
         self.poll(_POLL_LOCK_TIMEOUT_S, force_all_checks=False)
         self._schedule.update_is_idle(
@@ -221,11 +222,12 @@ class ProcessWatcher:
         send returns before the commit, so the send stores its effects as a row in the database.
         This method removes those rows, and carries out the effects.
         """
-        # The `collect` operation may also warn that the application's connection has unsafe
-        # settings. So it needs to know whether the application made the commit. That is certain if
-        # no other mqlite process has opened the file.
+        # Some SQLite versions have a bug that commits on the application's own connection can
+        # trigger. The `collect` operation warns about that bug, so we must tell it whether the
+        # application has committed. We know that only if another connection has committed, and no
+        # other mqlite process has opened the file.
         is_only_process = not self._coordinator.shared_state.numbers[OTHER_PROCESS_JOINED]
-        # The very first check raises the count to 1, even if nothing was committed.
+        # The first check always counts as a detection, so only a count above 1 proves a commit.
         saw_commit = self._external_commits.detection_count > 1
         collect = self._external_commits.collect_effects_operation(
             is_application_commit=is_only_process and saw_commit
@@ -237,8 +239,9 @@ class ProcessWatcher:
             self._schedule.on_outbox_commit_found()
 
     def _end_leases_of_dead_processes(self, deadline: float) -> None:
-        # Each process is registered twice: in shared memory, and in a "slot file" of its own. The
-        # shared memory is trusted only if the watcher thread was started.
+        # A process that holds leases records that fact in shared memory, and also in a file of its
+        # own, its *slot file*. Shared memory is faster to read, which suits the frequent polls of
+        # the watcher thread. Without that thread, read the slot files instead.
         dead_ids = self._coordinator.find_dead_lease_holders(read_slot_files=self._thread is None)
         for holder_id in dead_ids:
             self.end_leases_of(holder_id, deadline)

@@ -6,7 +6,10 @@ A job has a message in `mqlite_messages`, whose body holds the job's arguments. 
 ends, its row gets the outcome and `forget_at`, the time at which the row may be deleted. So
 `forget_at = 0` means that a job is unfinished.
 
-Call this module through `job_propagation`, which also updates the jobs that depend on an ended job.
+A running job can pause until the jobs that it has enqueued have ended. The paused job is their
+*parent*, and this module resumes the parent. Other kinds of dependency between jobs are handled by
+`job_propagation`, so end jobs through that module.
+
 The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
 
@@ -44,9 +47,9 @@ _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 JOB_ARGUMENTS_SQL: Final = f"""(
     SELECT substr({content.BODY_SQL}, 1, {MAX_ARGUMENT_BYTES + 1})
       FROM mqlite_messages AS b WHERE b.seq = {{}}.seq)"""
-"""SQL that reads the first bytes of a job's arguments from its message. Replace `{}` with the name
-or alias of the table `mqlite_jobs`. It reads one byte more than the limit, so that a reader can
-tell whether the arguments were truncated."""
+"""SQL that reads a job's arguments from its message. It reads at most `MAX_ARGUMENT_BYTES + 1`
+bytes: the extra byte shows that the arguments are over the limit. Replace `{}` with the name or
+alias of the table `mqlite_jobs`."""
 _JSON_ENTRY_OF_JOB: Final = """json_extract(?, '$."' || seq || '"')"""
 """SQL that looks up the job's `seq` in a JSON parameter, such as `{"7": ..., "8": ...}`."""
 
@@ -74,14 +77,14 @@ def end_job_set_clause(
     - `not_completed`: 1 if the job failed or is canceled. An ended job gives up its `unique_key`,
       which prevents duplicate jobs. A job that did not complete may be retried, so its key is saved
       in `former_key`.
-    - `keep_flag`: normally 1, which copies the arguments of the jobs with `keep_arguments = 1`.
-      When disk space is low it is -1, which matches no job.
+    - `keep_flag`: 1 to save the arguments of the jobs that have `keep_arguments = 1`, or -1 to save
+      no arguments. The SQL compares this value with `keep_arguments`, which is never -1.
     - `timing`: a JSON summary of the last attempt, such as its worker and running time.
     """
-    # A parent job can pause until this job ends, and `awaited` is then above 0. Our caller resumes
-    # the parent, so a PostgreSQL trigger with the same purpose must not fire. That trigger skips an
-    # UPDATE that increments `awaited`. A value of 0 must stay 0, because it means that no parent
-    # waits.
+    # The column `awaited` is above 0 if a parent waits for this job. When such a job ends, a
+    # PostgreSQL trigger asks background maintenance to resume the parent. That is unnecessary here,
+    # because mqlite resumes the parent in the same transaction. The trigger fires only if `awaited`
+    # is unchanged, so add 1 to suppress the trigger. A 0 ("no parent waits") stays 0.
     increment_if_awaited = "awaited = awaited + min(awaited, 1)"
     return f"""phase = {phase}, error = {error}, finished_at = {now}, forget_at = {now} + retain_ms,
            unique_key = '', {increment_if_awaited}, waiting_for = 0,
@@ -137,15 +140,14 @@ class EndedJob(NamedTuple):
     lease_until: int
     """When its lease would have ended, if it was canceled while running; otherwise 0."""
     has_paused: int
-    """The column `parked_in`: above 0 if the job has ever paused to wait. Only such a job can have
-    child jobs."""
+    """The column `parked_in`: above 0 if the job has ever paused, and so may be a parent."""
     is_awaited: int
     """The column `awaited`: above 0 if a parent job has paused until this job ends."""
 
 
 def job_ended_signal(job_id: str) -> WakeWaiters:
-    """Returns the notification for the callers that wait for this job to end. To send it, yield it
-    to the store."""
+    """Returns the notification for the callers that wait for this job to end. A generator sends
+    the notification by yielding it."""
     return WakeWaiters.for_name(f"job {job_id}")
 
 
@@ -220,7 +222,8 @@ def mark_canceled(error_by_seq: Mapping[int, str]) -> OperationSteps[list[EndedJ
     seqs_by_error: dict[str, list[int]] = defaultdict(list)
     for seq, error in error_by_seq.items():
         seqs_by_error[error].append(seq)
-    # End all the jobs with the first error, and then correct those that have another.
+    # `mark_ended` gives all jobs the same error. So pass the first error, and afterwards overwrite
+    # the error of each job that needs a different text.
     first_error, *other_errors = seqs_by_error
     ended = yield from mark_ended([*error_by_seq], "canceled", first_error)
     if other_errors:

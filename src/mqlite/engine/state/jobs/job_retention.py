@@ -1,7 +1,10 @@
 """Deletes finished jobs, unless a retry or a dependent job may still need them.
 
 A finished job's `forget_at` is the time at which it may be deleted; it is 0 while the job is
-unfinished. A *dependent* is a job that runs after another, and may read its result.
+unfinished. A *dependent* is a job that runs after another, and may read the other job's result.
+
+Each job has a message, which delivers the job to a worker. The message of a failed job can remain
+as a *dead letter*, from which the job can be retried.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
@@ -50,15 +53,16 @@ LOCK_FINISHED: Final = Sql.skip_locked(f"""
 """Locks those of the given jobs that are finished. Parameters: the job ids and the current time.
 
 A job that was canceled while running is left out until `lease_until`, when its lease would have
-ended. The `+ 0` keeps the planner from choosing a worse index.
+ended. Until then, its worker may still read the job's row to learn of the cancellation. The `+ 0`
+keeps the query planner from using the index on `forget_at`, which would be slower.
 """
 DELETE_JOB_ROWS: Final = (
     Sql.write(f"DELETE FROM mqlite_jobs WHERE {_ID_IN_LIST} RETURNING seq, step"),
     Sql.write(f"DELETE FROM mqlite_dependencies WHERE {_ID_IN_LIST}"),
     Sql.write(f"DELETE FROM mqlite_checkpoints WHERE {_ID_IN_LIST}"),
 )
-"""Deletes jobs, their dependencies and their checkpoints. The returned `step` is the job's depth in
-its workflow, which is above 0 for a dependent."""
+"""Deletes jobs, their dependencies and their checkpoints (saved progress). The returned column
+`step` is the job's depth in its chain of dependencies, which is above 0 for a dependent."""
 
 
 @operation()
@@ -71,7 +75,8 @@ def forget_jobs(limit: int = JOBS_PER_TRANSACTION) -> OperationSteps[int]:
     job_ids = {job_id for _, job_id in expired[:count]}
     yield from _delete_unless_needed(job_ids, now, keep_if_needed_for_retry=True)
     if count < len(expired):
-        # The jobs were too large for one transaction. Reporting `limit` makes the caller run again.
+        # Only some of the jobs fitted into this transaction. Return `limit`, because the caller
+        # takes a full batch to mean that more jobs remain.
         return limit
     return count
 
@@ -81,8 +86,8 @@ def delete_finished(
 ) -> OperationSteps[int]:
     """Deletes finished jobs before their retention has expired, and returns how many.
 
-    Jobs that are still needed stay; see `_delete_unless_needed`. So does a canceled job whose
-    worker may not know of the cancellation yet.
+    A job that is still needed is kept; see `_delete_unless_needed`. A canceled job is also kept
+    while its worker may not know of the cancellation.
     """
     now: int = yield GET_TIME
     rows = (yield Statement(LOCK_FINISHED, (json.dumps(job_ids), now))) if job_ids else []
@@ -102,8 +107,8 @@ def _delete_unless_needed(
 
     - the job has a dead letter;
     - one of its dependents can still run; or
-    - `keep_if_needed_for_retry` is set, and retrying some failed job would restore this job or read
-      its result.
+    - `keep_if_needed_for_retry` is set, and the retry of a failed job would need this job. For
+      example, B was canceled because it depends on A, and A failed. Retrying A would restore B.
     """
     new_forget_at = now + _RETENTION_EXTENSION_MS
     if keep_if_needed_for_retry:

@@ -1,17 +1,19 @@
 """Finds the paused jobs that can resume, and the child jobs to cancel with a canceled parent.
 
 A running job can *park* (pause) to wait for one of three things: a time, a signal from the
-application, or the end of the child jobs that it has enqueued. Three tables record that:
+application, or the end of the child jobs that it has enqueued. Three tables record such a wait:
 
-- `mqlite_checkpoints` has a row for the wait. The table also has a row for each signal sent to the
-  job, and for each piece of progress that the job has saved. Each such row is a *checkpoint*.
-- `mqlite_jobs` has the id of the wait's row, in the job's column `parked_in`.
-- `mqlite_dependencies` links the waiting parent (`job_id`) to each child (`after_id`). The column
-  `place` numbers the links. It is negative for children, and not for other kinds of dependency.
+- `mqlite_checkpoints` stores what a job needs in order to resume. Its rows are called
+  *checkpoints*. Each is a wait, a signal that was sent to the job, or progress that the job saved.
+- `mqlite_jobs` has the id of the wait's checkpoint, in the column `parked_in`.
+- `mqlite_dependencies` links the waiting parent (`job_id`) to each child (`after_id`). The table
+  also holds other kinds of dependency. A link to a child has a negative number in the column
+  `place`, which tells it apart from those other kinds.
 
-Each job has a message, which delivers it to a worker. The two share a sequence number, `seq`. If a
-transaction cannot lock that message, it records a *follow-up*: a row that asks background
-maintenance to check the job again after the commit.
+Each job has a message, which delivers the job to a worker. The job and its message have the same
+sequence number, `seq`. To resume or cancel a job, a transaction must lock the job's message. If the
+transaction cannot take that lock, it records a *follow-up*: a row that asks background maintenance
+to check the job again after the commit.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
@@ -29,19 +31,23 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, IN_APP_TRANSACTION, ExecuteMany, OperationSteps, Statement
 from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE
 
-# In the SQL below, `forget_at + 0 = 0` means that a job is unfinished: it has no time yet at which
-# to delete it. Adding `+ 0` or `|| ''` to a column keeps the planner from choosing a worse index.
+# In the SQL below, adding `+ 0` or `|| ''` to a column does not change the value. It only keeps the
+# query planner from choosing that column's index, which would be slower.
+#
+# `forget_at` is the time at which to delete a finished job. So `forget_at + 0 = 0` means that the
+# job is unfinished.
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 _ID_IN_LIST: Final = "job_id IN (SELECT value FROM json_each(?))"
 
 _FIRST_CHILD_PLACE: Final = f"c.id * -{MAX_JOBS_PER_ENQUEUE}"
-"""SQL for the `place` of the first child of the wait `c`; see the function `first_child_place`."""
+"""SQL for the `place` of the first child of the wait whose checkpoint row is `c`. The function
+`first_child_place` below explains the formula."""
 _CHILDREN_OF_WAIT: Final = f"""
     mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
     WHERE d.job_id = c.job_id
       AND d.place >= {_FIRST_CHILD_PLACE} AND d.place < {_FIRST_CHILD_PLACE} + c.children"""
-"""A FROM clause with its WHERE, for the child jobs `a` of the wait `c` and their links `d`.
-`c.children` is the number of children."""
+"""The FROM and WHERE parts of a query for the children of the wait `c`. `a` is a child job, `d` is
+the link to that child, and `c.children` is the number of children."""
 WAIT_IS_OVER_SQL: Final = f"""CASE c.kind
     WHEN 'wait' THEN (
         SELECT s.id FROM mqlite_checkpoints AS s
@@ -52,8 +58,8 @@ WAIT_IS_OVER_SQL: Final = f"""CASE c.kind
 """The SQL condition that the wait in the checkpoint row `c` is over. That depends on its `kind`:
 
 - 'wait' waits for a signal. It is over once the job has a signal of the same name.
-- 'gather' waits for children. It is over once none is unfinished. The last child usually ends last,
-  so searching backwards finds an unfinished one quickly.
+- 'gather' waits for children. It is over once all children have finished. The query looks for an
+  unfinished child, and starts with the last child, which usually finishes last.
 - Any other kind waits only for a time, and the condition is false.
 """
 HAS_CHECKPOINTS_SQL: Final = """(
@@ -75,14 +81,14 @@ SELECT_WITH_ENDED_WAIT: Final = Sql.no_lock(f"""
      WHERE j.{_SEQ_IN_LIST} AND (j.phase = 'blocked' OR (m.state || '' = 'scheduled' AND m.visible_at = c.due_at))
        AND {WAIT_IS_OVER_SQL}
 """)
-"""Selects each given job that is parked in a wait that is over.
+"""Selects each given job that is still parked, although its wait is over.
 
-`parked_in` stays set after a job has resumed, so the query also checks that the job is still
-parked. One of these must be true:
+`parked_in` stays set after a job has resumed, so it does not prove that the job is still parked.
+The query checks for one of these instead:
 
-- The job has the phase "blocked". It is parked without a deadline.
-- The job's message is scheduled for the wait's deadline, `due_at`. A message that is scheduled for
-  another time belongs to a job that has resumed, failed, and now waits for a retry.
+- The job has the phase "blocked", which a job gets when it parks without a deadline.
+- The job's message is scheduled for exactly the wait's deadline, `due_at`. The time must match,
+  because a job that waits for a retry has a scheduled message too.
 """
 DEFER_RESUMED_MESSAGES: Final = Sql.write(
     f"UPDATE mqlite_messages SET state = 'deferred', visible_at = ?, sort_at = 0 WHERE {_SEQ_IN_LIST}"
@@ -102,8 +108,7 @@ SELECT_PARENTS: Final = Sql.no_lock("""
 _OTHER_UNFINISHED_PARENT: Final = """(
         SELECT o.seq FROM mqlite_dependencies AS e CROSS JOIN mqlite_jobs AS o ON o.job_id = e.job_id
          WHERE e.after_id = a.job_id AND e.place + 0 < 0 AND o.forget_at + 0 = 0 LIMIT 1)"""
-"""SQL that selects an unfinished parent of the job `a`, or NULL if there is none. The next query
-uses it to find out whether a child of a canceled job has a second parent that still needs it."""
+"""SQL that selects an unfinished parent `o` of the child job `a`, or NULL if there is none."""
 SELECT_CHILDREN_OF_CANCELED: Final = Sql.no_lock(f"""
     SELECT a.seq, p.job_id FROM mqlite_jobs AS p
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = p.job_id
@@ -113,8 +118,9 @@ SELECT_CHILDREN_OF_CANCELED: Final = Sql.no_lock(f"""
 """)
 """Selects the unfinished children `a` of the canceled parents `p`.
 
-When a parent enqueues a child whose unique key belongs to an existing job, that existing job
-becomes the child. So a child may be needed elsewhere, and the query leaves out:
+A job can have a unique key, which prevents duplicates. If a parent enqueues a child with the key of
+an existing job, the existing job becomes the child. Such a child may still be needed after the
+parent is canceled. So the query leaves out:
 
 - a child that the application enqueued itself (its `parent_id` is empty);
 - a child that has another unfinished parent.
@@ -158,15 +164,16 @@ def prepare_to_resume(job_ids: Collection[str]) -> OperationSteps[list[int]]:
         yield from follow_ups.record(follow_ups.CHECK_WAITS, job_ids)
         return []
     job_id_by_seq = dict((yield Statement(SELECT_UNFINISHED, (json.dumps([*job_ids]),))))
-    # Lock the messages before checking the waits. A job that is parking does the same. So if a wait
-    # ends just as its job parks, the transaction that gets the lock second sees both changes.
+    # A wait can end at the very moment at which another transaction parks the job. If neither
+    # transaction saw the other's change, the job would stay parked. To prevent that, both lock the
+    # job's message before they check the wait. The second to get the lock sees both changes.
     messages = yield from _lock_messages_or_retry_later(job_id_by_seq)
     if not messages:
         return []
     if seqs_with_ttl := [message.ref.seq for message in messages if message.expires_at]:
-        # Saving a checkpoint normally clears the job's time to live. But a checkpoint that is saved
-        # in the application's transaction records a follow-up instead. Maintenance runs that
-        # follow-up by calling this function, so the time to live is cleared here.
+        # A job with a checkpoint must not expire. Its time to live is normally cleared when the
+        # checkpoint is saved. But the application's own transaction must not lock the message, so
+        # it leaves the clearing to a follow-up. That follow-up runs this function.
         yield ExecuteMany(CLEAR_TTL, [(json.dumps(seqs_with_ttl),)])
     locked_seqs = [message.ref.seq for message in messages]
     rows = yield Statement(SELECT_WITH_ENDED_WAIT, (json.dumps(locked_seqs),))
@@ -203,8 +210,8 @@ def _lock_messages_or_retry_later(
 ) -> OperationSteps[list[_LockedJobMessage]]:
     """Locks and returns the messages whose sequence numbers are the keys of `job_id_by_seq`.
 
-    A message that another transaction has locked is skipped. A follow-up then checks the job
-    `job_id_by_seq[seq]` again, shortly after the commit.
+    If another transaction has locked a message, this function skips the message. It records a
+    follow-up for the job id that the mapping gives for that message.
     """
     if not job_id_by_seq:
         return []

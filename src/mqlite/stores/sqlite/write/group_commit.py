@@ -5,16 +5,17 @@ An operation is one unit of database work, such as a send. Commits are slow, so 
 tickets wait in the `Backlog`, a FIFO queue. This module stores each result or error in its ticket.
 The writer thread later delivers the result or error to the caller.
 
-On a nearly full disk, the last free space is reserved (`_reserve`), so that consumers can still
-empty the queues. Sends may not use the reserved space. Only a send has a size in bytes, so this
-code recognizes a send by a size other than 0.
-
 A ticket runs alone, *outside the group*, in these cases:
 
 - Its operation probably needs no transaction.
 - The group's transaction has failed. Each of the group's tickets is then retried alone.
 - A ticket in the group is short of disk space, which can be freed only between transactions. The
   group is then rolled back on purpose, and each ticket is retried alone.
+
+Sends are treated differently from other operations when the disk is nearly full. mqlite keeps some
+disk space in reserve, so that consumers can still empty the queues. A send may not use that space.
+To recognize a send, the code looks at the operation's size in bytes, which is 0 for all other
+operations.
 """
 
 from __future__ import annotations
@@ -44,8 +45,8 @@ MAX_GROUP_DURATION_S: Final = 0.02
 _ANY_SIZE: Final = 2**63
 """A size limit for `Backlog.take_operation` that every ticket meets."""
 _CLEANUP_TICKET_CLASS: Final = Ticket
-"""Identifies the tickets for mqlite's own cleanup work. They are plain `Ticket` objects, whereas a
-ticket with a waiting caller belongs to a subclass.
+"""The exact class of the tickets for mqlite's own cleanup work. All other tickets have a waiting
+caller, and belong to a subclass of `Ticket`.
 
 A cleanup ticket runs even after its deadline, because it has no caller that would retry the work.
 """
@@ -84,9 +85,9 @@ class GroupCommitter(Committer):
             return
         try:
             self._run_until_group_is_full(backlog, taken)
-            # Estimate how much the write-ahead log has grown: one unit for each ticket, plus more
-            # units for a large send. `_commit` uses the estimate to decide when to check the log's
-            # size.
+            # Measuring the write-ahead log after every commit would be slow. So `_commit` takes an
+            # estimate of the log's growth, and uses it to decide when to measure. Each ticket
+            # counts as one unit of growth, and a large send counts as several.
             write_units = sum(1 + ticket.size_bytes // BYTES_PER_WRITE_UNIT for ticket in taken)
             self._commit(write_units)
         except (sqlite3.Error, TransactionLost):
@@ -122,8 +123,8 @@ class GroupCommitter(Committer):
             return True
 
         # Leave the operation to the group if it will probably write. A send always writes. A
-        # receive writes if its queue has messages. The "hint" is a flag that is set when the queue
-        # gets messages, and reading the flag clears it.
+        # receive writes only if its queue has messages. The committer remembers which queues have
+        # recently got messages, and uses each such hint for one receive.
         is_send = operation.estimated_bytes != 0
         if is_send or self._consume_messages_expected_hint(operation):
             return False
@@ -162,12 +163,12 @@ class GroupCommitter(Committer):
         of disk space. `run_group` then rolls back, and retries each ticket outside the group.
         """
         is_send = ticket.size_bytes != 0
-        # `_attempt_in_progress` is true here only if a transaction is already open, which must be
-        # the group's transaction.
+        # The base class sets `_attempt_in_progress` while a transaction is open. A ticket that runs
+        # alone has not begun its transaction yet, so an open transaction must be the group's.
         is_in_group = self._attempt_in_progress
         if is_in_group and is_send and self._reserve.needs_measurement_for(ticket.size_bytes):
-            # The send is larger than the estimated free disk space. The send must wait for a
-            # checkpoint and a new measurement, and a checkpoint cannot run inside a transaction.
+            # The send may not fit on the disk. To find out, mqlite must run a checkpoint and then
+            # measure the free space. A checkpoint cannot run inside the group's transaction.
             raise TransactionLost
         if ticket.deadline <= monotonic() and type(ticket) is not _CLEANUP_TICKET_CLASS:
             ticket.error = Unavailable(
