@@ -28,7 +28,7 @@ def watch() -> None:
     when_audited("http.client.send", _written)
 
 
-def _dialled(result: object, target: Any, *args: object) -> None:
+def _dialled(result: object, target: Any, *args: object, **kwargs: object) -> None:
     look("the URL of a broker", target.base_url)
 
 

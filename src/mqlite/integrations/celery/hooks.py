@@ -18,7 +18,12 @@ from celery.exceptions import ImproperlyConfigured
 from mqlite.integrations import celery_plugin
 from mqlite.integrations.celery import inspect_scheduled, urls
 
-_COMMON_MODULES: Final = ("integrations.celery.transport", "integrations.celery.backend")
+_COMMON_MODULES: Final = (
+    "engine.admin.queues",
+    "engine.schedules.runs",
+    "integrations.celery.transport",
+    "integrations.celery.backend",
+)
 _STORE_MODULES: Final = {
     "sqlite": ("embedded", "stores.sqlite.store"),
     "postgresql": ("embedded", "stores.postgres.store"),
