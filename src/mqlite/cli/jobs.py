@@ -1,8 +1,10 @@
 """The `mqlite jobs` commands, which enqueue, inspect and control jobs.
 
-A workflow is a set of jobs that depend on each other. It runs in stages, and `Job.step` is the
-number of a job's stage. `SavedSteps` is something else: the progress that one resumable job has
-stored.
+A *workflow* is a set of jobs that depend on each other. A workflow runs in *stages*: a job is in a
+later stage than the jobs that it depends on. `Job.step` holds the number of the stage.
+
+`SavedSteps` is unrelated to stages. It holds the intermediate results that a single job has saved,
+so that the job can resume where it stopped.
 """
 
 from __future__ import annotations
@@ -48,31 +50,63 @@ _MAX_ARGUMENT_CHARS: Final = 80
 _MAX_JOBS_SHOWN: Final = 10
 """How many jobs `jobs show` prints in each of its lists."""
 _DISPLAY_RANKS: Final = {"failed": -3, "running": -2, "canceled": -1, "completed": 1}
-"""Decides which jobs are shown when a list of jobs must be cut: those whose state has the lowest
-rank. States that are not listed have rank 0."""
+"""The rank of each job state. If a list is too long to show in full, the jobs with the lowest ranks
+are shown. A state that is not listed here has rank 0."""
 
 
 @session_command(
     "jobs enqueue",
-    help="Enqueue a job and print its id. The body is given as for send.",
+    help="Enqueue a job and print its id. Pass the body in the same way as to 'mqlite send'.",
 )
 @positional("queue", "<queue>")
 @positional("body_words", "<body>...", nargs=-1, required=False)
-@option("--id", default="", help="job id; an existing id enqueues nothing (default: a UUID)")
-@option("--at", metavar="time", help="not before this RFC 3339 time, or duration from now")
-@option("--after", multiple=True, metavar="id", help="a job to be completed first; may be repeated")
+@option(
+    "--id",
+    default="",
+    help="job id; if a job with this id exists, nothing is enqueued (default: a UUID)",
+)
+@option("--at", metavar="time", help="earliest start: an RFC 3339 time, or a duration from now")
+@option(
+    "--after",
+    multiple=True,
+    metavar="id",
+    help="run only after this job has completed; may be repeated",
+)
 @option("--unique", default="", metavar="key", help="skip if a job with this key is unfinished")
-@option("--debounce", type=DURATION, help="with --unique: run once, this long after the last")
-@option("--max-debounce", type=DURATION, help="with --debounce: at most this long after the first")
+@option(
+    "--debounce",
+    type=DURATION,
+    help="with --unique: merge enqueues into one job, which runs this long after the last enqueue",
+)
+@option(
+    "--max-debounce",
+    type=DURATION,
+    help="with --debounce: delay the job at most this long after the first enqueue",
+)
 @option(
     "--limit-key", default="", metavar="key", help="the key that --concurrency and --rate apply to"
 )
-@option("--concurrency", type=_CONCURRENCY_OR_RATE, help="maximum concurrent jobs with the key")
-@option("--rate", type=_CONCURRENCY_OR_RATE, help="maximum attempts with the key in each --per")
+@option(
+    "--concurrency",
+    type=_CONCURRENCY_OR_RATE,
+    help="how many jobs with the same --limit-key may run concurrently",
+)
+@option(
+    "--rate",
+    type=_CONCURRENCY_OR_RATE,
+    help="how many attempts with the same --limit-key may start in each --per period",
+)
 @option("--per", type=DURATION, help="the period of --rate (default: 1m)")
-@option("--ttl", type=DURATION, help="time to live, from when it is due and not blocked")
+@option(
+    "--ttl",
+    type=DURATION,
+    help="time to live, counted from when the job is due and no longer blocked",
+)
 @option("--retain", type=DURATION, help="keep the finished job this long (default: 1d)")
-@flag("--drop-arguments", help="do not show the body with the job, or keep it afterwards")
+@flag(
+    "--drop-arguments",
+    help="hide the body when the job is shown, and do not keep it after the job has finished",
+)
 @message_options
 def enqueue(
     session: CommandSession,
@@ -131,7 +165,10 @@ def _print_outcome(session: CommandSession, action: str, job: Job) -> None:
 @option("--error", default="", metavar="text", help="only if the error contains this")
 @option("--arguments", default="", metavar="text", help="only if the arguments contain this")
 @option(
-    "--before", type=POSITIVE_INTEGER, metavar="seq", help="continue below this sequence number"
+    "--before",
+    type=POSITIVE_INTEGER,
+    metavar="seq",
+    help="only jobs with a lower sequence number, for paging",
 )
 @option("--limit", type=Integer(1, MAX_JOBS_PER_PAGE), default=20, help="at most this many")
 def list_jobs(
@@ -148,7 +185,7 @@ def list_jobs(
     with session.connect() as mq:
         filters: Any = {"state": state, "workflow": workflow}
         search: Any = {"task": task, "error": error, "arguments": arguments}
-        if any(search.values()):  # `mq.list_jobs` cannot search by these.
+        if any(search.values()):  # `mq.list_jobs` cannot filter by task, error or arguments.
             jobs = _search_jobs(mq, queue, search | filters, before_seq=before or 0, limit=limit)
         else:
             jobs = mq.list_jobs(queue, **filters, before_seq=before or 0, limit=limit)
@@ -193,8 +230,8 @@ def _format_arguments(job: Job, max_chars: int | None = None) -> str:
 
 
 def _status_fields(job: Job) -> dict[str, str]:
-    """Returns the output fields for a job's waits and progress. Those that do not apply are
-    empty."""
+    """Returns the output fields that show what a job is waiting for, and how far it has got. A
+    field that does not apply to the job is empty."""
     return {
         "due": format_time(job.due_at_ms) if job.due_at_ms else "",
         "waiting-for": str(job.waiting_for or ""),
@@ -216,7 +253,7 @@ def show(session: CommandSession, job_id: str) -> None:
         try:
             workflow = _list_workflow(mq, job)
             saved_steps = SavedSteps.read(mq, job)
-        except PermissionDenied:  # A key with only the permission `send` may not list jobs.
+        except PermissionDenied:  # The client may have permission to send, but not to list jobs.
             workflow = [job]
             saved_steps = SavedSteps()
             streams.print_note(
@@ -284,8 +321,11 @@ def _format_workflow(workflow: list[Job], selected: Job) -> Iterator[str]:
 
 
 def _format_job_list(jobs: list[Job], selected: Job) -> Iterator[str]:
-    """Yields a line for each job. A long list is cut, keeping the `selected` job and the jobs most
-    likely to block it."""
+    """Yields a line for each job, and marks the `selected` job with a star.
+
+    A long list is shortened. The selected job is always kept. Failed and running jobs are kept
+    next, because they are the most likely to hold up other jobs.
+    """
     omitted_count = max(len(jobs) - _MAX_JOBS_SHOWN, 0)
     if omitted_count:
         jobs = sorted(

@@ -1,7 +1,12 @@
 """Converts between the options of `mqlite create-queue` and the arguments of `mq.create_queue`.
 
-The options are derived from the fields of `QueueConfig`. A duration field such as
-`lock_duration_ms` becomes the argument `lock_duration`, which takes a text such as "30s".
+A queue's setting appears in three forms. For example:
+
+- `QueueConfig` has the *field* `dlq_max_age_ms`, a number of milliseconds.
+- `mq.create_queue` takes the *argument* `dlq_max_age`, a text such as "30s".
+- The command has the *option* `--dlq-max-age`.
+
+The `dlq_*` settings limit the dead-letter queue, which holds permanently failed messages.
 """
 
 from __future__ import annotations
@@ -17,6 +22,7 @@ from mqlite.durations import parse_duration
 from mqlite.types.queues import PYTHON_ONLY_SETTINGS, QueueConfig
 
 _ZERO_MEANS_DEFAULT: Final = ("lock_duration", "max_delivery_count")
+"""For these settings, a 0 on the command line means "use the default value"."""
 _OPTION_NAMES: Final = {
     "lock_duration": "--lock",
     "max_delivery_count": "--max-delivery",
@@ -24,7 +30,8 @@ _OPTION_NAMES: Final = {
     "dedup_window": "--dedup",
     "ordering_mode": "--ordering",
 }
-"""The settings whose option is not derived from their name."""
+"""The options that have a shortened name. Every other option is named after its argument, with
+hyphens in place of underscores."""
 
 
 class _DeadLetterAge(DurationText):
@@ -68,7 +75,7 @@ def settings_from_options(option_values: dict[str, Any]) -> dict[str, Any]:
     for name in ("dlq_max_age", "dlq_max_count", "dlq_max_bytes"):
         if str(settings.get(name)).startswith("-"):
             settings[name] = None
-    # A negative duration counts as 0, as in the Go version of mqlite.
+    # Treat a negative duration as 0, for compatibility with the original mqlite, written in Go.
     for name in ("lock_duration", "default_ttl", "dedup_window"):
         if settings.get(name, "").startswith("-"):
             settings[name] = "0s"
@@ -76,7 +83,8 @@ def settings_from_options(option_values: dict[str, Any]) -> dict[str, Any]:
 
 
 def names_to_reset(settings: dict[str, Any]) -> list[str]:
-    """Returns the names of the settings that the user has given as 0 to select their default."""
+    """Returns the names of the settings that the user wants to reset to their defaults. For
+    example, `--lock 0s` resets `lock_duration`."""
     return [name for name in _ZERO_MEANS_DEFAULT if _is_zero(settings.get(name))]
 
 
@@ -85,11 +93,15 @@ def _is_zero(value: str | int | None) -> bool:
 
 
 def settings_from_config(config: QueueConfig) -> dict[str, Any]:
-    """Returns the arguments with which `mq.create_queue` leaves an existing queue unchanged."""
+    """Returns a queue's current settings, as arguments of `mq.create_queue`.
+
+    `mq.create_queue` also updates an existing queue, and then resets most omitted settings to their
+    defaults. Passing these arguments preserves the current values.
+    """
     settings: dict[str, Any] = {}
     for field_name, value in asdict(config).items():
         if field_name in PYTHON_ONLY_SETTINGS:
-            continue  # `mq.create_queue` keeps these settings even if they are omitted.
+            continue  # `mq.create_queue` does not reset these settings when they are omitted.
         name = field_name.removesuffix("_ms")
         if field_name.startswith("dlq_") and value == -1:  # No limit.
             settings[name] = None

@@ -1,4 +1,8 @@
-"""Lets a handle or a broker end its long polls early, without closing the database."""
+"""Ends long polls early, without closing the database.
+
+A *long poll* is a call that waits until a message arrives. A broker that is shutting down, for
+example, must end such calls instead of waiting for their timeouts.
+"""
 
 from __future__ import annotations
 
@@ -20,14 +24,18 @@ class LongPollStopper:
         self._events: set[threading.Event | asyncio.Event] = set()
 
     def stop_all(self) -> None:
-        """Ends all current and future long polls. If asyncio events are registered, call this on
-        their loop's thread."""
+        """Ends all current and future long polls.
+
+        An `asyncio.Event` is not thread-safe. If any poll uses such an event, call this method on
+        the event loop's thread.
+        """
         self.is_stopped = True
         for event in self._events.copy():
             event.set()
 
     def add(self, event: threading.Event | asyncio.Event) -> None:
-        """Registers a poll's event. Check `is_stopped` afterwards: `stop_all` may have run."""
+        """Registers a poll's event. The poll must check `is_stopped` before it sleeps, because an
+        earlier call of `stop_all` has not set this event."""
         self._events.add(event)
 
     def discard(self, event: threading.Event | asyncio.Event) -> None:

@@ -1,12 +1,15 @@
 """The message objects that handlers receive.
 
-A received message has a *lease*, which is a temporary lock. The receiver keeps track of each lease
-in a `Claim`. A `Delivery` is a `Message` together with its claim.
+A received message has a *lease*, which is a temporary lock. The handler can renew the lease. It can
+also *settle* the message, for example by completing or rejecting it, which ends the lease.
 
-A handler can renew the lease, or can *settle* the message by completing it, abandoning it and so
-on. The delivery first checks that the lease is still held, and afterwards records the change in the
-claim. To do so, `Delivery` overrides only the property `_runner`, which is the object through which
-every method of `Message` sends its request.
+The *receiver*, the code that calls the handler, also renews leases and settles messages. So the
+receiver must know what the handler has done. It keeps the state of each lease in a `Claim`, and
+gives the handler a `Delivery`: a `Message` whose methods keep the claim up to date.
+
+Every method of `Message` sends its request through one object, `_runner`. `Delivery` wraps that
+object in a `_GuardedRunner`. Before each request, the wrapper checks that the lease is still held.
+After the request, the wrapper records the result in the claim.
 """
 
 from __future__ import annotations
@@ -35,10 +38,10 @@ T = TypeVar("T")
 
 
 class Delivery(Message):
-    """A `Message` that tracks its lease. Handlers receive one, and `MQ.keeping` yields them.
+    """A `Message` that tracks its lease. Handlers and `MQ.keeping` work with this class.
 
-    If the handler settles it, the receiver does not settle it again. After the lease is lost, every
-    method raises LockLost. `mq` is the mqlite handle, through which a handler can send messages.
+    If the handler settles the message, the receiver does not settle it again. After the lease is
+    lost, every method raises LockLost. A handler can use the attribute `mq` to send more messages.
     """
 
     claim: Claim | None = None
@@ -53,7 +56,7 @@ class Delivery(Message):
 
     @property
     def canceled(self) -> bool:
-        """Whether its job was canceled. If so, `lost` is also true."""
+        """Whether the message's job was canceled. If so, `lost` is also true."""
         return _require_claim(self.claim).canceled
 
     @property
@@ -62,7 +65,7 @@ class Delivery(Message):
 
 
 class AsyncDelivery(AsyncMessage):
-    """`Delivery` for an async handler, whose task is canceled when the lease is lost."""
+    """`Delivery` for an async handler. If the lease is lost, its asyncio task is canceled."""
 
     claim: Claim | None = None
     if TYPE_CHECKING:
@@ -76,7 +79,7 @@ class AsyncDelivery(AsyncMessage):
 
     @property
     def canceled(self) -> bool:
-        """Whether its job was canceled. If so, `lost` is also true."""
+        """Whether the message's job was canceled. If so, `lost` is also true."""
         return _require_claim(self.claim).canceled
 
     @property
@@ -99,8 +102,11 @@ class _GuardedRunner:
         self._inner_runner = inner_runner
 
     def do(self, request: Request[T], /) -> T:
-        """Sends the request and returns its response. If the request settles a job, or marks any
-        message as failed, this first attaches a report of the handler's timings and error."""
+        """Sends the request and returns its response.
+
+        If the request settles a job or marks a message as failed, a report is attached to the
+        request. The report holds the handler's timings and its error, if any.
+        """
         claim = self._claim
         request_with_report = attach_attempt_report(
             request, claim.batch, claim.message, claim.now()
@@ -116,8 +122,8 @@ class _GuardedRunner:
         if _ends_lease(request):
             with _guard_settlement(claim, request) as outcome:
                 response = self._inner_runner.do(request)
-                # The message goes to the dead-letter queue if the handler has rejected it, or if it
-                # has reached its delivery limit. A true response reports the second case.
+                # The response is true if the message has used up its attempts, and was therefore
+                # moved to the dead-letter queue. A rejected message is always moved there.
                 claim.is_dead_lettered = bool(response) or isinstance(outcome, Reject)
             return response
         claim.raise_if_lost()
@@ -156,8 +162,8 @@ class _AsyncGuardedRunner:
         if _ends_lease(request):
             with _guard_settlement(claim, request) as outcome:
                 response = await self._inner_runner.do(request)
-                # The message goes to the dead-letter queue if the handler has rejected it, or if it
-                # has reached its delivery limit. A true response reports the second case.
+                # The response is true if the message has used up its attempts, and was therefore
+                # moved to the dead-letter queue. A rejected message is always moved there.
                 claim.is_dead_lettered = bool(response) or isinstance(outcome, Reject)
             return response
         claim.raise_if_lost()
@@ -173,14 +179,16 @@ class _AsyncGuardedRunner:
 
 
 def _ends_lease(request: Request[Any]) -> TypeGuard[Settlement[Any]]:
-    # `Renew` shares the base class `Settlement`, but it keeps the lease.
+    # `Renew` is a subclass of `Settlement`, but a renewal does not end the lease.
     return isinstance(request, Settlement) and not isinstance(request, Renew)
 
 
 @contextmanager
 def _guard_settlement(claim: Claim, request: Settlement[Any]) -> Generator[Outcome]:
-    """Wraps the `with` block that sends a settlement request, and records in the claim whether the
-    request succeeded. Yields the `Outcome` that corresponds to the request, such as `Reject`."""
+    """Records in the claim whether a settlement succeeded. Send `request` inside the `with` block.
+
+    Yields the `Outcome` that the request asks for, such as `Complete` or `Reject`.
+    """
     outcome = outcome_for_settlement(request)
     try:
         with claim.settlement_by_handler(outcome):
@@ -222,8 +230,10 @@ def make_deliveries(
     messages: Iterable[BaseMessage],
     claim_type: type[Claim] = Claim,
 ) -> list[Claim]:
-    """Copies each received message to a delivery that uses the database handle `mq`. Returns their
-    claims; a claim's `message` is its delivery."""
+    """Creates a delivery and a claim for each received message, and returns the claims.
+
+    Each delivery is available as `claim.message`, and sends its requests through `mq`.
+    """
     clock = mq.clock
     claims: list[Claim] = []
     for message in messages:

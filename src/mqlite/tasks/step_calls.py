@@ -1,6 +1,8 @@
-"""Checks the function that a task passes to `step`, and decodes the values that a job has stored.
+"""Checks the functions of a task's steps, and decodes their stored results.
 
-A step is a function call whose result is stored as JSON, so that later runs of the job can skip it.
+A task runs a *step* by calling `step(name, fn, *args)`, or `astep` in async code. mqlite calls `fn`
+and stores the result as JSON. If the job runs again, for example after a failure, the step returns
+the stored result instead of calling `fn` a second time.
 """
 
 from __future__ import annotations
@@ -45,7 +47,8 @@ def require_sync_result(name: str, result: T) -> T:
 def decode_step_result(name: str, fn: Callable[..., T], value: Any) -> T:
     """Decodes a step's stored result to the return type of its function.
 
-    The run that stores the result decodes it too, so that all runs get the same value.
+    The job's first run also uses the decoded result, although that run has the original object.
+    This way, every run of the job sees the same value.
     """
     if isinstance(value, msgspec.Raw):  # the result is still encoded as JSON
         value = msgspec.json.decode(value)

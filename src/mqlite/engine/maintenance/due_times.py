@@ -1,8 +1,9 @@
 """Finds out when each kind of timed maintenance work, such as expiring leases, is next due.
 
-A store keeps a timer for each kind of work. Other processes add deadlines too, for example by
-leasing a message. A store that is not notified of those deadlines polls the database with the query
-that is built here, and sets its timers from the result.
+In each process, the *store* (the object that accesses the database) keeps a timer for each kind of
+work. But other processes create deadlines too. For example, when another process leases a message,
+the lease must expire on time. If the store gets no notifications from other processes, it polls the
+database for the earliest deadlines. This module builds the query and interprets its result.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ from mqlite.engine.effects import (
 )
 
 _QUEUED_RUN_RECHECK_MS: Final = 1000
-"""How soon to check again if a run of a cron schedule is queued behind the previous run."""
+"""A run of a cron schedule is *queued* while it waits for the previous run to finish. That wait has
+no known deadline, so the store checks the run again after this delay."""
 
 
 class _DeadlineSource(NamedTuple):
@@ -45,9 +47,10 @@ _DEADLINE_SOURCES: Final = (
     _DeadlineSource(
         SCHEDULE_RUN_DUE, "next_run_at", "mqlite_schedules WHERE paused = 0 AND next_run_at > 0"
     ),
-    # A slot is one job's share of a concurrency or rate limit.
+    # A job occupies a slot of its concurrency or rate limit. The slot is free again at `free_at`.
     _DeadlineSource(LIMIT_SLOT_DUE, "free_at", "mqlite_slots WHERE free_at IS NOT NULL"),
-    # A follow-up is work that a transaction left for after its commit. It shares the slots' timer.
+    # A follow-up is work that a transaction has postponed until after its commit. Follow-ups use
+    # the same timer as slots.
     _DeadlineSource(LIMIT_SLOT_DUE, "due_at", "mqlite_follow_ups WHERE due_at >= 0"),
 )
 NEXT_DUE_COLUMNS: Final = (
@@ -58,8 +61,9 @@ NEXT_DUE_COLUMNS: Final = (
         for source in _DEADLINE_SOURCES
     )
 )
-"""The columns for a SELECT without FROM: whether a cron run is queued, and then the earliest
-deadline of each source. Each column reads only one index entry."""
+"""The column list of the polling query. The first column says whether a cron run is queued. Each
+further column is the earliest deadline of one source. The query is cheap, because each column reads
+only one index entry."""
 
 
 def due_work_from_row(row: Sequence[int | None], now: int) -> Iterator[WorkDue]:
@@ -67,6 +71,7 @@ def due_work_from_row(row: Sequence[int | None], now: int) -> Iterator[WorkDue]:
     has_queued_run, *deadlines = row
     for source, due_at in zip(_DEADLINE_SOURCES, deadlines, strict=True):
         if due_at is not None:
-            yield WorkDue(source.due_kind, max(due_at, 1))  # 0 would mean "unknown"
+            # `WorkDue` takes a time of 0 to mean "unknown", so pass at least 1.
+            yield WorkDue(source.due_kind, max(due_at, 1))
     if has_queued_run:
         yield WorkDue(SCHEDULE_RUN_DUE, now + _QUEUED_RUN_RECHECK_MS)

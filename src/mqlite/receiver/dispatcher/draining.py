@@ -1,11 +1,14 @@
 """Waits for the running handlers to end when a worker shuts down.
 
-The drain timeout, a setting of each queue, limits this wait. Handlers that outlast it are
-interrupted, and then killed. Their messages are released, which returns them to their queues.
+This wait is called the *drain*. Each queue has a setting that limits the wait, the *drain timeout*.
+Handlers that are still running after the timeout are interrupted, and then killed. Their messages
+are *released*: they return to their queues, so that another worker can receive them.
 
-This is the first phase of shutting down the dispatcher, which receives a worker's messages and
-starts their handlers. It runs on the dispatcher's watchdog thread, whose other timers keep running
-during the wait.
+The *dispatcher* is the part of a worker that receives messages. It groups them into *batches*, one
+batch for each handler call. An *executor* then calls the handlers.
+
+The drain runs on the *watchdog*, the thread that runs the dispatcher's timers. The timers keep
+running during the drain.
 """
 
 from __future__ import annotations
@@ -23,8 +26,7 @@ _KILL_WAIT_S: Final = 10
 
 
 class HandlerDrain:
-    """Waits for every batch to end, and forces it to if necessary. A batch is the messages for one
-    handler call, and an executor is the object that makes those calls."""
+    """Waits for a worker's handlers to end, and stops the handlers that take too long."""
 
     def __init__(
         self,
@@ -38,25 +40,26 @@ class HandlerDrain:
         self.stop_requested_at = 0
         """The time of `clock.elapsed()` from which the drain timeout counts."""
         self.skip_waiting = False
-        """Set, from any thread, to make the drain timeout expire immediately."""
+        """Any thread may set this to True, to make the drain timeout expire immediately."""
         self.left_handlers_unfinished = False
         """Whether a handler was still running when the drain timeout expired."""
         self._inflight = inflight
         """Tracks the messages that the dispatcher holds."""
         self._groups = inflight.groups
-        """For each process that runs handlers, its executor and its batches."""
+        """One group for each process that runs handlers. A group has an executor and batches."""
         self._watchdog = watchdog
         self._clock = clock
         self._release_unstarted = release_unstarted
         self._release_batches = release_batches
         self._deadline_timer = watchdog.add(lambda now: None)
-        """Does nothing but wake the watchdog thread when a wait must end."""
+        """A timer whose only purpose is to wake the watchdog at the deadline of a wait."""
 
     def run(self, hard_stop_ms: int) -> None:
         """Waits for the handlers until the drain timeout, and then interrupts and kills the rest.
 
-        `hard_stop_ms` limits each of two further waits: for the interrupted handlers to end, and
-        for the last outcomes to be stored.
+        Two more waits can follow the drain timeout, and each lasts at most `hard_stop_ms`. The
+        first lets the interrupted handlers end. The second lets the dispatcher write the last
+        results and releases to the database.
         """
         for group in self._groups:
             group.executor.announce_shutdown()
@@ -79,11 +82,14 @@ class HandlerDrain:
         return not any(group.executor.is_awaiting_process_exit for group in self._groups)
 
     def _drain_deadline(self) -> int:
-        """Returns when the longest drain timeout ends, among the queues that still have messages in
-        progress. If there are none, it considers all queues."""
+        """Returns the time at which to stop waiting for the handlers.
+
+        Queues can have different drain timeouts. The longest timeout applies, among the queues
+        whose messages the dispatcher still holds. If it holds no messages, all queues count.
+        """
         if self.skip_waiting:
             return 0
-        lanes_by_queue = self._inflight.lanes  # a lane has one queue's settings and state
+        lanes_by_queue = self._inflight.lanes  # a lane holds the settings of a queue
         queues_with_messages = {claim.queue for claim in self._inflight.held_claims()}
         queues = queues_with_messages or lanes_by_queue.keys()
         timeout_ms = max(lanes_by_queue[queue].settings.drain_ms for queue in queues)
@@ -94,7 +100,8 @@ class HandlerDrain:
         self._wait_until_empty(lambda: deadline)
 
     def _wait_until_empty(self, get_deadline: Callable[[], int]) -> None:
-        """Waits until no message is held, or until the deadline, which may change meanwhile."""
+        """Waits until the dispatcher holds no messages, or until the deadline. The deadline can
+        change during the wait, so `get_deadline` is called at each check."""
 
         def is_done() -> bool:
             deadline = get_deadline()

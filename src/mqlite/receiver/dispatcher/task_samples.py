@@ -1,7 +1,8 @@
-"""Sums up a worker's handler calls into statistics, which its heartbeats carry to the database.
+"""Collects statistics about a worker's handler calls, such as how many failed.
 
-The statistics of one task in one queue are a `TaskSample`. Summing them up in memory means that
-they cost no database write for each job.
+Writing statistics for each job would be expensive. So the worker adds them up in memory, in one
+`TaskSample` for each pair of queue and task. The worker sends the samples with its *heartbeat*, the
+periodic request that tells the database that the worker is alive.
 """
 
 from __future__ import annotations
@@ -27,14 +28,15 @@ class SampleBuffer:
 
     def __init__(self) -> None:
         self.new_attempts: deque[tuple[str, str, bool, int | None, int | None]] = deque()
-        """Any thread appends (queue, task, failed, waited_ms, ran_ms) when a handler call ends.
-        These are plain tuples for speed, because there is one for each message."""
+        """The handler calls that have ended but are not counted yet. Any thread may append a tuple
+        (queue, task, failed, waited_ms, ran_ms). Plain tuples are used because they are fast."""
         self.unsent: dict[tuple[str, str], TaskSample] = {}
         """The samples that are still being summed up, by queue and task."""
         self.unconfirmed: list[TaskSample] = []
-        """The samples that every heartbeat carries until one succeeds."""
+        """The samples that are being sent. If a heartbeat fails, the next one sends them again."""
         self.serial_number = 0
-        """Identifies `unconfirmed`, so that the database counts a resent set only once."""
+        """The number of the current set of `unconfirmed` samples. The database uses the number to
+        recognize a set that is sent twice, and counts that set only once."""
 
     def aggregate_new_attempts(self) -> None:
         """Adds `new_attempts` to the `unsent` samples."""
@@ -57,7 +59,7 @@ class SampleBuffer:
         return self.unsent.setdefault((queue, task), TaskSample(queue=queue, task=task))
 
     def stage_for_sending(self) -> None:
-        """Moves the `unsent` samples to `unconfirmed`, unless an earlier set is still there."""
+        """Moves the `unsent` samples to `unconfirmed`, if `unconfirmed` is empty."""
         if not self.unconfirmed:
             self.unconfirmed = [*self.unsent.values()]
             self.unsent = {}

@@ -1,9 +1,14 @@
-"""Checks the application's own SQL in an open transaction, and handles its savepoints.
+"""Keeps mqlite correct when an application uses savepoints in a transaction that mqlite manages.
 
-An mqlite operation has effects: wake-ups and events that are published after the commit. They are
-normally kept in memory until then. But if the application rolls back to a savepoint, the effects of
-the undone operations must be discarded too. So from the first savepoint on, they are kept in a
-table, where the rollback removes them.
+In such a transaction, the application can mix its own SQL with mqlite *operations*, such as sending
+a message. An operation is a generator that yields *steps*. A step is usually an SQL statement or an
+*effect*. An effect is an action to take after the commit, such as waking a waiting consumer.
+
+Effects are normally kept in memory until the commit. But a rollback to a savepoint can undo an
+operation, and the operation's effects must then be discarded too. So after the first savepoint,
+effects are stored in the table `mqlite_effects`, where a rollback removes them automatically.
+
+This module also refuses application SQL that would end the transaction early.
 """
 
 from __future__ import annotations
@@ -40,8 +45,8 @@ _StoredEffect = (
     | CountMessageEvent
     | FilterFailed
 )
-"""Every effect except `CatalogChanged`, which the store must see immediately to update its cache of
-queues and topics."""
+"""The effects that can be stored in the table. Only `CatalogChanged` is left out, because mqlite
+needs that effect immediately, to update its cache of queues and topics."""
 
 
 class SavepointTracker:
@@ -51,14 +56,16 @@ class SavepointTracker:
         self.has_seen_savepoint = False
         """Whether the application's SQL has mentioned a savepoint."""
         self._row_ids: set[int] = set()
-        """The rows of `mqlite_effects` that this transaction has inserted."""
+        """The ids of the rows that this transaction has inserted into `mqlite_effects`. This is a
+        set, because the database may use an id again after a rollback."""
 
     def inspect_statement(self, sql: str) -> None:
         """Inspects a statement before the application runs it, and notes whether it mentions a
         savepoint.
 
-        Raises InvalidArgument for a statement that begins or ends a transaction. If the transaction
-        ended that way, mqlite would never publish the effects of the earlier sends.
+        Raises InvalidArgument for a statement that begins or ends a transaction. mqlite must commit
+        the transaction itself, at the end of the application's `with` block. Otherwise the effects
+        of the earlier operations would never be applied.
         """
         # Three words are enough to find the TO of `ROLLBACK [TRANSACTION] TO savepoint`.
         words = sql.upper().replace(";", " ").split(maxsplit=3)
@@ -79,8 +86,8 @@ class SavepointTracker:
         )
 
     def _storing_effects(self, steps: OperationSteps[T]) -> OperationSteps[T]:
-        """Passes an operation's steps through, but holds back its effects and inserts them as one
-        row."""
+        """Yields all of an operation's steps except its effects. When the operation has ended,
+        inserts the effects into `mqlite_effects` as one row."""
         pending: list[Effect] = []
         step_result = None
         try:
@@ -90,8 +97,8 @@ class SavepointTracker:
                 if isinstance(step, _StoredEffect):
                     pending.append(step)
                 elif isinstance(step, FinalStatement):
-                    # `FinalStatement` tells the store that no more SQL follows. Unwrap its
-                    # statement, because the INSERT below may follow.
+                    # `FinalStatement` wraps a statement to promise that no more SQL follows. The
+                    # INSERT below would break that promise, so yield the statement unwrapped.
                     step_result = yield step.step
                 else:
                     step_result = yield step
@@ -104,13 +111,9 @@ class SavepointTracker:
         return result
 
     def collect_effects(self) -> Operation[None]:
-        """Returns an operation to run just before the commit. It yields the effects whose rows were
-        not rolled back, and deletes those rows.
-
-        After a rollback, the database may give a removed row's id to a later row. `_row_ids` is a
-        set, so the later row is still read only once.
-        """
-        return Operation("tell", self._read_back_effects)  # the name is only a label
+        """Returns an operation to run just before the commit. The operation yields the stored
+        effects that were not rolled back, and deletes their rows."""
+        return Operation("tell", self._read_back_effects)  # "tell" is the operation's name
 
     def _read_back_effects(self) -> OperationSteps[None]:
         for row_id in sorted(self._row_ids):

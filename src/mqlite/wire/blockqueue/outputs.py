@@ -5,6 +5,10 @@ A client publishes a *message* to a *topic*. Each *subscriber* of the topic gets
 *lease*). The consumer then *settles* the delivery, by reporting success or failure. A delivery that
 has failed permanently is a *dead letter*.
 
+A publisher may give a message an *idempotency key*, so that publishing the message twice stores it
+only once. A publisher may also choose not to wait for the database. The broker then responds while
+the message is still *buffered* in memory. A *schedule* publishes a message at recurring times.
+
 The class docstrings and `describe_field` texts become the API's OpenAPI descriptions.
 """
 
@@ -76,12 +80,13 @@ class PublishReceipt(_Output):
     """The result of a publish."""
 
     message_id: Id
+    # "admitted" means that the message is still buffered. "persisted" means that it is stored.
     state: Annotated[
         Literal["admitted", "persisted"],
         describe_field("Whether the message is written or still buffered."),
     ]
-    # True if an earlier message had the same idempotency key. That is unknown while the message is
-    # still buffered.
+    # True if an earlier message had the same idempotency key. None while this message is still
+    # buffered, because only the database can detect a duplicate.
     duplicate: Annotated[
         bool | None,
         describe_field("Whether its key was already published; null if not yet known."),
@@ -116,8 +121,9 @@ class MessageStatus(_Output):
     headers: dict[str, str] = {}
     correlation_id: str = ""
     idempotency_key: str = ""
-    # Reusing an `idempotency_key` for different content is an error. But a publisher that does not
-    # wait for the write cannot be told so. Its message is dropped, and counted here instead.
+    # How many other messages were dropped because they reused this message's idempotency key with
+    # different content. A publisher normally gets an error for such a message. This field counts
+    # the cases in which the publisher did not wait for the database, and so got no error.
     conflicts: Annotated[
         int, describe_field("Different messages published under its key without waiting.")
     ] = 0
@@ -168,6 +174,8 @@ class Outcome(_Output):
     """The new status of a delivery."""
 
     status: DeliveryState
+    # When a consumer reports a failure, the response always has the status "pending". Only this
+    # field shows whether the delivery has become a dead letter, and so will not be retried.
     dead_letter: Annotated[
         bool, describe_field("True if it was dead-lettered, although `status` says pending.")
     ] = False
@@ -280,6 +288,7 @@ Code = Literal[
     "service_unavailable",
     "internal_error",
 ]
+"""The machine-readable codes of error responses."""
 
 
 class Problem(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -290,6 +299,6 @@ class Problem(msgspec.Struct, kw_only=True, omit_defaults=True):
     status: int
     detail: Annotated[str, describe_field("Human-readable; do not parse it.")]
     code: Code
-    # Set only if the error is about the requested path.
+    # The path of the request. This field is set only if the path caused the error.
     instance: Annotated[str, describe_field("The request path, if that is the problem.")] = ""
     reason: Annotated[str, describe_field("Distinguishes causes that share a `code`.")] = ""

@@ -1,8 +1,11 @@
 """Lets an application write while it loops over a query.
 
-A cursor with unread rows keeps its connection on an old snapshot. SQLite then refuses a write,
-without waiting, if another connection has committed since or holds the lock. So the unread rows are
-fetched before the connection writes. A loop that only reads keeps streaming.
+While a cursor has unread rows, its connection keeps seeing a *snapshot*: the database as it was
+when the query began. A write on that connection then fails immediately if another connection is
+writing, or has committed since the snapshot was taken.
+
+To avoid that failure, mqlite fetches all unread rows into a buffer before the connection writes.
+The application's loop then continues from the buffer. A loop that only reads needs no buffer.
 """
 
 from __future__ import annotations
@@ -21,8 +24,8 @@ _PICKLED: Final = object()
 
 
 class BufferedCursor:
-    """Wraps a cursor of `connection`. After `buffer_open_reads`, it returns its remaining rows from
-    a buffer."""
+    """Wraps a cursor of `connection`. Rows come from the wrapped cursor until `buffer_open_reads`
+    is called, and from a buffer afterwards."""
 
     __slots__ = ("__weakref__", "_buffered_rows", "_connection", "_cursor", "_open_cursors")
 
@@ -106,22 +109,22 @@ class BufferedCursor:
 
 
 def buffer_open_reads(connection: sqlite3.Connection, *, except_for: object = None) -> None:
-    """Makes each `BufferedCursor` of the connection fetch its unread rows, so that it no longer
-    keeps the connection on a snapshot."""
+    """Makes each `BufferedCursor` of the connection fetch its unread rows. The connection then
+    leaves its snapshot, and can write."""
     for cursor in [*get_connection_state(connection).cursors]:
         if cursor is not except_for:
             cursor._buffer_remaining_rows()
 
 
 def _fetch_all_then_replay(cursor: Any) -> Iterator[Any]:
-    """Fetches all rows into a buffer, which spills to a temporary file. The generator has three
-    phases:
+    """Fetches all of a cursor's rows into a buffer, and then yields them. A large buffer is kept
+    in a temporary file. The generator has three phases:
 
-    1. The first `next` fetches the rows. It returns None, or the interrupt (such as
-       KeyboardInterrupt) that stopped the fetching. The caller must raise that interrupt.
+    1. The first `next` fetches the rows, and normally returns None. If an interrupt such as
+       KeyboardInterrupt stopped the fetching, it returns the interrupt for the caller to raise.
     2. Each further `next` returns a buffered row.
-    3. If an exception stopped the fetching, it is raised after the last buffered row. That is
-       where the cursor itself would have raised it.
+    3. If an exception stopped the fetching, the generator raises it after the last buffered row.
+       So the application sees the exception at the same row as it would without the buffer.
     """
     import pickle
     from tempfile import SpooledTemporaryFile
