@@ -59,7 +59,7 @@ class Command(click.Command):
         return super().parse_args(ctx, line.words())
 
     def get_help_option(self, ctx: click.Context) -> None:
-        """Disables click's `--help`. `parse_command_line` handles it, with `-h` and `-help`."""
+        """Disables click's `--help`, because `parse_command_line` handles the help options."""
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
         """Adds the required options to click's usage line."""
@@ -85,7 +85,8 @@ class Command(click.Command):
         if not minimum <= word_count <= maximum:
             count = "1 argument" if word_count == 1 else f"{word_count} arguments"
             hint = ""
-            if words and words[-1] in ("true", "false"):  # Probably `--all true` for `--all=true`.
+            # The user probably wrote a flag such as `--all=true` with a space instead of the "=".
+            if words and words[-1] in ("true", "false"):
                 hint = "; a boolean flag takes its value after '='"
             raise self.usage_error(ctx, f"got {count}{hint}")
 
@@ -99,8 +100,8 @@ def with_location_options(function: CommandFunction) -> CommandFunction:
     """Adds `--app` and `--db` to a command.
 
     While the command runs, these options override the environment variables that select the
-    database or broker. They take precedence over a configuration file too, because that only fills
-    in unset variables.
+    database or broker (mqlite's HTTP server). The options override a configuration file too,
+    because the file only supplies values for variables that are not set.
     """
 
     @wraps(function)
@@ -116,8 +117,8 @@ def with_location_options(function: CommandFunction) -> CommandFunction:
         with override_env_vars(variables):
             function(**params)
 
-    # Click keeps a function's parameters in `__click_params__`, in reverse order. Putting these two
-    # options first therefore makes the help show them after the command's own.
+    # Click keeps a function's parameters in `__click_params__`, in reverse order. `--db` and
+    # `--app` go first in that list, so that the help shows them after the command's own options.
     existing_parameters = function.__dict__.get("__click_params__", [])
     wrapper.__dict__["__click_params__"] = [
         ValueOption(["--db"], metavar="url", help="use this file or database URL (or MQLITE_DB)"),
@@ -177,22 +178,25 @@ def _missing_file_policy(command_name: str) -> MissingFilePolicy:
     if has_location_option():
         return "refuse"
     if os.environ.get("MQLITE_DB"):
-        return "create"  # Existing scripts rely on this.
+        return "create"  # Existing scripts expect any command to create the file in MQLITE_DB.
     return "empty" if command_name in _LISTING_COMMANDS else "refuse"
 
 
 def command_from_method(
     name: str, method: Callable[..., object], arguments: ParameterDecorator, help: str
 ) -> Command:
-    """Builds a command that calls one method of `MQ` and prints a confirmation. `arguments`
-    declares the command's positional arguments, which are passed to the method in order."""
+    """Builds a command that calls one method of the client class `MQ`, and prints a confirmation.
+
+    `arguments` is a decorator that declares the command's positional arguments. Their values are
+    passed to the method in order.
+    """
 
     @session_command(name, help=help)
     @arguments
     def call_method(session: CommandSession, **argument_values: Any) -> None:
         with session.connect() as mq:
             method(mq, *argument_values.values())
-        # The confirmation repeats the arguments, except for the lock token.
+        # The confirmation shows the arguments, except for the token of a locked message.
         argument_values.pop("lock_token", None)
         session.out.print_confirmation(action=name.replace(" ", "-"), **argument_values)
 

@@ -3,17 +3,18 @@
 Each kind of work is done by a *pass*: a series of database operations, each in its own transaction.
 Every pass runs at a fixed interval.
 
-Some work should not wait for the interval. For example, a lease should expire as soon as its
-deadline arrives. The pass for such work is *timed*: it also runs whenever its work becomes due. A
-timed pass has a `due_kind`, the key under which the next due time is recorded.
+Some work should not wait for the interval. For example, a message's lease (its temporary lock)
+should expire as soon as its deadline arrives. The pass for such work is *timed*: it also runs
+whenever its work becomes due. `MaintenanceDueTimes` records when each kind of work is next due, and
+a timed pass names its kind in `due_kind`.
 
 All passes share one thread, so a slow pass could delay the others. A pass that is timed or has a
 short interval therefore counts as *urgent*. Urgent passes may run between the operations of a slow
 pass.
 
-Several processes can use the same database, and they need not all do the same work. If one process
-has priority for maintenance, the other processes have *low priority*: they delay their passes, and
-usually find the work already done.
+Several processes can use the same database, and they need not all do the same work. One process,
+such as a broker (mqlite's HTTP server), can have priority for maintenance. The other processes then
+have *low priority*: they delay their passes, and usually find the work already done.
 """
 
 from __future__ import annotations
@@ -46,7 +47,8 @@ _EARLY_FRACTION: Final = 0.95
 """A pass may run slightly early, after this fraction of its interval. The thread can then run
 passes with equal intervals together, instead of waking up for each."""
 _CALLER_LIMIT_S: Final = 1.0
-"""`run_due` blocks an application's thread, so it starts no operation after this many seconds."""
+"""The time limit of `Maintenance.run_due`, which blocks an application's thread. After this many
+seconds, that method starts no further operation."""
 _LONG_PASS_S: Final = 0.05
 """Once a pass has run for this long, it lets urgent passes run between its operations."""
 _RETRY_MS: Final = 1000
@@ -54,15 +56,18 @@ _RETRY_MS: Final = 1000
 _LOW_PRIORITY_DELAY_MS: Final = 100
 """A process with low priority starts due work this much later."""
 _LOW_PRIORITY_INTERVAL_FACTOR: Final = 5
-"""A process with low priority makes long intervals this many times longer. An interval is long if
-it exceeds `_URGENT_INTERVAL_MS`."""
+"""A process with low priority multiplies a pass's interval by this factor, if the interval exceeds
+`_URGENT_INTERVAL_MS`."""
 _URGENT_INTERVAL_MS: Final = 1000
 """A pass is urgent if it runs at least this often, or is timed."""
 
 
 class Maintenance:
-    """Runs the passes of one store in order. A failed pass is reported, and retried at its next
-    interval or, if it is timed, within a second."""
+    """Runs the passes of one database, in order.
+
+    A failed pass is logged, and runs again at its next interval. A failed timed pass runs again
+    within a second.
+    """
 
     def __init__(
         self,
@@ -91,9 +96,7 @@ class Maintenance:
         self.runs_at_intervals = True
         """If false, a pass runs only when its work is known to be due."""
         self.other_process_has_priority: Callable[[], bool] = lambda: False
-        """Returns whether another process, such as a broker on the same file, has priority for
-        maintenance. This process then delays its passes, so that the other one usually does the
-        work."""
+        """Returns whether another process has priority, so that this process has low priority."""
         meter.register_tasks([pass_.name for pass_ in passes])
 
     def mark_enabled_in_metrics(self) -> None:

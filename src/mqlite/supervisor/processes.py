@@ -1,8 +1,11 @@
 """Starts, measures and kills the child processes in which a worker's supervisor runs handlers.
 
-A child and its descendants form a group: a process group on Unix, and a Job Object on Windows. On
-Linux and Windows the system kills that group when the supervisor dies, even if the child is in a C
-call. Elsewhere the child kills the group itself when its socket closes.
+The supervisor is the parent process, and talks to each child through a socket.
+
+No child may outlive the supervisor, and neither may the processes that the child starts. So a child
+and its descendants form a group: a process group on Unix, and a Job Object on Windows. On Linux and
+Windows, the operating system kills the group when the supervisor dies. On other systems, the child
+kills its own group when it notices that the socket has closed.
 """
 
 from __future__ import annotations
@@ -33,13 +36,14 @@ _BOOTSTRAP_CODE: Final = (
     )
     + "import {0}; {0}.main()"
 )
-"""The child's program. It restores the parent's `sys.path`, and calls `main` of the module
-`{0}`."""
+"""The child's program. It restores the parent's `sys.path`, and calls the function `main` of a
+module. `{0}` is the placeholder for that module's name."""
 
 
 _child_pids: Final[set[int]] = set()
-"""The ids of the processes that `Process` has started. `reap_orphans` must not reap them, because
-their `Process` needs the exit code."""
+"""The ids of the processes that `Process` has started. To *reap* an ended process is to collect its
+exit code, which can be done only once. Each `Process` needs its child's exit code, so
+`reap_orphans` must leave these processes alone."""
 _spawn_lock: Final = new_lock()
 """Keeps `reap_orphans` from running before a new process is in `_child_pids`."""
 
@@ -51,8 +55,11 @@ class Process:
     def __init__(
         self, entry_module: str, shared_memory_handle: int | str, environment: Mapping[str, str]
     ) -> None:
-        """Starts the process. On Unix it inherits `shared_memory_handle`, which is then a file
-        descriptor. Raises OSError."""
+        """Starts the process. Raises OSError.
+
+        `shared_memory_handle` identifies the memory that the child shares with the supervisor. On
+        Unix the handle is a file descriptor, which the child inherits.
+        """
         self.socket, child_socket = socket.socketpair()
         flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
         command = [sys.executable, *flags, "-c", _BOOTSTRAP_CODE.format(entry_module)]
@@ -119,7 +126,8 @@ def reap_orphans() -> None:
             # WNOWAIT only looks at an ended process, without reaping it.
             while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
                 if ended.si_pid in _child_pids:
-                    # Its `Process` must reap it. Until then, `waitid` would keep returning it.
+                    # The child's `Process` must reap it. Until then, `waitid` would keep returning
+                    # this same child, so the loop cannot continue.
                     return
                 os.waitpid(ended.si_pid, os.WNOHANG)
 
@@ -165,10 +173,12 @@ if sys.platform == "win32":
         child_socket: socket.socket,
         shared_memory_handle: int | str,
     ) -> tuple[subprocess.Popen[bytes], Any]:
-        # Winsock does not support inherited sockets everywhere. So we export the socket with
-        # `socket.share`, and send the data through a pipe to the child's `receive_shared_socket`.
-        # That data is valid for only one process id. A virtual environment's python.exe is a
-        # launcher that would start another process, so we bypass it, as multiprocessing does.
+        # On Windows, a child cannot reliably inherit a socket. So we export the socket as bytes
+        # with `socket.share`, and send the bytes through a pipe to `receive_shared_socket`.
+        #
+        # `socket.share` needs the id of the process that will use the socket. But a virtual
+        # environment's python.exe is only a launcher, which starts the real interpreter with
+        # another id. So we start the real interpreter directly, as multiprocessing does.
         launcher = command[0]
         interpreter = getattr(sys, "_base_executable", launcher)
         if interpreter != launcher:
@@ -210,8 +220,11 @@ if sys.platform == "win32":
         return popen, job_object
 
     def receive_shared_socket() -> None:
-        """Runs in a child: reads the shared socket from the pipe in `SOCKET_ENV_VAR`, and stores
-        the socket's handle there instead."""
+        """Runs in a child, and rebuilds the socket that the supervisor has sent through a pipe.
+
+        At first, the variable `SOCKET_ENV_VAR` holds the pipe's handle. Afterwards, the variable
+        holds the socket's handle.
+        """
         handle = int(os.environ[SOCKET_ENV_VAR])
         with open(msvcrt.open_osfhandle(handle, os.O_RDONLY), "rb") as pipe:
             os.environ[SOCKET_ENV_VAR] = str(socket.fromshare(pipe.read()).detach())

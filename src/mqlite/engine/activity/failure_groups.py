@@ -1,11 +1,14 @@
 """Groups failed messages, so that an operator sees each kind of failure once, with a count.
 
-A failed message is a dead letter, or a message that will be retried. A group has the messages of
-one queue and task (the message's subject) whose latest failures share an exception type and
-location.
+A failed message is either a dead letter, which mqlite has given up on, or a message that will be
+retried. Two messages are in the same group if they agree in all of these:
 
-An `OperationSteps` generator yields SQL to the store, which runs it and sends back the rows. A
-`TransactionPlan` yields whole operations, each of which is one transaction; see `engine/steps.py`.
+- their queue;
+- their task, whose name is the message's `subject`;
+- the exception type of their latest failure, and the location at which it was raised.
+
+The messages are read in batches, each in its own transaction. `collect_failure_groups` is a
+generator: it yields each read to the store (the database backend), which sends back the rows.
 """
 
 from __future__ import annotations
@@ -31,8 +34,8 @@ from mqlite.types.activity import MAX_TASK_CHARS, OTHER_TASKS_NAME, FailureGroup
 ROWS_PER_READ: Final = 2_000
 MAX_LISTED_GROUPS: Final = 1_000
 _MAX_COLLECTED_GROUPS: Final = 10_000
-"""Once there are this many groups, a failure that would start another one goes into its queue's
-overflow group instead."""
+"""Limits the memory that grouping needs. Once there are this many groups, each queue gets a single
+*overflow group*, which counts all of the queue's failures that fit no existing group."""
 
 SELECT_FAILING_QUEUES: Final = Sql.no_lock(
     "SELECT q.id, q.name FROM mqlite_queues AS q WHERE q.deleted_at IS NULL AND ("
@@ -52,9 +55,9 @@ SELECT_FAILING: Final = {
     """)
     for kind, condition in FAILED_CONDITIONS.items()
 }
-"""One statement for dead letters, and one for retrying messages. Each selects the next of these
-messages with their latest failure. Parameters: the queue id, the sequence number to start after,
-and the row limit."""
+"""One statement for dead letters, and one for retrying messages. Each selects a batch of messages,
+together with each message's latest failure. Parameters: the queue id, the sequence number to start
+after, and the row limit."""
 
 
 def collect_failure_groups() -> TransactionPlan[tuple[list[FailureGroup], int]]:
@@ -77,8 +80,8 @@ def collect_failure_groups() -> TransactionPlan[tuple[list[FailureGroup], int]]:
 
 
 def truncate_groups(groups: list[FailureGroup]) -> list[FailureGroup]:
-    """Returns the first `MAX_LISTED_GROUPS` groups, followed by one that sums up the rest. That one
-    has no id, and "(other)" as its task and error type."""
+    """Returns the first `MAX_LISTED_GROUPS` groups. Any further groups are merged into a final
+    summary group, which has no id, and has "(other)" as its task and error type."""
     listed, rest = groups[:MAX_LISTED_GROUPS], groups[MAX_LISTED_GROUPS:]
     if not rest:
         return listed
@@ -105,8 +108,8 @@ def _read(sql: Sql, *values: int) -> OperationSteps[list[Row]]:
 
 
 def _add_to_groups(groups: dict[str, FailureGroup], queue: str, rows: list[Row]) -> None:
-    """Counts a queue's rows of `SELECT_FAILING` in their groups. Each group keeps its latest
-    failure as an example."""
+    """Adds each row of `SELECT_FAILING` to the counts of its group. Each group also keeps the
+    details of its latest failure, as an example."""
     for seq, job_id, task, state, *failure_columns in rows:
         cause = failure_causes.cause_from_row((state, *failure_columns))
         if cause is None:
@@ -127,8 +130,8 @@ def _add_to_groups(groups: dict[str, FailureGroup], queue: str, rows: list[Row])
 def _get_or_create_group(
     groups: dict[str, FailureGroup], queue: str, task: str, cause: failure_causes.FailureCause
 ) -> FailureGroup:
-    """Returns the group of this failure. `groups` is keyed by group id, except that a queue's
-    overflow group has no id and so gets a made-up key."""
+    """Returns the group of this failure. The keys of `groups` are group ids. An overflow group has
+    no id, so its key is built from the queue's name."""
     group_id = cause.group_id(queue, task)
     if group_id in groups:
         return groups[group_id]

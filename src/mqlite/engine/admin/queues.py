@@ -3,9 +3,9 @@
 A topic copies each published message to its subscriptions. Each subscription keeps its copies in a
 *backing queue*, which is a queue of the kind "subscription".
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. After a change, they yield `CatalogChanged`, which invalidates the store's cached
-entry for the queue.
+The generators here yield SQL to the store (the database backend), which runs the SQL and sends back
+the rows. The store caches each queue's definition. After changing a queue, a generator yields
+`CatalogChanged`, so that the store drops the cached definition.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ RELEASE_ALL_LEASES: Final = Sql.write("""
     UPDATE mqlite_messages SET state = 'active', lock_token = NULL, locked_until = 0
      WHERE queue_id = ? AND state = 'locked'
 """)
-"""Ends the leases of all locked messages in a queue."""
+"""Unlocks all of a queue's messages that receivers have locked."""
 MARK_DELETED: Final = Sql.exclusive("UPDATE mqlite_queues SET deleted_at = ? WHERE id = ?")
 _COUNT_LIMIT: Final = 1000
 COUNT_UP_TO_LIMIT: Final = Sql.no_lock(
@@ -69,8 +69,8 @@ COUNT_UP_TO_LIMIT: Final = Sql.no_lock(
         for index_range, condition in INDEX_RANGE_CONDITIONS.items()
     )
 )
-"""Counts a queue's messages, and returns a row (name, count) for each state in
-`INDEX_RANGE_CONDITIONS`. Each count stops at one more than `_COUNT_LIMIT`."""
+"""Counts a queue's messages by state, and returns rows of (state, count). Each count stops at
+`_COUNT_LIMIT + 1`, which is enough to show that there are more messages than the limit."""
 
 _HOW_TO_REMOVE_BY_STATE: Final = {
     "active": "receive and complete",
@@ -85,9 +85,11 @@ _HOW_TO_REMOVE_BY_STATE: Final = {
 def merge_settings(settings: Mapping[str, Any], current: QueueConfig | None) -> QueueConfig:
     """Returns the configuration that results from applying `settings` to the `current` one.
 
-    A setting that is left out is reset to its default. The `PYTHON_ONLY_SETTINGS` keep their values
-    instead: mqlite's Go implementation does not have them, so its clients always leave them out.
-    Raises InvalidArgument naming the setting.
+    A setting that is missing from `settings` is reset to its default. The exception is the
+    `PYTHON_ONLY_SETTINGS`, which keep their current values. Clients of mqlite's Go implementation
+    cannot send these settings, and would otherwise reset them with every update.
+
+    Raises InvalidArgument, naming the invalid setting.
     """
     merged = dict(settings)
     if current is not None:
@@ -175,13 +177,14 @@ def update_settings(queue: Queue, config: QueueConfig) -> OperationSteps[None]:
     if is_strict_fifo != queue.is_strict_fifo:
         yield from fifo.reassign_fifo_groups(queue.id, strict=is_strict_fifo)
         if is_strict_fifo:
-            # Such a queue cannot have jobs with a concurrency or rate limit.
+            # A strict FIFO queue must not hold jobs that have a concurrency or rate limit.
             yield from job_limits.check_no_limited_jobs(queue)
 
 
 @operation()
 def set_paused(name: str, paused: bool) -> OperationSteps[None]:
-    """Pauses or resumes delivery to receivers; sends and settlements continue. Raises NotFound."""
+    """Pauses or resumes delivery to receivers. A paused queue still accepts new messages, and
+    receivers can still finish the messages that they hold. Raises NotFound."""
     yield MARK_SAFE_TO_RETRY
     queue = yield from require_queue(name, field="name")
     now: int = yield GET_TIME
@@ -190,7 +193,7 @@ def set_paused(name: str, paused: bool) -> OperationSteps[None]:
 
 
 def announce_pause(queue: Queue, paused: bool) -> OperationSteps[None]:
-    """Notifies the queue's waiting receivers that it, or its topic, was paused or resumed."""
+    """Notifies waiting receivers that the queue, or its topic, was paused or resumed."""
     yield CatalogChanged(queue.name)
     if paused:
         yield QueuePaused(queue.id)
@@ -205,9 +208,9 @@ def delete_queue(
     """Deletes a queue that is not a backing queue. Its messages are deleted too if
     `discard_messages` is set; otherwise it must be empty.
 
-    A queue's generation changes if the queue is deleted and created again, so `expected_generation`
-    guards against deleting a newer queue of the same name. Raises InvalidArgument, NotFound,
-    QueueChanged, QueueNotEmpty.
+    A queue's *generation* is an identifier that changes if the queue is deleted and created again.
+    So `expected_generation` guards against deleting a newer queue of the same name. Raises
+    InvalidArgument, NotFound, QueueChanged, QueueNotEmpty.
     """
     queue = yield from require_queue(name, field="name")
     if queue.kind != "queue":
@@ -246,8 +249,8 @@ def _check_empty(queue: Queue) -> OperationSteps[None]:
 
 
 def mark_deleted(queue: Queue) -> OperationSteps[None]:
-    """Marks a queue as deleted, which frees its name immediately. Maintenance deletes its rows
-    later, in chunks."""
+    """Marks a queue as deleted, which frees its name immediately. Background maintenance deletes
+    the queue's rows later, in chunks."""
     now: int = yield GET_TIME
     yield Statement(RELEASE_ALL_LEASES, (queue.id,))
     yield Statement(MARK_DELETED, (now, queue.id))

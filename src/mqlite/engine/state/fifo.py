@@ -1,15 +1,22 @@
 """Maintains the order of messages within FIFO groups, whose messages are delivered one at a time.
 
-Only a group's *head* can be claimed by a receiver. The head is the message with the smallest
-sequence number (`seq`), and is marked with `head = 1`, so that a claim never has to read the
-messages behind it. When the head is removed, the next message is *promoted* to head. A message
+A receiver can *claim* (take for processing) only a group's *head*: the message with the smallest
+sequence number (`seq`). The head is marked with `head = 1`, so that a claim never has to read the
+group's other messages. When the head is removed, the next message is *promoted* to head. A message
 without a group always has `head = 1`.
 
 In the table `mqlite_messages`, the column `line` holds the name of a message's group. That is
 normally the `group_id` that the sender gave. A *strict* FIFO queue instead delivers all its
 messages one at a time, so they form a single group, whose name is the empty string.
 
-The generators here yield SQL for the store to run; see `engine/steps.py`.
+On PostgreSQL, two transactions could change the same group concurrently. To prevent that, a
+statement made with `Sql.with_advisory_lock` first locks the groups that it touches. Its
+`LockKeySpec` says which parameters hold the queue id and the group names. The spec's `kind` is
+"group_send" for adding messages to a group, which an application may do in its own transaction.
+The `kind` is "engine" for a statement that runs only in mqlite's short transactions.
+
+The generators here yield SQL statements to the store (the database backend), which runs each
+statement and sends back the rows.
 """
 
 from __future__ import annotations
@@ -27,8 +34,6 @@ from mqlite.engine.state.state_ranges import (
 from mqlite.engine.statements import LockKeySpec, Sql
 from mqlite.engine.steps import IN_APP_TRANSACTION, ExecuteMany, OperationSteps, Statement
 
-# On PostgreSQL, transactions run concurrently, so `Sql.with_advisory_lock` first locks each group
-# that a statement touches. `LockKeySpec` says which parameters hold the queue id and the groups.
 _PG_PROMOTE: Final = """
     WITH first AS MATERIALIZED (
         SELECT found.seq AS place, left_by.name FROM {groups} AS left_by (name)
@@ -44,18 +49,19 @@ _PG_PROMOTE: Final = """
         RETURNING seq AS place, state)
     SELECT state, name FROM first LEFT JOIN promoted USING (place)
 """
-"""The PostgreSQL version of `PROMOTE` and `PROMOTE_SEVERAL` below. It promotes the first message of
-each of the given groups. The alias `left_by` is the list of groups, and `place` is a message's
-sequence number. The statement has three parts:
+"""PostgreSQL's statement for promoting the first message of each of the given groups.
+
+`{groups}` is replaced with SQL that lists the group names. In the statement, `left_by.name` is a
+group's name, and `place` is a message's sequence number. The statement has three parts:
 
 - `first` finds each group's first message, if that message is not yet the head.
-- `next` locks these messages, but skips any that another transaction has locked. Waiting could
-  deadlock, because the other transaction might need our lock on the group. The other transaction
-  might also stay open for a long time.
-- `promoted` makes the locked messages heads.
+- `next` locks the rows of these messages, but skips any row that another transaction has locked.
+  Waiting could deadlock, because the other transaction might itself be waiting for the group.
+  The other transaction might also stay open for a long time.
+- `promoted` makes the messages in `next` heads.
 
-The result has a row (state, group) for each message in `first`. The state is NULL if the message
-was skipped.
+The result has a row (message state, group name) for each message in `first`. The state is NULL if
+the message was skipped.
 """
 PROMOTE: Final = Sql.with_advisory_lock(
     """
@@ -67,9 +73,11 @@ PROMOTE: Final = Sql.with_advisory_lock(
     key=LockKeySpec(parameter_indexes=(0, 1), kind="engine"),
     postgres=_PG_PROMOTE.format(groups="(SELECT $2::text)"),
 )
-"""Makes a group's first message its head, and returns the message's state if that changed anything.
-The empty second column gives the rows the same shape as on PostgreSQL. Parameters: the queue id and
-the group."""
+"""Makes a group's first message its head. Parameters: the queue id and the group.
+
+Returns a row with the promoted message's state, or no row if the group needed no promotion. The
+empty second column only gives the row the same shape as the rows of `_PG_PROMOTE`.
+"""
 PROMOTE_SEVERAL: Final = Sql.with_advisory_lock(
     """
     UPDATE mqlite_messages SET head = 1
@@ -140,7 +148,8 @@ COUNT_CLAIMABLE: Final = Sql.no_lock("""
 _NOT_DEAD_LETTER_CONDITIONS: Final = [
     condition for name, condition in INDEX_RANGE_CONDITIONS.items() if name != "dead_lettered"
 ]
-"""Together, these SQL conditions cover all messages except dead letters. Each can use an index."""
+"""SQL conditions that together cover all messages except dead letters (messages that mqlite has
+given up delivering). Each condition can use an index, so each gets a statement of its own."""
 ASSIGN_SINGLE_GROUP: Final = tuple(
     Sql.exclusive(
         f"UPDATE mqlite_messages SET line = '', head = 0 WHERE queue_id = ? AND {condition}"
@@ -180,8 +189,8 @@ def make_group_heads_claimable(queue_id: int, groups: Iterable[str | None]) -> O
         return
     claimable_count = 0
     for batch in split_into_json_safe_batches(group_names):
-        # A single name is passed without JSON. That is five times as fast, and also works for a
-        # name that contains a NUL character.
+        # A batch of one name needs no JSON list. The plain statement is five times as fast, and
+        # also works for a name that contains a NUL character.
         if len(batch) == 1:
             promoted = yield Statement(PROMOTE, (queue_id, batch[0]))
         else:
@@ -207,9 +216,10 @@ def compute_head_flags(queue_id: int, groups: Sequence[str | None]) -> Operation
         else:
             rows = yield Statement(SELECT_NONEMPTY_GROUPS, (json.dumps(batch), queue_id))
         nonempty_groups.update(group for (group,) in rows)
-    # The new messages stay invisible until the application commits. If another transaction removes
-    # a group's older messages meanwhile, it finds nothing to promote, and the group has no head.
-    # So record a follow-up that checks the heads after the commit.
+    # In a transaction that the application owns, the new messages stay invisible until the
+    # application commits. Another transaction might remove a group's older messages meanwhile. That
+    # transaction would find nothing to promote, and leave the group without a head. So record a
+    # follow-up that checks the heads after the commit.
     if nonempty_groups and (yield IN_APP_TRANSACTION):
         yield from follow_ups.record(follow_ups.PROMOTE_GROUP_HEAD, nonempty_groups, queue_id)
     head_flags: list[int] = []
@@ -221,8 +231,11 @@ def compute_head_flags(queue_id: int, groups: Sequence[str | None]) -> Operation
 
 
 def correct_heads(queue_id: int, groups: Collection[str]) -> OperationSteps[None]:
-    """Corrects the heads of these groups, after messages have rejoined the groups with `head = 0`.
-    A message that rejoins may be older than the current head, and must then replace it."""
+    """Makes the oldest message of each group its only head.
+
+    Call this after putting existing messages back into these groups, with `head = 0`. For example,
+    if message 3 returns to a group whose head is message 7, message 3 becomes the head instead.
+    """
     if groups:
         yield ExecuteMany(DEMOTE, [(queue_id, group) for group in groups])
         yield from make_group_heads_claimable(queue_id, groups)

@@ -1,12 +1,18 @@
 """Renews the leases of received messages, so that they stay locked while their handlers run.
 
-The renewals run on a dedicated thread, so a handler that blocks its event loop or is busy computing
-does not lose its lease. A `Claim` tracks one leased message: `deadline` is when its lease ends, and
-`renew_at` is when to renew it next. Both are in milliseconds of `clock.elapsed()`.
+A *lease* is a temporary lock on a message. A `Claim` tracks one leased message: `deadline` is when
+its lease ends, and `renew_at` is when to renew the lease next. Both are in milliseconds of
+`clock.elapsed()`. The renewals run on a dedicated thread, so a handler that blocks its event loop
+or is busy computing does not lose its lease.
 
-A renewal normally grants a full lease duration. But the store cannot write a renewal while another
-writer has locked the database. It may then only postpone the lease's expiry for a short time. This
-module calls that result a *partial* renewal, and soon tries again.
+Two cases need special care:
+
+- A renewal normally grants a full lease duration. But while another writer has locked the database,
+  mqlite may be able to grant only a short extension. After such a *partial* renewal, the renewer
+  soon tries again.
+- A job can be canceled while its handler is running. The database then refuses to renew the lease,
+  but the renewer keeps sending requests. The requests show the database that the handler is still
+  running, so that the job keeps counting toward its concurrency limit.
 """
 
 from __future__ import annotations
@@ -44,12 +50,16 @@ _SUSPEND_CHECK_MS: Final = 1000
 GetHeldClaims = Callable[[], Sequence[Claim]]
 """Returns the claims that are currently held."""
 ReportLost = Callable[[Sequence[Claim], str], None]
-"""A callback for claims whose leases are lost. Its second argument tells the log how they ended,
+"""A callback for claims whose leases are lost. Its second argument is a phrase for the log message,
 such as "was lost"."""
 
 
 class Renewer:
-    """Renews leases in batches, well before they end. Its owner must start `scheduler`."""
+    """Renews leases in batches, well before they end.
+
+    The attribute `scheduler` runs the renewer's timers. The code that creates the renewer must
+    start that scheduler.
+    """
 
     def __init__(
         self,
@@ -89,8 +99,8 @@ class Renewer:
         self._timer.schedule_by(next_due)
 
     def _renew_due(self, now: int) -> int:
-        """Renews the leases that are due, and those of the same queues that are due soon. Returns
-        the next due time."""
+        """Renews the leases that are due. If a queue has such a lease, its leases that are almost
+        due are renewed too. Returns the time at which this method should run again."""
         renewable = [claim for claim in self._get_held_claims() if claim.wants_renewal]
         # `clock.elapsed()` might stand still while the machine is suspended, but the leases keep
         # running out. So renew them all after a suspend.
@@ -116,8 +126,9 @@ class Renewer:
     def _retry_partial_renewals(self, now: int) -> None:
         """Makes the partially renewed leases due again.
 
-        A test may have stopped `mq.clock`, on which the main timer runs. The database still becomes
-        unlocked in real time, so this method has its own timer, which runs on real time.
+        This method has its own timer, which runs on real time. The main timer is not enough: it
+        follows `mq.clock`, which a test may have frozen. The retry must happen even then, because
+        the other writer unlocks the database in real time.
         """
         while self._partially_renewed:
             claim = self._partially_renewed.pop()
@@ -138,10 +149,8 @@ class Renewer:
         renewed, refused = [], []
         for claim, result in zip(claims, results, strict=True):
             if not result.ok:
-                # The lease is lost, so the claim is normally not renewed again. `retry_at` matters
-                # only if the job was canceled and its handler is still running. Such a job must
-                # still count toward its concurrency limit. The store counts it for as long as
-                # renewal requests keep arriving, even though it refuses them.
+                # The lease is lost. Only a canceled job sends another request, at `retry_at`, to
+                # show that its handler is still running.
                 retry_at = requested_at + max(claim.lease_ms // 3, _RETRY_MS)
                 claim.record_renewal_refused(retry_at)
                 refused.append(claim)
@@ -206,8 +215,8 @@ class Renewer:
             # Never wait for more than half of the remaining lease.
             pause_ms = min(max(remaining_ms // 4, _RETRY_MS), remaining_ms // 2)
             if claim.canceled:
-                # Requests for a canceled job continue after its deadline. The pause is then
-                # negative, which would cause a busy loop.
+                # A canceled job keeps sending requests after its lease has ended. `pause_ms` is
+                # then negative, which would cause a busy loop.
                 pause_ms = max(pause_ms, _RETRY_MS)
             claim.renew_at = now + pause_ms
             self._timer.schedule_by(claim.renew_at)

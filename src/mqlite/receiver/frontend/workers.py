@@ -91,8 +91,9 @@ class Workers:
     imported anywhere; `mqlite worker module:name` opens the database and runs them.
 
     `max_running` limits the number of concurrent handlers in a process, across all queues. The
-    queues share that capacity in proportion to their `weight`. With `strict_order`, free capacity
-    instead goes to the first declared queue that has a message. Raises InvalidArgument.
+    queues share that capacity in proportion to the `weight` option of their handlers. With
+    `strict_order`, free capacity instead goes to the first declared queue that has a message.
+    Raises InvalidArgument.
     """
 
     def __init__(self, *, max_running: int | None = None, strict_order: bool = False) -> None:
@@ -106,7 +107,8 @@ class Workers:
         """The settings and counters of each queue, once the handlers have been started."""
         self._dispatcher: DispatcherControl | None = None
         self._pid = 0
-        """The id of the process that called `attach`. It is kept in order to detect a fork."""
+        """The id of the process in which `_dispatcher` was set. A forked child has another id, and
+        must not use its parent's dispatcher."""
 
     @overload
     def worker(
@@ -224,9 +226,12 @@ class Workers:
         return iter(self._workers.values())
 
     def limit(self, queues: Collection[str] = (), **options: Unpack[RunOptions]) -> None:
-        """Remove all handlers except the handlers of `queues`, and put these in the given order. If
-        `queues` is empty, all handlers stay. `options` override the options that the handlers were
-        declared with. Raises InvalidArgument for a queue without a handler."""
+        """Restrict the registry to the handlers of `queues`, and override their options.
+
+        The remaining handlers are put in the order of `queues`. If `queues` is empty, all handlers
+        stay. `options` override the options that the handlers were declared with. Raises
+        InvalidArgument for a queue without a handler.
+        """
         if unknown := sorted(set(queues) - self._workers.keys()):
             known = ", ".join(self._workers)
             raise InvalidArgument(
@@ -249,7 +254,7 @@ class Workers:
 
     @property
     def counts(self) -> dict[str, Counts]:
-        """The number of messages so far, by queue and outcome."""
+        """How many messages have been handled so far, by queue and outcome."""
         return {lane.queue: lane.reporter.counts for lane in self._lanes}
 
     @property
@@ -260,8 +265,8 @@ class Workers:
 
     def run(self, mq: BaseMQ, *, handle_signals: bool = True) -> bool:
         """Run all handlers on a sync handle, until they are stopped or a permanent error occurs.
-        Returns whether every running handler finished. `Receiver.run` describes the handling of
-        signals and errors."""
+        Returns True if all handlers that were running at the stop have finished. `Receiver.run`
+        describes the handling of signals and errors."""
         require_sync_handle(mq, suggested_method="run_async")
         return self.run_here(mq, handle_signals=handle_signals)
 
@@ -272,11 +277,11 @@ class Workers:
         return await self.run_here_async(mq, handle_signals=handle_signals)
 
     def run_here(self, mq: BaseMQ, *, handle_signals: bool, wait_for_queues: bool = False) -> bool:
-        """Create the cron schedules and run the handlers in this process. This is `run` with one
-        more option, for the `mqlite worker` command.
+        """Create the cron schedules, and run the handlers in this process.
 
-        A missing queue is normally an error. With `wait_for_queues`, the dispatcher waits until the
-        queue is created.
+        This method does the work of `run`. The `mqlite worker` command calls it directly, in order
+        to set `wait_for_queues`. A missing queue is normally an error, but with `wait_for_queues`
+        the dispatcher waits until the queue is created.
         """
         starter = self._make_dispatcher_starter(mq, wait_for_queues)
         base.run_requests(mq, self.establish(mq))
@@ -295,9 +300,10 @@ class Workers:
     def establish(self, mq: BaseMQ | AsyncBaseMQ) -> base.RequestGenerator[None]:
         """Create or update the declared cron schedules. This generator yields the necessary
         requests, and its caller runs them on `mq`."""
-        # The call below also warns about stored schedules whose function no longer exists, so it is
-        # useful even if no schedule is declared. On a broker (`mq.remote`), reading schedules needs
-        # an extra permission, so the call is not made just for that warning.
+        # Reconciling is useful even if no schedule is declared, because it warns about stored
+        # schedules whose function no longer exists. But a broker (`mq.remote`) requires an extra
+        # permission for reading schedules. A worker without schedules should not need that
+        # permission, so it skips the check on a broker.
         if self._schedules or not mq.remote:
             yield from reconcile_cron_schedules(self._schedules)
 
@@ -307,7 +313,7 @@ class Workers:
             dispatcher.stop()
 
     def abandon(self) -> None:
-        """`stop`, without waiting for handlers; see `Receiver.abandon`."""
+        """Like `stop`, but do not wait for running handlers; see `Receiver.abandon`."""
         if dispatcher := self._current_dispatcher():
             dispatcher.abandon()
 
@@ -322,8 +328,8 @@ class Workers:
         queue_handlers = [
             QueueHandler(
                 QueueLane(validate_receiver_options(worker.queue, worker.options), self.pool),
-                # `Worker` subclasses `functools.partial`, and `func` is the handler that it wraps.
-                # Call the handler directly unless the wrapper has arguments to add.
+                # A `Worker` is a `functools.partial` around the handler `func`. If the partial has
+                # no bound arguments, the dispatcher can call the handler directly.
                 worker if worker.args or worker.keywords else worker.func,
                 routed=worker.routed,
                 around_job_hooks=self.hooks.around,

@@ -3,10 +3,13 @@
 Reading a page takes two steps. `find_seqs` finds the sequence numbers of the messages. `read_page`
 then reads as many of these messages as fit into a response.
 
-No single index lists all messages of a queue. So `find_seqs` combines *sources*. A source is a set
-of messages that one index can find, such as the scheduled messages or the messages of a FIFO group.
+No single index lists all messages of a queue, so `find_seqs` combines *sources*. A source is a
+named set of messages that one index can find. For example, the source "scheduled" has the scheduled
+messages. Each message state has one source, except that active messages are split between two
+indexes, and so between two sources.
 
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+`find_seqs` and `read_page` are generators. They yield SQL statements to the store (the database
+backend), which runs each statement and sends back the rows.
 """
 
 from __future__ import annotations
@@ -31,12 +34,12 @@ from mqlite.engine.steps import (
 from mqlite.types.limits import ReserveMemory
 
 SEQ_SORT_EXPRESSIONS: Final = dict.fromkeys(INDEX_RANGE_CONDITIONS, "seq") | {"locked": "+seq"}
-"""The ORDER BY expression for each source that selects messages by their state.
+"""The ORDER BY expression for the source of each message state.
 
-The expression is `seq`, except for locked messages, which a receiver is working on. Their index
-is ordered by lock deadline, so the database has to sort them. That is cheap, because few
-messages are locked at a time. But SQLite might scan the whole table in `seq` order to avoid the
-sort. `+seq` has the same value as `seq`, and keeps SQLite from choosing that plan.
+Most indexes are already ordered by `seq`. The exception is the index of locked messages, which
+receivers are working on. That index is ordered by lock deadline, so its messages must be sorted.
+The sort is cheap, because few messages are locked at a time. But to avoid the sort, SQLite might
+scan the whole table in `seq` order. Writing `+seq`, which has the same value, prevents that scan.
 """
 FAILED_CONDITIONS: Final = {
     "dead_lettered": INDEX_RANGE_CONDITIONS["dead_lettered"],
@@ -60,13 +63,13 @@ class _Source(NamedTuple):
 
 _SOURCES: Final = {
     "retrying": _Source(FAILED_CONDITIONS["retrying"], "seq"),
-    # One source for each message state. The state "active" has two sources, because its messages
-    # are split between two indexes.
+    # The sources of the message states.
     **{
         name: _Source(INDEX_RANGE_CONDITIONS[name], sort_expression)
         for name, sort_expression in SEQ_SORT_EXPRESSIONS.items()
     },
-    # The messages of one FIFO group. The argument is the group id, stored in the column `line`.
+    # The messages of one FIFO group, which are delivered one at a time. The argument is the group's
+    # name, which is stored in the column `line`.
     "line": _Source("line = ?", "seq"),
     # The messages with a given message id. The index on ids omits empty ids, so the database can
     # use it only if the condition says `message_id <> ''`.
@@ -89,7 +92,7 @@ SELECT_LATEST: Final = {
     """)
     for name, (condition, sort_expression) in _SOURCES.items()
 }
-"""The same, in descending order."""
+"""Like `SELECT_EARLIEST`, but in descending order."""
 
 
 def _union_of(statements: Mapping[str, Sql]) -> str:
@@ -118,7 +121,8 @@ def find_seqs(
         names_in_statement = [name]
     else:
         sql = SELECT_LATEST_OF_SEVERAL if newest_first else SELECT_EARLIEST_OF_SEVERAL
-        # That statement always includes every source. The unwanted ones get a limit of 0.
+        # The combined statement reads every source. A source that the caller did not request gets
+        # a limit of 0, and so returns no rows.
         names_in_statement = list(_SOURCES)
     parameters: list[int | str] = []
     for name in names_in_statement:
@@ -134,11 +138,14 @@ def find_seqs(
 def read_page(
     select: Sql, seqs: Sequence[int], reserve_memory: ReserveMemory | None, max_bytes: int = 0
 ) -> OperationSteps[tuple[list[Row], int]]:
-    """Reads as many of these messages as fit into `max_bytes`, or into a response if that is 0.
-    `select` is the statement that reads messages, given a JSON list of sequence numbers.
+    """Reads the messages in `seqs`, in order, until their total size reaches `max_bytes`. If
+    `max_bytes` is 0, the default size limit of a response applies.
 
-    Returns the rows, and how many of `seqs` the page covers. There are fewer rows than that if
-    messages have been deleted meanwhile. Raises any error from `reserve_memory`.
+    `select` is the statement that reads messages, given a JSON list of sequence numbers.
+    `reserve_memory` is called with the page's size before the messages are read, and may raise.
+
+    Returns the rows, and the number of entries of `seqs` that were used. A message that has been
+    deleted meanwhile counts as used, but has no row.
     """
     size_rows = (yield Statement(SELECT_SIZES, (json.dumps(seqs),))) if seqs else []
     size_by_seq = dict(size_rows)

@@ -1,8 +1,8 @@
 """Builds the source of `mqlite_send`, a PostgreSQL function that sends one message.
 
-With that function, a trigger or a program in any language can send a message in its own
-transaction. The function follows the same rules as a send from Python, and reuses the SQL of
-`mqlite.engine` where possible.
+With `mqlite_send`, a trigger or a program in any language can send a message in its own
+transaction. The function follows the same rules as a send from Python. The sender names either a
+queue or a *topic*. A topic copies the message to the queue of each of its subscriptions.
 
 Each phase of the function is a PL/pgSQL fragment below. The fragments are in the order in which
 they run, and `SEND_BYTES_SOURCE` joins them.
@@ -47,12 +47,16 @@ OPTIONAL_ARGUMENTS: Final = {
 """The declarations of the arguments that follow `queue` and `body`. A NULL counts as omitted,
 because a trigger may pass on the value of a nullable column."""
 CHANNEL_PLACEHOLDER: Final = "CHANNEL"
-"""Replaced by the schema's notification channel when the function is installed."""
+"""Stands in the source for the name of the NOTIFY channel. The real name depends on the schema, and
+is filled in when the function is installed."""
 
 
 def _inline_parameters(sql: Sql, *expressions: str) -> str:
-    """Translates an engine statement to PostgreSQL's dialect, and replaces its parameters with SQL
-    expressions. For example, the expression "target.id" turns `id = ?` into `id = target.id`."""
+    """Makes a statement of `mqlite.engine` usable in the function, so that both share the same SQL.
+
+    The statement is translated to PostgreSQL's dialect, and its parameters are replaced with the
+    `expressions`. For example, the expression "target.id" turns `id = ?` into `id = target.id`.
+    """
     translated = statements.translate_with_locks(sql)
     return re.sub(r"\$(\d+)(::text\[\])?", lambda match: expressions[int(match[1]) - 1], translated)
 
@@ -69,10 +73,10 @@ def _key_locking_sql(kind: LockKind, key_expression: str) -> str:
     `target` holds the queue's row.
     """
     key = f"target.id || E'\\n' || {key_expression}"
-    # `LOCK_ROWS` and `LOCK_ADVISORY` take three arrays of keys, one for each type of lock:
-    # - A legacy lock is the lock that mqlite 0.2 uses. Such processes may still be running.
-    # - An engine lock can also block unrelated keys. Only mqlite's own short transactions take
-    #   engine locks, so this array stays empty.
+    # The two locking statements take one array of keys for each of mqlite's three types of lock:
+    # - A legacy lock keeps out processes of mqlite 0.2, which may still run during an upgrade.
+    # - An engine lock is shared by many unrelated keys. The sender's transaction may stay open for
+    #   a long time and must not block those keys, so the function takes no engine lock.
     # - A row lock, on a row of `mqlite_locks`, blocks only this key.
     legacy_lock_keys = f"ARRAY[{key}]"
     engine_lock_keys = "ARRAY[]::text[]"
@@ -94,9 +98,11 @@ def _key_locking_sql(kind: LockKind, key_expression: str) -> str:
 #   life          the message's time to live, or 0 for no limit
 #   described     the message's properties as JSON text
 #   digest        the hash of the body
-#   identity      the deduplication key: the message id (hashed if long), or else `digest`
-#   place         the message's FIFO group, or NULL if it has none
-#   first         1 if no earlier message of the FIFO group blocks this message, and otherwise 0
+#   identity      the deduplication key: the message id, or `digest` if the message has no id.
+#                 An id that is too long for the index is replaced by its hash.
+#   place         the name of the message's FIFO group, or NULL if the message is in no group.
+#                 The messages of a FIFO group are delivered one at a time, in order.
+#   first         0 if the message must wait for an earlier message of its group, and otherwise 1
 #   payload       the id of the separate row that holds a large body
 #   number        the message's sequence number, which the function returns
 _DECLARATIONS: Final = f"""
@@ -203,14 +209,15 @@ _RETURN_IF_DUPLICATE: Final = f"""
         END LOOP;
     END IF;"""
 
-# Puts the message into its FIFO group, whose messages are delivered one at a time, in order. In a
-# `strict_fifo` queue, all messages belong to one group, named ''. If the group already has
-# messages, they block the new message, and `first` becomes 0.
+# Puts the message into its FIFO group. In a `strict_fifo` queue, all messages belong to one group,
+# whose name is the empty string. If the group already has messages, the new message is blocked
+# until they have finished, and `first` becomes 0.
 #
 # Normally, finishing a message unblocks the next message of its group. But the new message is
-# invisible until this transaction commits. If the earlier messages finished before then, the new
-# message would stay blocked forever. So the function stores a *follow-up*: a row that asks mqlite's
-# background maintenance to check the group again. The follow-up's due time, 0, means immediately.
+# invisible until this transaction commits. If the earlier messages finished before the commit, the
+# new message would stay blocked forever. So the function stores a *follow-up*: a row that asks
+# mqlite's background maintenance to check the group again. The last argument, "0", makes the
+# follow-up due immediately.
 _JOIN_FIFO_GROUP: Final = f"""
     place := CASE target.ordering_mode WHEN 'strict_fifo' THEN '' ELSE nullif(group_id, '') END;
     IF place IS NOT NULL THEN
@@ -289,7 +296,7 @@ SEND_BYTES_SOURCE: Final = (
     + _NOTIFY
     + "\n    RETURN number;\nEND\n"
 )
-"""The function for a `body` of the type `bytea`."""
+"""The source of `mqlite_send` for a `body` of the type `bytea`."""
 
 SEND_TEXT_SOURCE: Final = f"""
     SELECT mqlite_send(queue, convert_to(body, 'UTF8'), {", ".join(OPTIONAL_ARGUMENTS)})
