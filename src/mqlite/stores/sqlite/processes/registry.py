@@ -5,8 +5,9 @@ leases without waiting for them to expire. They notice the death through file lo
 operating system releases when a process ends:
 
 - Each process holds a shared lock on the *state file*, `<database>-state`. The first process to
-  open the database and the last to close it lock this file exclusively, which makes new processes
-  wait. The processes also map the file into memory, and use it as their shared memory.
+  open the database locks this file exclusively for a while, and so does the last process to close
+  the database. New processes must then wait. All processes also map the state file into memory, and
+  use it as their shared memory.
 - Each process takes an unused number, called its *slot*. It does so by exclusively locking the
   *slot file* `<database>-p<slot>`.
 - A process that leases messages is a *lease holder*, and picks a random *holder id*. It writes that
@@ -171,13 +172,14 @@ class ProcessRegistration:
         is_attached = self._shared_state.attach(self._database)
         numbers = self._shared_state.numbers
         numbers[OPENED_AT] = numbers[OPENED_AT] or now_ms
-        # Without shared memory, this process cannot notice when another process opens the database.
-        # To be safe, it then assumes that another process has already done so.
+        # `OTHER_PROCESS_JOINED` says whether several processes have had the database open. Without
+        # shared memory, other processes cannot set this flag for us. To be safe, set it now.
         numbers[OTHER_PROCESS_JOINED] = not is_only_process or not is_attached
 
     def _try_take_slot(self, slot: int) -> bool:
         """Tries to take the slot, and returns whether it did. A slot is not free while its file
-        contains a dead process's holder id, because that id is needed to end the leases."""
+        contains the holder id of a dead process. That id is needed to end the dead process's
+        leases."""
         try:
             file = CompanionFile(self._database, slot_suffix(slot))
         except PermissionError:
@@ -216,8 +218,8 @@ class ProcessRegistration:
     def iter_dead_lease_holders(self, *, read_slot_files: bool) -> Iterator[str]:
         """Yields the holder ids of processes that have ended.
 
-        The caller must end a holder's leases before it asks for the next id. At that point, this
-        generator erases the previous id from its slot file.
+        The caller must end a holder's leases before it asks for the next id, because this generator
+        then erases the previous id from its slot file.
         """
         for slot in self._lease_holder_slots(read_slot_files=read_slot_files):
             if slot == self.slot:
@@ -306,8 +308,8 @@ class ProcessRegistration:
         slot_count = 0
         while companion_path(self._database, slot_suffix(slot_count)).exists():
             slot_count += 1
-        # Readers stop at the first missing file. Delete the highest slot first, so that a crash in
-        # this loop leaves no gap in the numbers.
+        # `iter_slot_files` stops at the first missing file, so a gap in the numbers would hide the
+        # files after it. Delete the highest slot first, so that a crash in this loop leaves no gap.
         for slot in reversed(range(slot_count)):
             remove_companion(self._database, socket_suffix(slot))
             remove_companion(self._database, slot_suffix(slot))
