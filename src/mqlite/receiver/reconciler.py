@@ -1,7 +1,7 @@
 """Makes the schedules in the database match those that the application declares in its code.
 
-The functions here are generators that yield database requests and are sent the responses, so that
-sync and async callers can share them.
+`reconcile` does no I/O itself. It is a generator that yields database requests, and its caller
+sends back the responses. Sync and async callers can therefore share the code.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ _suspended = False
 def set_suspended(suspended: bool) -> None:
     """While `suspended` is true, `reconcile` does nothing in this process.
 
-    A worker can start a new child process long after its own start. The child's code may then be
-    older than the stored schedules, and must not overwrite them. So the child sets this flag during
-    its startup.
+    A worker may start a new child process after running for a long time. By then, a newer version
+    of the application may have updated the stored schedules. The child still runs the old version,
+    and must not undo that update. So the child sets this flag during its startup.
 
     The flag is global because merely importing the application can call `reconcile`.
     """
@@ -36,7 +36,7 @@ def set_suspended(suspended: bool) -> None:
 
 class DeclaredSchedules(ABC):
     """The schedules that the code declares, and the rules for updating and deleting stored ones.
-    There is one subclass for cron functions, and one for periodic tasks."""
+    Each way of declaring a schedule has its own subclass."""
 
     configs: Schedules
     """The declared schedules."""
@@ -72,7 +72,7 @@ def reconcile(declared: DeclaredSchedules) -> RequestGenerator[None]:
     yield from declared.prepare(existing_schedules)
     for (queue, name), config in declared.configs.items():
         existing = existing_schedules.pop((queue, name), None)
-        with suppress(NameConflict, VersionConflict):  # another process was faster
+        with suppress(NameConflict, VersionConflict):  # another process made a change first
             if existing is None:
                 yield CreateSchedule(queue=queue, schedule=config)
             elif (yield from declared.is_outdated(existing)):

@@ -1,8 +1,10 @@
 """Sends a handler's return value as a reply to the queue in the message's `reply_to`.
 
-Any sender can ask for a reply by setting `reply_to`. The method `mq.call` does so: it sends a
-message, and waits for the reply on a temporary queue. Only `mq.call` gets an *error reply* if no
-normal reply can be sent, because it would otherwise keep waiting.
+Any sender can ask for a reply by setting `reply_to`. One such sender is the method `mq.call`, which
+sends a message and then waits for the reply on a temporary queue.
+
+Sometimes the normal reply cannot be sent. `mq.call` then gets an *error reply* with the reason, so
+that it stops waiting. Other senders get no reply in that case.
 """
 
 from __future__ import annotations
@@ -33,8 +35,8 @@ _MAX_ERROR_CHARS: Final = 500
 def build_reply(request: BaseMessage, outcome: Complete) -> OutMessage | None:
     """Builds the reply to the message `request` from the handler's return value.
 
-    Returns None if there is nothing to send. A return value of None is sent only to `mq.call`. For
-    any other sender, None may mean that the handler has already sent a reply itself.
+    If the handler returned None and the sender is not `mq.call`, this function returns None, and no
+    reply is sent. Such a handler may have sent its own reply already.
 
     If the value cannot be encoded as JSON, this function logs a warning and builds an error reply
     instead. The request still counts as completed.
@@ -60,9 +62,9 @@ def send_replies(mq: BaseMQ, claims: Iterable[Claim]) -> None:
     """Sends the replies for handled messages, in one batch for each reply queue. Each `Claim` holds
     a handled message and its reply, if any.
 
-    If a reply queue does not exist, its replies are dropped. If a queue refuses a reply, `mq.call`
-    gets an error reply instead. Unavailable and OutcomeUnknown propagate, so that the caller can
-    try again later.
+    If a reply queue does not exist, its replies are dropped. If a queue refuses a reply for
+    `mq.call`, an error reply is sent instead. Raises Unavailable or OutcomeUnknown after a
+    transient failure, so that the worker can send the replies again later.
     """
     by_queue: dict[str, list[Claim]] = {}
     for claim in claims:

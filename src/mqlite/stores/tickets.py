@@ -1,9 +1,11 @@
 """Tickets: the futures with which callers wait for their database operations.
 
-A store runs operations on a thread of its own. A caller puts a ticket into the store's *backlog*,
-the queue of waiting work. The store's thread takes the ticket, runs its operation, and delivers the
-*outcome*: a result or an error. A thread waits with a `SyncTicket`, and a coroutine waits with an
-`AsyncTicket`.
+A *store* (a database backend) runs operations on a thread of its own. A caller puts a ticket into
+the store's *backlog*, the queue of waiting work. The store's thread takes the ticket, runs the
+ticket's operation, and delivers the *outcome*: a result or an error.
+
+A thread waits with a `SyncTicket`, and a coroutine waits with an `AsyncTicket`. If no caller waits
+for the outcome, a plain `Ticket` is enough.
 """
 
 from __future__ import annotations
@@ -37,9 +39,7 @@ normally because the store's thread has already taken the ticket."""
 
 
 class Ticket:
-    """A request to the store's thread. This base class is for requests that no caller waits for.
-
-    There are two kinds of request:
+    """A request to the store's thread. There are two kinds of request:
 
     - A ticket with an `operation` asks the store to run that operation.
     - A ticket with a `lock_handle` is a *lock request*. Its caller wants to use a SQLite store's
@@ -71,22 +71,22 @@ class Ticket:
         self.on_abandoned = (
             on_abandoned if lock_handle is None else lambda _: lock_handle.release_if_held()
         )
-        """Called with the result if the request succeeds after its caller has stopped waiting, so
-        that the work can be undone. For a lock request, this function releases the lock. It may be
-        called on any thread."""
+        """Undoes the work if the request succeeds after the caller has stopped waiting. This
+        function gets the result as its argument, and may be called on any thread. For a lock
+        request, the function releases the lock."""
         self.lock_handle = lock_handle
         self.started = False
         self.size_bytes = 0 if operation is None else operation.estimated_bytes
         self.may_use_reserve = operation is None or operation.is_settlement
-        """Whether the backlog accepts this ticket even when it is nearly full. The backlog reserves
-        some capacity for lock requests, and for operations that settle (for example, complete) a
-        message."""
+        """Whether this ticket may use the capacity that the backlog keeps in reserve. The reserve
+        is for lock requests and for settlements: operations that end the processing of a message,
+        for example by completing the message."""
         self.result: Any = None
         self.error: BaseException | None = None
         self._init_subclass_fields()
 
     def _init_subclass_fields(self) -> None:
-        """Called at the end of `__init__`."""
+        """Lets a subclass set its own fields without overriding `__init__`."""
 
     @property
     def is_wanted(self) -> bool:
@@ -160,8 +160,8 @@ class SyncTicket(Ticket):
             if error is None:
                 return self.result
         except BaseException:
-            # Set the flag first. If the cleanup below is interrupted too, the store's thread sees
-            # the flag and calls `report_abandoned` itself.
+            # Set `_caller_left` first. If the cleanup below is interrupted too, the store's thread
+            # sees `_caller_left` and calls `report_abandoned` itself.
             self._caller_left = True
             # If the operation has started, wait for it, and pass its result to `on_abandoned`.
             if not withdraw(self) and self.started:
@@ -189,8 +189,9 @@ class AsyncTicket(Ticket):
         self.result_sink: Any = result_sink or self.loop.create_future()
         """Receives the outcome."""
         self.deadline_watch_set: dict[AsyncTicket, None] = {}
-        """The tickets whose deadlines a `TicketDeadlineWatcher` checks, as the keys of a dict. The
-        watcher stores its own dict here, so that `deliver` can remove this ticket from the dict."""
+        """The tickets that a `TicketDeadlineWatcher` is checking for timeouts, in a dict that
+        serves as a set. The watcher replaces this empty dict with its own dict, so that `deliver`
+        can remove the ticket from the watcher."""
 
     @property
     def is_wanted(self) -> bool:

@@ -1,7 +1,12 @@
 """Validates the options of a task, and builds its jobs and its schedule from them.
 
-A job is built in two stages. `TaskRules.build_job_template` applies the options, and
-`JobTemplate.build_job` then adds what depends on the arguments of one call.
+A *task* is a function that workers run in the background. A *job* is one call of a task.
+
+A job is built in two stages. First, `TaskRules.build_job_template` applies the options. Then
+`JobTemplate.build_job` adds the fields that depend on the call's arguments.
+
+Some options concern *debouncing*, which delays a job so that later calls can be merged into the
+job. Calls are merged if they have the same *unique key*, a string that identifies duplicates.
 """
 
 from __future__ import annotations
@@ -32,17 +37,18 @@ _START_OPTIONS: Final = ("at", "delay", "after")
 class JobTemplate(NamedTuple):
     """A validated job that still lacks the parts that depend on a call's arguments.
 
-    A `has_` flag is true if the user has set that field with `Task.using`. `build_job` then keeps
-    the field instead of computing it.
+    `has_id`, `has_unique` and `has_limit` say which fields of `job` the user has set explicitly,
+    for example with `task.using(id=...)`. `build_job` keeps those fields, and computes the others.
     """
 
     job: OutJob
     keys: TaskKeys
+    """Computes the unique key and the limit from a call's arguments."""
     has_id: bool
     has_unique: bool
-    """Whether `job.unique` is set: the key by which duplicate jobs are recognized."""
+    """Whether the user has set `job.unique`, the job's unique key."""
     has_limit: bool
-    """Whether `job.limit` is set: the concurrency or rate limit that it shares with other jobs."""
+    """Whether the user has set `job.limit`, a concurrency or rate limit that several jobs share."""
 
     def build_job(self, body: bytes, args: Sequence[Any], kwargs: Mapping[str, Any]) -> OutJob:
         """Returns the job for one call. `body` is the encoded form of `args` and `kwargs`."""
@@ -55,7 +61,7 @@ class JobTemplate(NamedTuple):
             )
         if not self.has_limit:
             job.limit = self.keys.limit_of_call(args, kwargs)
-        if not job.unique:  # debouncing merges calls by their unique key
+        if not job.unique:  # without a unique key, there is nothing to debounce
             job.debounce_ms = job.max_debounce_ms = 0
         return job
 
@@ -70,8 +76,11 @@ class TaskRules:
         options: TaskBehavior,
         extra_attempts_after_crash: int = 0,
     ) -> None:
-        """`extra_attempts_after_crash` are granted only to a job whose worker has crashed. Raises
-        InvalidArgument if an option is invalid."""
+        """Raises InvalidArgument if an option is invalid.
+
+        A job whose worker has crashed may exceed its normal number of attempts by
+        `extra_attempts_after_crash`.
+        """
         self.name = name
         self.retry_policy = RetryPolicy(options, extra_attempts_after_crash)
         self.timeout_ms = checks.to_positive_ms(options.get("timeout"), "timeout")
@@ -80,12 +89,12 @@ class TaskRules:
             key: value for key, value in options.items() if key in _OPTIONS_STORED_IN_JOB
         }
         """The task's default arguments for `mqlite.job`, the function that builds a job."""
-        jobs.job("", **self._job_defaults)  # raises if one of them is invalid
+        jobs.job("", **self._job_defaults)  # called only to validate the defaults
         self._timezone = options.get("timezone", "UTC")
         self.cron = _cron_expression(options)
         if self.cron:
-            # Parse the expression only to validate it. A step is oversized if it exceeds its field,
-            # such as `*/90` for minutes.
+            # Parse the expression only to validate it. `reject_oversized_steps` refuses a step such
+            # as `*/90` in the minutes field, because an hour has only 60 minutes.
             Cron.parse(self.cron, self._timezone, reject_oversized_steps=True)
             _check_callable_without_arguments(name, function)
 
@@ -93,8 +102,7 @@ class TaskRules:
         """Builds a job template. `overrides` holds the queue and other arguments for `mqlite.job`,
         which take precedence over the task's defaults. Raises InvalidArgument."""
         options: dict[str, Any] = {**self._job_defaults, **overrides}
-        # To debounce is to delay a job, so that later calls can merge into it. An explicit start
-        # time or dependency turns off the task's default debouncing.
+        # If the caller has said when the job starts, the task's default `debounce` does not apply.
         if "debounce" not in overrides and any(options.get(key) for key in _START_OPTIONS):
             options.pop("debounce", None)
         # The task's default `max_debounce` applies only to a job that is debounced.
@@ -109,8 +117,8 @@ class TaskRules:
             jobs_or_ids = after if is_collection else [after]
             options["after"] = [getattr(each, "id", each) for each in jobs_or_ids]
         if options.get("ttl") is not None:
-            # A task's `ttl` limits only when an attempt may start, so a running job must not
-            # expire.
+            # For a task, `ttl` (time to live) is a deadline for starting an attempt. An attempt
+            # that has started in time may finish after the deadline.
             options["expire_running"] = False
         job = jobs.job(
             options.pop("queue"), subject=self.name, content_type=_JSON_CONTENT_TYPE, **options
@@ -124,8 +132,8 @@ class TaskRules:
         )
 
     def build_schedule(self, priority: int, body: bytes = b"{}") -> ScheduleConfig:
-        """Returns the schedule of a periodic task. If the task has a `ttl`, a run that was missed
-        by more than the `ttl` is skipped."""
+        """Returns the schedule of a periodic task. If the task has a `ttl`, the schedule skips any
+        run that is late by more than the `ttl`."""
         template = self.build_job_template({"queue": "", "priority": priority, "debounce": None})
         job = template.build_job(body, args=(), kwargs={})
         return ScheduleConfig(
@@ -147,7 +155,7 @@ def validate_task_defaults(defaults: TaskDefaults) -> None:
 
 def _check_callable_without_arguments(task_name: str, function: Callable[..., Any]) -> None:
     try:
-        # `lenient` leaves out of the check any argument that a decorator might supply.
+        # A decorator might supply some arguments itself. `lenient` treats these as optional.
         effective_signature(function, lenient=True).bind()
     except TypeError as error:
         raise InvalidArgument(
@@ -156,8 +164,8 @@ def _check_callable_without_arguments(task_name: str, function: Callable[..., An
 
 
 def _cron_expression(options: TaskBehavior) -> str:
-    """Returns the schedule that the option `cron` or `every` gives, as a cron expression. It is
-    empty for a task that is not periodic."""
+    """Returns the option `cron`, or converts the option `every` to an expression such as
+    "@every 5m". Returns an empty string if the task has neither option."""
     if "every" not in options:
         if "cron" in options and not checks.validate_text(options["cron"], "cron").strip():
             raise InvalidArgument("cron must not be empty")

@@ -1,7 +1,8 @@
 """Lists a job's recorded progress and its child jobs, one page at a time.
 
-A job records its progress in the table `mqlite_checkpoints`, so that it can continue after a pause
-or a retry. Each row there is called a *step*, and is one of:
+A job records its progress so that it can continue after a pause or a retry. Each record is a row of
+the table `mqlite_checkpoints`. The database calls such a row a *checkpoint*, and the public API
+calls the same row a *step*. A step is one of:
 
 - A result or value that the job has saved.
 - A signal that was sent to the job.
@@ -11,8 +12,8 @@ or a retry. Each row there is called a *step*, and is one of:
 Stored values can be large. So each listing first reads only ids and sizes, and then loads the rows
 that fit on a page.
 
-The generators here yield SQL to the store, which runs it and sends back the rows. Their return
-type, `OperationSteps`, has nothing to do with a job's steps.
+The generators here yield SQL to the store (the database backend), which runs the SQL and sends back
+the rows. `OperationSteps[T]` is the type of such a generator that returns a `T`.
 """
 
 from __future__ import annotations
@@ -46,18 +47,18 @@ SELECT_WAIT_AND_ANY_CHECKPOINT: Final = Sql.no_lock("""
            (SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = j.job_id LIMIT 1)
       FROM mqlite_jobs AS j WHERE job_id = ?
 """)
-"""Selects two step ids for a job:
+"""Selects two values for a job:
 
-- The id of the job's most recent wait (`parked_in`), or 0 if the job has finished. Only unfinished
-  jobs have `forget_at = 0`.
-- The id of an arbitrary step. This only shows whether the job has steps: it is NULL if not.
+- The id of the job's most recent wait, which is in the column `parked_in`. For a finished job, the
+  query gives 0 instead. A job is finished if its `forget_at` is not 0.
+- The id of any one of the job's steps, or NULL if the job has no steps.
 """
 _SELECT_SIZES_TEMPLATE: Final = """
     SELECT id, coalesce(length(value), 0) FROM mqlite_checkpoints
      WHERE job_id = ? {} AND id + 0 > ? ORDER BY id + 0 LIMIT ?
 """
 """Selects the ids and value sizes of a job's steps. The `+ 0` stops the query planner from using
-the index on `id`, which covers the steps of all jobs."""
+the index on `id`. With that index, the query would scan the steps of all other jobs too."""
 SELECT_SIZES: Final = Sql.no_lock(_SELECT_SIZES_TEMPLATE.format(""))
 SELECT_NAMED_SIZES: Final = Sql.no_lock(_SELECT_SIZES_TEMPLATE.format("AND name = ?"))
 SELECT_STEPS: Final = Sql.no_lock(f"""
@@ -66,8 +67,8 @@ SELECT_STEPS: Final = Sql.no_lock(f"""
            c.saved_at, c.due_at, c.children, c.fatal, c.value
       FROM mqlite_checkpoints AS c WHERE c.id IN (SELECT value FROM json_each(?))
 """)
-"""Selects steps by id. A wait is reported as 'completed' once its signal has arrived or its
-children have ended, even if its row does not say so yet."""
+"""Selects steps by id. The stored state of a wait can still be 'waiting' after the signal has
+arrived or the children have ended. The query reports such a wait as 'completed'."""
 SELECT_GATHER: Final = Sql.no_lock(
     "SELECT id, children FROM mqlite_checkpoints WHERE job_id = ? AND name = ? AND kind = 'gather'"
 )
@@ -77,11 +78,12 @@ SELECT_CHILD_SIZES: Final = Sql.no_lock("""
       FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE d.job_id = ? AND d.place >= ? AND d.place < ? ORDER BY d.place LIMIT ?
 """)
-"""Selects the sequence number, result size and `place` of each child of a gather.
+"""Selects three values for each child of a gather: the child's sequence number (`seq`, an integer
+key of the job), the size of its result, and its `place`.
 
 Each child has a row in `mqlite_dependencies`, where `job_id` is the parent and `after_id` is the
-child. `place` numbers the children consecutively. Each gather has its own range of these numbers,
-so a range selects the children of one gather.
+child. The children of one gather have consecutive numbers in the column `place`. The ranges of two
+gathers never overlap, so the query can select a gather's children by their range.
 """
 SELECT_CHILDREN: Final = Sql.no_lock(f"""
     SELECT j.seq, j.result, {job_tracking.JOB_COLUMNS} FROM {job_tracking.JOBS_WITH_MESSAGES}
@@ -91,8 +93,10 @@ SELECT_CHILDREN: Final = Sql.no_lock(f"""
 
 @operation(read_only=True)
 def list_steps(job_id: str, name: str, after_id: int, limit: int) -> OperationSteps[StepPage]:
-    """Returns a page of a job's steps, and the wait that the job is paused in. A nonempty `name`
-    selects only the steps of that name. Raises InvalidArgument, NotFound."""
+    """Returns a page of a job's steps, and the job's current wait if it has one.
+
+    If `name` is not empty, only steps with that name are listed. Raises InvalidArgument, NotFound.
+    """
     check_name(job_id, "id")
     if name:
         check_name(name)
@@ -189,8 +193,8 @@ def _page_size(limit: int) -> int:
 
 
 def _ids_on_page(size_rows: Sequence[Row], limit: int) -> list[int]:
-    """Returns the ids of the first rows that fit on a page. Each row starts with an id and a
-    size."""
+    """Returns the ids of as many rows as fit on a page. The first two columns of each row must be
+    an id and a size in bytes."""
     ids = []
     total_bytes = 0
     for id_, size, *_ in size_rows[:limit]:

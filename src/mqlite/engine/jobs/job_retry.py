@@ -2,10 +2,12 @@
 
 When a job fails, its message is set aside as a *dead letter*. A retry has three parts:
 
-1. It *redrives* the job: the dead letter becomes an active message again.
-2. It restores the job's *dependents*: the jobs that were to run after it, and were canceled.
-3. It resets any *fatal wait*. A job can wait for a signal or for its child jobs, and the result of
-   the wait is saved. If that result made the job fail, the job would fail again without the reset.
+1. The retry *redrives* the job: the dead letter becomes an active message again.
+2. The retry restores the job's *dependents*. These are the jobs that were to run after the job, and
+   were canceled when it failed.
+3. The retry resets any *fatal wait*. A job can wait for a signal or for its child jobs, and mqlite
+   saves the result of the wait. A wait is fatal if its result made the job fail. Without the reset,
+   the retried job would read the same saved result, and fail again.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -40,9 +42,11 @@ SELECT_JOB: Final = Sql.no_lock("SELECT seq, phase, queue_id FROM mqlite_jobs WH
 def retry_job(job_id: str) -> TransactionPlan[Job]:
     """Retries a failed job, in two transactions.
 
-    `job_id` can also name a canceled dependent. That job is restored, provided that the failed jobs
-    before it have been redriven. Raises InvalidArgument for any other job, and NotFound if the job
-    or its dead letter does not exist.
+    `job_id` can also name a canceled dependent. The dependent is restored if the failed jobs that
+    it depends on have been redriven.
+
+    Raises InvalidArgument if the job is neither a failed job nor such a dependent. Raises NotFound
+    if the job or its dead letter does not exist.
     """
     check_name(job_id, "id")
     yield run_pending_follow_ups()
@@ -55,7 +59,7 @@ def run_pending_follow_ups() -> OperationSteps[None]:
     """Runs the *follow-ups*: work that earlier transactions postponed until after their commit. If
     another process is running the follow-ups, this waits for that process.
 
-    A retry must do this first. For example, a pending follow-up may be about to cancel a dependent
+    A retry must run them first. For example, a pending follow-up may be about to cancel a dependent
     of the failed job. The retry can restore that dependent only after it has been canceled.
     """
     yield from follow_up_runner.run_due(wait_for_lock=True).create_steps()
@@ -115,8 +119,8 @@ def restore_dependents_and_waits(seq_by_job_id: dict[str, int]) -> OperationStep
     """Restores the dependents of the given jobs, and resets the jobs' fatal waits. Each given job
     has just been redriven, or is itself a canceled dependent.
 
-    If a job failed because its child jobs failed, those children are retried too. So are their own
-    failed children, and so on.
+    If a job failed because its child jobs failed, those children are retried too. The same applies
+    to failed grandchildren, and so on.
     """
     outcome = yield from restore_dependents(seq_by_job_id)
     generation = seq_by_job_id

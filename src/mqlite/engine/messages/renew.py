@@ -3,9 +3,9 @@
 A receiver holds a *lease* on each message that it is processing, so that no other receiver gets the
 message. The type `Lease` identifies a lease by the message's sequence number and a lock token.
 
-A lease can be renewed only while it is *live*. An ordinary lease is live until its deadline. The
-lease of a worker (mqlite's own runner of handlers) stays live even after the deadline, until
-background maintenance takes the message back.
+A lease can be renewed only while it is *live*. An ordinary lease is live until its deadline. A
+*worker*, the process in which mqlite runs an application's handlers, gets more time: a worker's
+lease stays live after the deadline, until background maintenance returns the message to its queue.
 
 The generators here yield SQL statements and other steps. The *store* (the database backend) runs
 each step, and sends back the result.
@@ -37,9 +37,9 @@ RENEW: Final = Sql.write(
     only_changes_leases=True,
 )
 """Extends one lease. Parameters: the new deadline, the sequence number, the queue id, the token and
-the current time. Because of `only_changes_leases`, its commit does not wait for the disk."""
+the current time. `only_changes_leases` lets the store commit without waiting for the disk."""
 RENEW_DURABLY: Final = Sql.write(RENEW.text)
-"""The same, but its commit waits for the disk."""
+"""Like `RENEW`, but the store waits until the commit has reached the disk."""
 RENEW_BATCH: Final = Sql.write(
     f"""
     UPDATE mqlite_messages AS m SET locked_until = max(m.locked_until, ?)
@@ -72,10 +72,11 @@ RENEW_BATCH: Final = Sql.write(
 """Extends several leases, and returns each live lease with its deadline. Parameters: the new
 deadline, the leases as a JSON list, the queue id and the current time.
 
-A handler's own transaction may have locked the row of its message. Waiting for that row would delay
-all other renewals, so the PostgreSQL version skips locked rows. It works in three stages:
+A handler can complete its message inside the application's own transaction, which then locks the
+message's row. Waiting for that row would delay all other renewals, so the PostgreSQL version skips
+locked rows. That version has three stages:
 
-1. `held` finds the live leases, with each sequence number as `place` and each deadline as `until`.
+1. `held` finds the live leases. It renames `seq` to `place`, and `locked_until` to `until`.
 2. `free` locks the rows of these leases, but skips any row that another transaction has locked.
 3. `renewed` extends the leases in `free`. A skipped lease is returned with its old deadline.
 
@@ -89,8 +90,11 @@ SELECT_TOKENS: Final = Sql.no_lock("""
 
 
 class Renewal(RenewResult, frozen=True):
-    """The result of renewing one lease. The lease may expire during a slow commit, so the store
-    calls `check_leases_after_commit` before it returns the result."""
+    """The result of renewing one lease.
+
+    A commit can be so slow that the renewed lease has expired by the end of the commit. So the
+    store calls `check_leases_after_commit` before it passes the result to the caller.
+    """
 
     def check_leases_after_commit(self, now: int) -> Renewal:
         """Returns the result with the lease's remaining time. Raises LockLost if it has expired."""
@@ -119,8 +123,11 @@ class Renewals(list[RenewResult]):
 
 @operation(is_settlement=True, is_quick=True)
 def renew(queue_name: str, seq: int, token: str, durable: bool = False) -> OperationSteps[Renewal]:
-    """Extends a live lease to the queue's lock duration from now, but never shortens it. With
-    `durable`, the commit waits for the disk. Raises NotFound, LockLost."""
+    """Moves a live lease's deadline to the current time plus the queue's lock duration, unless the
+    deadline is already later.
+
+    With `durable`, the commit waits for the disk. Raises NotFound, LockLost.
+    """
     queue = yield from require_queue(queue_name)
     if not token:
         raise lock_lost_error(seq)
@@ -152,13 +159,14 @@ def renew_batch(queue_name: str, leases: Sequence[Lease]) -> OperationSteps[Rene
     new_deadline = now + queue.config.lock_duration_ms
     statement = Statement(RENEW_BATCH, (new_deadline, json.dumps(leases_with_token), queue.id, now))
     worker_leases = [(seq, token) for seq, token in leases_with_token if is_worker_token(token)]
-    # `FinalStatement` lets the store send the commit along with the statement. A batch with
-    # workers' leases cannot commit yet, because `extend_slots_on_hold` below may have to write too.
+    # `FinalStatement` lets the store send the commit along with the statement. If the batch has a
+    # worker's lease, the transaction must stay open for `extend_slots_on_hold` below.
     rows = yield (statement if worker_leases else FinalStatement(statement))
     deadlines = {(seq, token): deadline for seq, token, deadline in rows}
-    # Canceling a running job ends its lease, but the worker may take a while to stop the job. Until
-    # then the job must still count toward its concurrency limit, so its slot in that limit is "on
-    # hold". An attempt to renew the lost lease shows that the job still runs, so extend the hold.
+    # A job with a concurrency limit occupies one of the limit's slots while the job runs. Canceling
+    # the job ends its lease immediately, but the worker may need time to stop the job. Meanwhile,
+    # the slot stays reserved ("on hold") for a limited time. If the worker still tries to renew the
+    # lost lease, the job is still running, so extend the reservation.
     lost_worker_seqs = [seq for seq, token in worker_leases if (seq, token) not in deadlines]
     yield from job_limits.extend_slots_on_hold(lost_worker_seqs, new_deadline)
     if deadlines:
@@ -172,9 +180,9 @@ def still_held(
 ) -> OperationSteps[Renewals]:
     """Reads which leases are still held, without renewing them.
 
-    A worker cannot renew its leases while another connection holds the database's write lock, so it
-    calls this instead. The store lets no worker's lease expire before `expiry_postponed_until`, so
-    each lease is reported to last at least until then.
+    A worker cannot renew its leases while another connection holds the database's write lock. The
+    worker then calls this operation instead. In that situation, the store postpones the expiry of
+    workers' leases until `expiry_postponed_until`, so no reported deadline is earlier than that.
     """
     queue = yield from require_queue(queue_name)
     rows = yield Statement(SELECT_TOKENS, (json.dumps([seq for seq, _ in leases]), queue.id))

@@ -1,8 +1,8 @@
-"""Tells a worker that uses a broker over HTTP which of its queues might have messages.
+"""Tells a worker which of its queues might have messages, by polling the broker (mqlite's server).
 
-The *dispatcher* is the part of a worker that receives (*claims*) messages for the handlers. It
-should not keep sending receive requests to empty queues. So background threads watch the broker
-with *long polls*: requests that the broker answers only when something changes or a timeout ends.
+The *dispatcher* is the part of a worker that receives (*claims*) messages for the handlers. The
+dispatcher should not keep sending receive requests to empty queues. So two background threads watch
+the broker with *long polls*: requests that the broker answers only after a change or a timeout.
 
 - The *queue poller* finds out which queues are *ready*, which means that they have messages. It
   also finds out which queues are *missing*, which means that they do not exist.
@@ -32,14 +32,14 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 _BUSY_POLL_MS: Final = 50
-"""The polling interval while a queue has messages, but no free handler."""
+"""The pause between polls while a queue has messages and all its handlers are busy."""
 _OLD_BROKER_POLL_MS: Final = 250
 """How often to try receiving if the broker is too old to report which queues are ready."""
 
 
 class _PollerThread:
-    """A thread that calls `poll` repeatedly. It has its own connection to the broker, which `stop`
-    closes to interrupt the poll."""
+    """A thread that calls `poll` repeatedly. The thread has its own connection to the broker, so
+    that `stop` can interrupt a long poll by closing the connection."""
 
     def __init__(self, name: str, mq: BaseMQ, poll: Callable[[BaseMQ], object]) -> None:
         self.stopped = False
@@ -77,11 +77,12 @@ class _PollerThread:
 class BrokerHints(QueueHints):
     """Runs the two pollers, and passes their results to the dispatcher.
 
-    A ready queue is marked in `_inflight`, so that the dispatcher tries to receive from it. When a
-    job is canceled and the worker holds the job's message, that message is marked as canceled.
+    This class uses three attributes of its base class:
 
-    Two attributes come from the base class. `_inflight` tracks the ready queues and the received
-    messages. `_lanes` has the dispatcher's state for each of the worker's queues, by queue name.
+    - `_inflight` tracks the ready queues, and the messages that the worker holds. Marking a queue
+      as ready there makes the dispatcher try to receive from the queue.
+    - `_lanes` has the dispatcher's state for each of the worker's queues, by queue name.
+    - `_missing_queues` has the names of the queues that the dispatcher has found to be missing.
     """
 
     def __init__(
@@ -94,7 +95,8 @@ class BrokerHints(QueueHints):
         self._last_readiness = Readiness()
         """The queues that had messages, and those that were missing, in the last response."""
         self._queue_emptied = threading.Event()
-        """Set when a receive request has emptied a queue, to end the queue poller's pause."""
+        """Set when the dispatcher has emptied a queue. The queue poller waits on this event between
+        polls, so that setting the event starts the next poll early."""
         self._queue_poller = _PollerThread("queue watch", mq, self._poll_queues)
         self._cancellation_poller = _PollerThread("cancellations", mq, self._poll_cancellations)
 
@@ -116,15 +118,16 @@ class BrokerHints(QueueHints):
                 self._on_queue_poll_failure(error)
 
     def _wait_for_messages(self, poll_mq: BaseMQ, previous: Readiness) -> None:
-        """Long-polls until the ready or missing queues differ from `previous`."""
-        # A worker with a single queue sends its receive requests as long polls. So the queue poller
-        # has nothing to watch, unless that queue is missing.
+        """Waits for the broker to report a change since `previous`, and marks the ready queues."""
+        # If the worker has only one queue, the dispatcher's own receive request waits at the broker
+        # for a message. The queue poller is then needed only while that queue is missing.
         if len(self._lanes) == 1 and not self._missing_queues:
             self._queue_emptied.wait(RECHECK_MS / 1000)
             self._last_readiness = Readiness()
             return
-        # Two changes do not end a long poll: a missing queue is created, or a message returns to a
-        # queue that was already ready. If either could happen, shorten the poll's timeout.
+        # The broker does not end a long poll when a missing queue is created. It may also overlook
+        # a message that returns to a queue that was already ready. So while any queue is missing or
+        # ready, use a short timeout, and let the next poll find such changes.
         needs_recheck = previous.ready or previous.missing or self._missing_queues
         self._last_readiness = readiness = poll_mq.do(
             WaitForMessages(
@@ -139,12 +142,13 @@ class BrokerHints(QueueHints):
         existence_changed = self._missing_queues.symmetric_difference(readiness.missing)
         any_newly_ready = self._inflight.mark_queues_ready([*readiness.ready, *existence_changed])
         if readiness.ready and not any_newly_ready:
-            # These queues were marked already, so their handlers are busy. Poll less often.
+            # The dispatcher already knew that these queues are ready, and has not emptied them. So
+            # their handlers are busy, and the next poll can wait.
             self._queue_emptied.wait(_BUSY_POLL_MS / 1000)
 
     def _on_queue_poll_failure(self, error: MqliteError) -> None:
         """Stops the worker after a permanent error, and pauses after a transient one."""
-        # Errors are logged per queue, but this poll covers all queues. Use the first queue's log.
+        # Each queue has its own error reporter. This poll covers all queues, so use the first one.
         reporter = next(iter(self._lanes.values())).reporter
         if is_permanent(error):
             reporter.report_queue_error("stopped receiving from", error)
@@ -160,7 +164,8 @@ class BrokerHints(QueueHints):
         self._cancellation_poller.start()
 
     def _poll_cancellations(self, poll_mq: BaseMQ) -> None:
-        """Makes one long poll for canceled jobs, and marks their received messages as canceled."""
+        """Makes one long poll for canceled jobs. If the worker holds the message of such a job, the
+        message is marked as canceled."""
         try:
             self._wait_for_cancellations(poll_mq)
             self._cancellation_poller.consecutive_failures = 0

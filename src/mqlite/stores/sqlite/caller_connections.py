@@ -36,17 +36,19 @@ DEFERRED_BEGIN_ADVICE: Final = {
     "nothing else emit BEGIN",
     "Django": "call `mqlite.configure(connection)` in a receiver of `connection_created`",
 }
-"""Advice for an error message, by library: how to avoid a deferred BEGIN. That is SQLite's default
-BEGIN, which takes no write lock. If such a transaction reads first, it may be unable to write
-later."""
+"""The advice that an error message gives, for each library, on how to avoid a deferred BEGIN.
+
+A deferred BEGIN is SQLite's default, and takes no write lock. If the transaction reads first, and
+another connection then commits, the transaction can no longer write.
+"""
 _SUPPORTED_CONNECTIONS_ADVICE: Final = (
     "use a connection of the standard library's sqlite3 or of aiosqlite, a sync or "
     "async SQLAlchemy Connection or Session over these, or Django's. Another SQLite "
     "library in the same process can break the file's locks"
 )
 
-# We avoid a SELECT from pragma_database_list, which would count as a read in the caller's
-# transaction. After a read, a transaction cannot write once another connection has committed.
+# A SELECT from `pragma_database_list` would count as a read in the caller's transaction, and could
+# make a later write fail as described above. The PRAGMA statement does not count as a read.
 _LIST_DATABASES_SQL: Final = "PRAGMA database_list"
 
 
@@ -65,8 +67,8 @@ class CallerConnection:
 
     @property
     def is_autocommit(self) -> bool:
-        """Whether the connection is in autocommit mode. The caller would then never end a
-        transaction that mqlite begins."""
+        """Whether the connection is in autocommit mode. In that mode the caller does not expect to
+        commit, so a transaction that mqlite began would stay open."""
         if self.library == "Django":
             return bool(self._orm_connection.get_autocommit())
         return (
@@ -78,7 +80,7 @@ class CallerConnection:
 class AsyncCallerConnection(NamedTuple):
     aiosqlite_connection: Any
     sync_connection: CallerConnection
-    """The `sqlite3` connection inside. Its SQL must run on aiosqlite's thread."""
+    """The `sqlite3` connection that aiosqlite wraps. Use it only on aiosqlite's thread."""
 
 
 def adapt_connection(connection: Any) -> CallerConnection:
@@ -87,7 +89,7 @@ def adapt_connection(connection: Any) -> CallerConnection:
     unwrapped = unwrap_connection(connection)
     is_sqlalchemy = unwrapped.orm_name == "SQLAlchemy"
     if is_sqlalchemy and "aiosqlite" in class_packages_of(unwrapped.driver_connection):
-        # An async SQLAlchemy connection wraps aiosqlite's, which has the `sqlite3` one in `_conn`.
+        # SQLAlchemy wraps an aiosqlite connection, which keeps the `sqlite3` connection in `_conn`.
         unwrapped = unwrapped._replace(
             driver_connection=strip_tracing_proxies(unwrapped.driver_connection._conn)
         )
@@ -105,10 +107,10 @@ def adapt_connection(connection: Any) -> CallerConnection:
 def _prevent_commit_on_savepoint_release(connection: Any) -> None:
     """Keeps a SQLAlchemy connection's transaction open when a savepoint ends.
 
-    If no BEGIN was sent, SQLite treats the outermost savepoint (`begin_nested`) as the whole
-    transaction, and its RELEASE would commit before the caller does. So just before each
-    RELEASE, we create a second savepoint with the same name. The RELEASE ends that one, and the
-    original stays open until the COMMIT.
+    If no BEGIN was sent, SQLite treats the outermost savepoint (SQLAlchemy's `begin_nested`) as the
+    whole transaction. Releasing that savepoint would commit before the caller intends to. So just
+    before each RELEASE, a listener creates a second savepoint with the same name. The RELEASE ends
+    only the second savepoint, and the original savepoint stays open until the caller commits.
     """
     from sqlalchemy import event
 

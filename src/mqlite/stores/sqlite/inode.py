@@ -2,11 +2,11 @@
 
 These locks solve two problems:
 
-- A hard link or a bind mount can give one database two paths. A separate lock file next to the
-  database would then not keep other processes out. So `lock_database_under_one_name` locks the
-  database file itself (its inode), which is the same through every path.
+- A hard link or a bind mount can give one database two paths. Each path would have its own lock
+  file, so lock files cannot keep other processes out. `lock_database_under_one_name` therefore
+  locks the database file itself (its inode), which is the same through every path.
 - SQLite uses POSIX locks. A process loses all its POSIX locks on a file as soon as it closes any
-  descriptor of that file. So `duplicate_sqlite_locks` takes a second set of locks that survives.
+  descriptor of that file. So `duplicate_sqlite_locks` takes extra locks that are not lost this way.
 
 Both functions use the open file description (OFD) locks of Linux and macOS. An OFD lock covers a
 range of bytes, which may lie beyond the end of the file. The lock belongs to one `open` call, so
@@ -47,8 +47,8 @@ _ACCESS_BYTE: Final = 0x40000000 + 512
 """A process must lock this byte to use the database. SQLite's own locks are on the 512 bytes from
 offset 0x40000000, so this is the first byte after them."""
 _NAME_BYTES_START: Final = _ACCESS_BYTE + 1
-"""The start of the *name bytes*. A process locks one of these bytes to show under which name it has
-opened the file; see `lock_database_under_one_name`."""
+"""The offset at which the *name bytes* begin. Each possible name of the database file is hashed to
+one of these bytes. A process locks that byte to show which name it has used to open the file."""
 _SQLITE_IN_USE_BYTES: Final = {"": 0x40000000 + 2, "-shm": 128}
 """SQLite marks a file as in use by locking one byte. These are the offsets of that byte in the
 database file (no suffix) and in the index of the write-ahead log (suffix `-shm`)."""
@@ -81,8 +81,8 @@ def is_same_file(one: Path, other: Path) -> bool:
 
 
 class InodeLock:
-    """A lock on one byte, acquired on construction. The system releases it when the process
-    ends."""
+    """An OFD lock on one byte of a file. The constructor acquires the lock. The operating system
+    releases the lock when the process ends."""
 
     _byte: int
     _descriptor: int
@@ -136,9 +136,9 @@ def lock_database_under_one_name(database: Path, *, shared: bool) -> InodeLock:
     """Locks a database, and refuses if another process has it open under another name, such as a
     hard link. With `shared`, processes that use the same name can hold the lock together.
 
-    A *name* is a directory plus a file name. Each process hashes the name that it uses, and locks
-    the name byte at that offset. Processes that use the same name therefore lock the same byte. If
-    any other name byte is locked, the file is open under another name.
+    A *name* is a directory plus a file name. Each process locks the name byte that belongs to the
+    name it uses. Processes that use the same name therefore lock the same byte. If any other name
+    byte is locked, the file is open under another name.
 
     Raises the same errors as `InodeLock`.
     """
@@ -147,7 +147,8 @@ def lock_database_under_one_name(database: Path, *, shared: bool) -> InodeLock:
     if sys.platform == "darwin":
         raise NotImplementedError
     name_hash = crc32(repr((file_identity(database.parent), database.name)).encode())
-    # Add 1, so that the range before our byte is never empty. A length of 0 means "to the end".
+    # The check below tests the name bytes before `our_byte`. Add 1 so that this range is never
+    # empty, because `fcntl` treats a length of 0 as a range without an end.
     our_byte = _NAME_BYTES_START + 1 + name_hash
     lock = InodeLock(database, _ACCESS_BYTE, "F_RDLCK" if shared else "F_WRLCK")
     try:
@@ -168,13 +169,14 @@ def _is_any_other_name_byte_locked(descriptor: int, our_byte: int) -> bool:
 
 
 def duplicate_sqlite_locks(database: Path, cleanup: ExitStack) -> InodeLock | None:
-    """Duplicates the locks that tell other processes that this process is using the database.
+    """Takes extra locks that show other processes that this process is using the database.
 
     The application may open and close the database file, for example to copy it. This process then
-    loses SQLite's own locks. Without the duplicates, SQLite in another process could conclude that
+    loses SQLite's own locks. Without the extra locks, SQLite in another process could conclude that
     it is the database's last user, and delete the write-ahead log when it closes.
 
-    Closing `cleanup` releases the duplicates. Close it before this process's last connection.
+    Closing `cleanup` releases the extra locks. The caller must close `cleanup` before closing this
+    process's last connection to the database.
 
     Returns the lock on the `-shm` file, or None if this process has no such lock. That is the case
     on Windows, after a failure to lock, and on systems without OFD locks.

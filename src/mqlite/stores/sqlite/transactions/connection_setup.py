@@ -1,11 +1,12 @@
 """Implements `mqlite.configure`, which lets an application's connections share a file with mqlite.
 
-In SQLite, a transaction that has read cannot write once another connection has committed. So a
-configured connection runs its first reads outside any transaction. It begins the transaction, and
-takes the write lock, just before its first write.
+Suppose that a SQLite transaction reads, another connection commits, and the transaction then tries
+to write. SQLite refuses the write, because the transaction has seen outdated data. To avoid this, a
+configured connection runs its first reads outside any transaction. Just before its first write, the
+connection begins the transaction and takes the database's write lock.
 
-A configured connection also runs no automatic *checkpoints*, which copy SQLite's write-ahead log
-(WAL) into the database file. mqlite runs the checkpoints instead.
+A configured connection also leaves *checkpoints* to mqlite. A checkpoint copies SQLite's
+write-ahead log (WAL) into the database file.
 """
 
 from __future__ import annotations
@@ -50,10 +51,11 @@ def configure(connection: Any) -> None:
 def configure_app_locking(
     django_connection: Any, lock_mode: AtomicLock, alias_context: AliasContext
 ) -> None:
-    """Configures a connection on behalf of mqlite's Django app.
+    """Configures a Django connection. mqlite's Django app calls this function automatically.
 
-    `lock_mode` says when an atomic block takes the write lock. If the project has called
-    `configure` on the connection, the mode stays "first_write" instead.
+    `lock_mode` says when a `transaction.atomic()` block takes the write lock. If the application
+    has also called `configure` on this connection, `lock_mode` is ignored, and the block takes the
+    lock at its first write.
     """
     _configure_underlying_connection(django_connection)
     django_setup.install_lock_wrapper(django_connection, lock_mode, alias_context)
@@ -67,9 +69,11 @@ def _configure_sqlite3_connection(connection: Any) -> None:
     get_connection_state(connection).is_configured = True
     _begin_transactions_at_first_write(connection)
     cursor = sqlite3.Cursor(connection)
-    with suppress(sqlite3.OperationalError):  # fails during a transaction on any connection
-        # mqlite needs auto-vacuum, which must be set before any connection creates a table. Setting
-        # it writes to the file even if the value is the same, so check first.
+    # These settings are optional here: SQLite may refuse to change them while this connection or
+    # another connection has a transaction open.
+    with suppress(sqlite3.OperationalError):
+        # mqlite needs auto-vacuum, which must be set before the first table is created. Setting the
+        # pragma always writes to the file, so skip the write if the value is already right.
         if cursor.execute("PRAGMA auto_vacuum").fetchall() != [(_AUTO_VACUUM_INCREMENTAL,)]:
             cursor.execute("PRAGMA auto_vacuum = INCREMENTAL")
         cursor.execute("PRAGMA journal_mode = WAL")
@@ -84,10 +88,10 @@ def _configure_sqlite3_connection(connection: Any) -> None:
 
 
 def _begin_transactions_at_first_write(connection: Any) -> None:
-    # `isolation_level = "IMMEDIATE"` makes `sqlite3` begin a transaction at the first write. But
-    # `autocommit=False` overrides that setting, and keeps a transaction open all the time. So
-    # switch such a connection to the legacy mode. The switch commits, so skip it if the connection
-    # has written anything.
+    # `isolation_level = "IMMEDIATE"` makes `sqlite3` begin a transaction at the first write. But a
+    # connection with `autocommit=False` ignores `isolation_level`, and always has a transaction
+    # open. So switch such a connection to legacy transaction control, where `isolation_level`
+    # applies. Switching commits the open transaction, which is safe only if nothing was written.
     if getattr(connection, "autocommit", None) is False and not connection.total_changes:
         connection.autocommit = True  # ends the transaction that `autocommit=False` keeps open
         connection.autocommit = _LEGACY_TRANSACTION_CONTROL
@@ -111,9 +115,12 @@ def _configure_engine(engine: Any) -> None:
 
 
 def _configure_on_checkout(connection: Any) -> None:
-    """Configures a SQLAlchemy connection when it is first checked out. The pool's "connect" event
-    would miss connections that were created before the engine was configured."""
-    if "mqlite" in connection.info:  # already configured; `info` outlives a checkout
+    """Configures a SQLAlchemy connection when the application first takes it from the pool.
+
+    A listener for the pool's "connect" event would not be enough, because the pool may have opened
+    some connections before `configure` was called.
+    """
+    if "mqlite" in connection.info:  # this connection was configured on an earlier checkout
         return
     raw_connection = driver_connection_of(connection)
     try:
@@ -133,8 +140,11 @@ def _configure_on_checkout(connection: Any) -> None:
 def _prepare_for_write(
     connection: Any, cursor: Any, statement: str, parameters: Any, context: Any, many: bool
 ) -> None:
-    """Runs before each SQLAlchemy statement. Before a transaction's first write, it fetches unread
-    rows, checkpoints a large WAL, and takes the write lock."""
+    """Runs before each SQLAlchemy statement, and prepares for a transaction's first write.
+
+    This function fetches any unread rows of earlier queries, because an unfinished query could make
+    the write fail. It then runs a checkpoint if the WAL is large, and takes the write lock.
+    """
     raw_connection = driver_connection_of(connection)
     if raw_connection.in_transaction:
         return
@@ -147,8 +157,8 @@ def _prepare_for_write(
             wal_limit.checkpoint_large_wals()
         else:  # aiosqlite, whose event loop must not wait for the disk
             wal_limit.checkpoint_large_wals(in_background=True)
-    # This test is narrower than `may_write`. It leaves out statements such as PRAGMA and VACUUM,
-    # which may not work inside a transaction.
+    # Not every statement that may write gets a transaction. For example, VACUUM and some PRAGMA
+    # statements do not work inside a transaction.
     needs_transaction = is_for_update or WRITE_STATEMENT_PATTERN.match(statement)
     if needs_transaction and raw_connection.isolation_level is not None:
         connection.exec_driver_sql("BEGIN IMMEDIATE")
@@ -159,9 +169,9 @@ def _buffer_query_rows(
 ) -> None:
     """Runs after each SQLAlchemy statement, and arranges for a query's rows to be read into memory.
 
-    Unread rows keep the connection on an old snapshot of the database, from which it cannot write.
-    A streamed result is read just before the next write. Any other result is read immediately,
-    unless a transaction is already open.
+    While a query has unread rows, the connection sees an old snapshot of the database, and a write
+    can fail. So outside a transaction, the rows are normally read immediately. If the application
+    has asked to stream the rows, `BufferedCursor` reads the rest just before the next write.
     """
     from sqlalchemy.engine.cursor import FullyBufferedCursorFetchStrategy
 
