@@ -1,4 +1,4 @@
-"""The interface between the broker and the HTTP APIs that it serves.
+"""The interface between the broker (mqlite's HTTP server) and the HTTP APIs that it serves.
 
 There are two APIs: mqlite's own (`rpc.py`), and a REST API under `/v1` (`rest/`). Each API provides
 routes. A route's handler gets a `ServerCall`, which represents one request, and returns an
@@ -55,8 +55,9 @@ class HttpRoute(msgspec.Struct, frozen=True):
     takes_body: bool = True
     """If false, the broker does not read the body, and `decode_body` gets an empty one."""
     is_settlement: bool = False
-    """Whether the operation acts on leased messages, for example to complete them. The broker keeps
-    some capacity free for such requests."""
+    """Whether the operation acts on *leased* messages, which a client has received and is still
+    working on. Completing a message is an example. The broker keeps part of the budget free for
+    such requests."""
 
 
 class FastPathRoute(HttpRoute, frozen=True, kw_only=True):
@@ -117,8 +118,8 @@ class ServerCall(msgspec.Struct):
     started_at_s: float
     """The `time.perf_counter()` at which handling began."""
     is_only_request: bool = False
-    """Whether no concurrent request is expected. Concurrent writes normally share one commit. If
-    this is true, the database does not wait for other writes before it commits."""
+    """True if the broker expects no concurrent request. The database then commits immediately,
+    instead of waiting for other writes that could share the commit."""
 
     # The result of authentication.
     authenticated_at_s: float | None = None
@@ -134,8 +135,8 @@ class ServerCall(msgspec.Struct):
     cached_reservation: ResponseReservation | None = None
     """The value of `reservation`, once it has been created."""
     undo_if_undelivered: Operation[int] | None = None
-    """If the request has leased messages, this database operation makes them available again. It
-    runs only if the client does not get the response."""
+    """If the request has received messages for the client, this database operation returns the
+    messages to their queue. The operation runs only if the client does not get the response."""
 
     # What the request log and the metrics report.
     log_fields: LogFields = ()
@@ -163,7 +164,7 @@ class ServerCall(msgspec.Struct):
 
     def release_all_budget(self, *, delivered: bool) -> None:
         """Removes the request and its response from the budget. If the response was not delivered,
-        also releases the messages that it leased."""
+        also returns its messages to their queue."""
         self.release_request_budget()
         if self.cached_reservation is not None:
             self.cached_reservation.release()
@@ -176,7 +177,7 @@ class ServerCall(msgspec.Struct):
 
     @property
     def long_polls(self) -> LongPollStopper:
-        """The object that ends long polls at shutdown."""
+        """The object that ends *long polls* (requests that wait for messages) at shutdown."""
         return self.poll_runner.stopper
 
     @property
@@ -191,7 +192,8 @@ class ServerCall(msgspec.Struct):
         return True
 
     def record_claim(self, messages: claims.ClaimedMessages) -> None:
-        """Records leased messages, so that they are released if the response is not delivered."""
+        """Records the response's messages, so that they can return to their queue if the response
+        is not delivered."""
         self.undo_if_undelivered = undo_claims.make_undo_operation(messages)
 
 

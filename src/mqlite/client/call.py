@@ -67,8 +67,9 @@ class ClientCall(Generic[T]):
 
     @property
     def is_aborted_by_close(self) -> bool:
-        """Whether closing the client aborts this call. Long polls and lease renewals are aborted,
-        because a closed client has no use for their results."""
+        """Whether closing the client aborts this call. That applies to long polls, and to renewals,
+        which ask for more time to handle a received message. A closed client has no use for their
+        results."""
         return self.wait_ms > 0 or type(self.request) in (Renew, RenewBatch)
 
     @property
@@ -141,9 +142,10 @@ def _make_undoable(receive: Receive) -> ClientCall[None]:
         CancelReceive(
             queue=receive.queue,
             receive_attempt_id=receive.receive_attempt_id,
-            # By default, the broker does not undo a receive that it has seen more than once.
-            # Another client may have sent the same id, and may be working on the messages. No other
-            # client knows a generated id, so `repeated` then turns this protection off.
+            # If the broker has seen the same id more than once, it normally refuses to undo the
+            # receive. The reason is that a second client may have used the id, and may be working
+            # on the messages. `repeated=True` tells the broker to undo the receive anyway. That is
+            # safe if we generated the id, because no other client knows it.
             repeated=is_id_generated,
         )
     )

@@ -2,8 +2,9 @@
 
 SQLite and libSQL allow one writer at a time, so their statements need no further locks. PostgreSQL
 lets many transactions write concurrently, so each statement must declare how it protects the rows
-that it reads. A statement declares that by its constructor, such as `Sql.for_update`. The *stores*
-(the database backends) accept only `Sql` objects, so that no statement can omit the declaration.
+that it reads. The class method that creates the statement, such as `Sql.for_update`, makes this
+declaration. The *stores* (the database backends) accept only `Sql` objects, so that no statement
+can omit the declaration.
 
 Some statements must lock something that has no row yet, such as an unused deduplication key. They
 take an *advisory lock*: a lock on a name, which lasts until the transaction ends.
@@ -20,18 +21,18 @@ import msgspec
 LockMode = Literal[
     "no_lock", "write", "for_update", "skip_locked", "try_update", "keep", "advisory", "exclusive"
 ]
-"""How a statement locks on PostgreSQL. Most modes are explained at the `Sql` constructor of the
-same name. For "try_update" see `skip_locked_no_delete`, for "keep" see `for_key_share`, and for
-"advisory" see `with_advisory_lock`."""
+"""How a statement locks on PostgreSQL. Each class method of `Sql` sets one of these modes, and
+explains that mode."""
 
 LockKind = Literal[
-    # An application can call mqlite inside its own transaction, which may stay open for a long
-    # time. Such a transaction may lock these kinds, so each name gets a lock of its own.
+    # An application can call mqlite inside its own transaction, and so hold a lock of the following
+    # kinds for a long time. To avoid blocking unrelated work, each name gets a separate lock.
     "key",  # the default
     "unique",  # a job's unique key
     "dedup",  # a deduplication key
     "group_send",  # a FIFO group (messages that are delivered in order), while sending to it
-    # Only mqlite's own short transactions lock these kinds, so several names may share one lock.
+    # Only mqlite's own transactions take locks of the following kinds. These transactions are
+    # short, so it is harmless if several names share one lock.
     "engine",  # a name built from the statement's parameters
     "named",  # names that the statement lists in full, in a JSON parameter
 ]
@@ -45,8 +46,8 @@ class LockKeySpec(msgspec.Struct, frozen=True):
     parameter_indexes: tuple[int, ...]
     json_list_index: int | None = None
     """If set, the parameter at this index is a JSON list of strings, and each string gets its own
-    lock. The parameters at `parameter_indexes` then form a prefix for every name, unless the kind
-    is "named"."""
+    lock. Each lock's name is the parameters at `parameter_indexes`, followed by the string. If
+    `kind` is "named", the name is the string alone."""
     kind: LockKind = "key"
 
     def lock_names(self, values: Sequence[Any]) -> list[str]:
@@ -69,12 +70,13 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
     text: str
     lock_mode: LockMode
     postgres: str = ""
-    """Replaces `text` on PostgreSQL, if automatic translation cannot handle the statement. It uses
-    numbered parameters."""
+    """Replaces `text` on PostgreSQL, if automatic translation cannot handle the statement. This SQL
+    refers to its parameters by number."""
     advisory_key: LockKeySpec | None = None
     only_changes_leases: bool = False
-    """Whether the statement only takes or extends leases on messages. Its commit then need not wait
-    for the disk: if a crash loses the lease, the message is simply delivered again."""
+    """Whether the statement only takes or extends *leases*, which reserve a message for one
+    receiver for a limited time. The commit then need not wait for the disk: if a crash loses a
+    lease, the message is simply delivered again."""
     stores_error_text: bool = False
     """Whether the statement stores errors, reasons or notes. The store then escapes any character
     that the database's encoding lacks, so that reporting a failure cannot itself fail."""
@@ -82,13 +84,14 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
     """Whether the statement also locks the FIFO group of each message that it selects. It skips a
     message if another transaction has locked the message's group."""
     never_locked_by_app: bool = False
-    """Whether the statement changes only rows that an application's own transaction never locks. It
-    then cannot be blocked for long, so the store need not open a transaction to set a timeout."""
+    """Whether the statement changes only rows that an application's own transaction never locks.
+    Such a statement is never blocked for long, so it needs no lock timeout. The store can then skip
+    the transaction that it would open to set that timeout."""
 
     @classmethod
     def no_lock(cls, text: str, *, postgres: str = "") -> Sql:
-        """A SELECT that locks nothing. Other transactions may change its rows immediately, unless
-        an earlier statement has locked them."""
+        """A SELECT that locks nothing. Other transactions may change the selected rows at any time,
+        unless this transaction has already locked the rows."""
         return cls(text, "no_lock", postgres)
 
     @classmethod

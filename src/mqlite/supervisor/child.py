@@ -1,13 +1,14 @@
 """The main object of a worker's child process, which runs the application's handlers.
 
 The child's parent process is the *supervisor*. The two processes exchange *frames* (see `protocol`)
-over a socket, which `SupervisorLink` wraps. A *batch* is the queue messages for one handler call.
-It passes through these steps:
+over a socket, which `SupervisorLink` wraps. A *batch* consists of the queue messages that go to one
+call of a handler. Each batch passes through these steps:
 
 1. The supervisor takes the messages from their queue, and sends them here. It gives the batch a
    *slot*: a small record in shared memory, whose index identifies the batch.
 2. The child wraps each message in a `Claim`, and calls the handler. A claim tracks the message's
-   lease, and is *lost* once this worker no longer holds that lease.
+   *lease*: this worker's time-limited right to handle the message. The claim is *lost* once the
+   worker no longer holds the lease.
 3. The child reports each message's outcome, such as "complete" or "retry".
 4. The supervisor *settles* the messages: it stores their outcomes in the database. A handler can
    also settle a message itself.
@@ -53,7 +54,8 @@ _UNKNOWN_CLAIM_TIME: Final = 0
 
 
 class Child:
-    """Connects the executor, which calls the handlers in threads or tasks, to the supervisor."""
+    """Passes batches from the supervisor to the *executor*, and reports their outcomes back. The
+    executor is the object that calls the handlers, in threads or asyncio tasks."""
 
     def __init__(self, link: SupervisorLink, workers: Workers, connection_settings: Any) -> None:
         """`workers` is the application's registry of handlers. `connection_settings` tell the
@@ -106,9 +108,10 @@ class Child:
         self._executor.listener = self
         self._executor.link = self._link
         self._workers.attach(self)
-        # Loading the application normally writes its cron schedules to the database. A child that
-        # is started later than its worker suspends those writes, so that old code cannot overwrite
-        # the schedules of a newer release. Loading is over, so allow them again.
+        # Loading the application normally writes its cron schedules to the database. But a child
+        # that joins an already running worker may have outdated code, and must not overwrite newer
+        # schedules. Such a child suspends the writes while it loads. Loading is now over, so allow
+        # the writes again.
         reconciler.set_suspended(suspended=False)
         self._last_measured_memory_bytes = processes.resident_memory_bytes(os.getpid())
         descriptions = [
@@ -128,7 +131,8 @@ class Child:
     def _write_relayed_logs(self) -> None:
         """Writes the supervisor's log records with the application's logging configuration.
 
-        This has its own thread, because a log handler may be slow, or locked by a job that hangs.
+        This method runs in its own thread, because logging can block. For example, a job may hang
+        while it holds a logging lock.
         """
         while True:
             written_count = log_relayed_records(self._relayed_logs.get())
@@ -160,7 +164,8 @@ class Child:
                     ]
                 )
             case protocol.Revoke(slot_indexes):
-                # The supervisor takes these batches back. Report the unstarted ones as skipped.
+                # The supervisor wants these batches back. Return each batch whose handler has not
+                # started, by reporting it without outcomes.
                 revoked = [batch for index in slot_indexes if (batch := batches.get(index))]
                 for unstarted in self._executor.withdraw_unstarted(revoked):
                     self.submit_outcomes(unstarted, outcomes=[])
@@ -171,9 +176,10 @@ class Child:
                 if batch := batches.get(slot_index):
                     self._interrupt_after_timeout(batch)
             case protocol.DecideOutcome(queue_name, slot_index, messages, error):
-                # The attempt failed in another child, for example by a crash. The application's
-                # retry rules must choose the outcome, and only a child has them. So end the attempt
-                # here with that error, without calling the handler.
+                # An *attempt* (one call of a handler) has failed in another child, for example by a
+                # crash. The application's retry rules must choose the outcome, but the supervisor
+                # does not have the application's code. So this child applies the rules to the
+                # error, without calling the handler.
                 batch = self._add_batch(queue_name, slot_index, messages)
                 errors = [decode_error(error)] * len(messages)
                 _run_in_new_thread(partial(self._executor.finish_attempt, batch, errors))
@@ -222,8 +228,9 @@ class Child:
         self._link.send(protocol.TimeoutLocation(batch.slot_index, details, blocker))
 
     def _describe_event_loop_blocker(self, batch: ChildBatch) -> str:
-        """If another batch's handler blocks the event loop and keeps `batch` from running, returns
-        that handler's message and code location. Otherwise returns ""."""
+        """Describes the handler that keeps `batch` from running by blocking the event loop. The
+        text names the queue message that the handler is working on, and its current line of code.
+        Returns "" if there is no such handler."""
         other = self._executor.batch_running_on_loop()
         if other is None or not self._shared_slots.was_event_loop_blocked(batch.slot_index):
             return ""
@@ -259,9 +266,9 @@ class Child:
         batch.ended_at = _clock.elapsed()
         timed_out = batch.forced_error is not None
         if timed_out:
-            # The timeout set the flag `taken_from_handler`, to stop the handler from settling the
-            # messages. But the executor chooses no outcome for a message with that flag. Clear the
-            # flag, so that the timeout is reported. `submit_outcomes` sets it again.
+            # At the timeout, the claims were marked as `taken_from_handler`, so that the handler
+            # could no longer settle its messages. The executor would now skip the marked claims,
+            # and never report the timeout. So remove the mark until `submit_outcomes` restores it.
             for claim in batch.claims:
                 claim.set_taken_from_handler(taken=False)
         return True
@@ -291,7 +298,8 @@ class Child:
             claim.set_taken_from_handler(taken=timed_out)
             claim.hand_over_to_supervisor()
 
-        # A success without a result can be recorded in the batch's slot, which saves a frame.
+        # If the handler succeeded and returned no result, the child can record that in the batch's
+        # slot instead of sending a frame.
         fits_in_slot = type(report) is protocol.MessageCompleted and report.result is None
         reported_in_shared_memory = fits_in_slot and self._shared_slots.try_report_completion(
             batch.slot_index, batch.ended_at

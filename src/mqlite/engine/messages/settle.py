@@ -56,11 +56,16 @@ lock token and current time."""
 IS_SIMPLE_MESSAGE: Final = """
     line IS NULL AND payload_id IS NULL AND failure_count = 0 AND dead_lettered_at = 0 AND job_id = ''
 """
-"""The SQL condition that a message has no FIFO group (`line`), separately stored body
-(`payload_id`), failure history or job.
+"""The SQL condition that a message is *simple*, which means that it has none of these:
 
-`failure_count = 0` alone does not rule out a failure history: requeuing a dead letter resets the
-count but keeps the history. So `dead_lettered_at` must be 0 too.
+- A FIFO group (`line`): a set of messages that are delivered in order.
+- A body in a separate table (`payload_id`).
+- A history of failed deliveries.
+- A job, which tracks the state and result of the message's work.
+
+`failure_count = 0` alone does not rule out a failure history. A message that keeps failing is set
+aside as a *dead letter*. Requeuing a dead letter resets the count but keeps the history, so
+`dead_lettered_at` must be 0 too.
 """
 COMPLETE: Final = Sql.write(
     f"DELETE FROM mqlite_messages WHERE {HOLDS_LIVE_LEASE} AND {IS_SIMPLE_MESSAGE}"
@@ -99,8 +104,8 @@ def complete(
         ref = message_refs.message_ref_from_row(rows[0])
         short_results = None
         if result:
-            # A long result is stored now. A short one comes back in `short_results`, and
-            # `finish_messages` stores it with the statement that ends the job.
+            # `store_long_results` stores the result only if it is long. A short result is returned
+            # instead, so that `finish_messages` can store it in the statement that ends the job.
             short_results = yield from job_results.store_long_results([(result, ref)])
         yield from removal.finish_messages(
             queue,
@@ -211,8 +216,8 @@ def reject(
 
 @operation(is_settlement=True, is_quick=True)
 def defer(queue_name: str, seq: int, token: str) -> OperationSteps[None]:
-    """Sets the message aside until it is fetched by number. It keeps its place in its FIFO group.
-    Raises LockLost."""
+    """Sets the message aside until a receiver asks for it by its sequence number. It keeps its
+    place in its FIFO group. Raises LockLost."""
     queue = yield from resolve_settlement_queue(queue_name, seq, token)
     now: int = yield GET_TIME
     request_digest = receipts.digest(queue.id, seq, token, "deferred")
@@ -221,7 +226,8 @@ def defer(queue_name: str, seq: int, token: str) -> OperationSteps[None]:
         return
     yield ExecuteMany(DEFER, [(seq,)])
     if message_refs.message_ref_from_row(row).job_id:
-        # Cancel the job if a later job with the same debounce key has replaced it.
+        # With debouncing, a newer job replaces an older job that has the same key. Cancel this job
+        # if it has been replaced.
         yield from superseded.cancel_if_superseded([seq])
     yield CountMessageEvent("deferred", queue.id)
     yield receipts.final_insert_statement(seq, request_digest, now)
@@ -232,8 +238,8 @@ def lock_lost_error(seq: int) -> LockLost:
 
 
 def resolve_settlement_queue(queue_name: str, seq: int, token: str) -> OperationSteps[Queue]:
-    """Returns the queue of a settlement. Raises LockLost for an unknown queue or an empty token,
-    because neither can have a lease."""
+    """Returns the queue that holds the message. Raises LockLost for an unknown queue or an empty
+    token, because the caller then cannot hold a lease."""
     check_nonempty_text(queue_name)
     target: Queue | Topic | None = (yield ResolveName(queue_name)) if token else None
     if not isinstance(target, Queue):

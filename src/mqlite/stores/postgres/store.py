@@ -8,8 +8,8 @@ publishes the operation's *effects*, such as waking the receivers of a queue.
 An operation normally runs in the store's thread pool. To save time, it sometimes runs *inline*,
 which means on the caller's own thread.
 
-The store learns what other processes have done from PostgreSQL's notifications, and from a
-poller that queries the database regularly.
+The store learns what other processes have done in two ways. It listens for PostgreSQL's
+notifications, and a *poller* queries the database regularly.
 """
 
 from __future__ import annotations
@@ -71,9 +71,9 @@ otherwise act on received messages. Workers can thus finish messages while the m
 _FIRST_LOCK_WAIT_S: Final = 0.05
 """How long an operation waits for a database lock on its first try.
 
-The wait is short, so that blocked operations cannot occupy every connection. After a timeout,
-the thread pool runs the operation again with a long wait. It allows long waits on only half of
-the connections at a time.
+The wait is short, so that blocked operations cannot occupy every connection. If the short wait
+times out, the thread pool runs the operation again with a long wait. The thread pool lets only half
+of the connections wait that long at the same time.
 """
 _FAIL_FAST_LOCK_WAIT_S: Final = 0.25
 """How long an operation with `fail_fast_if_locked` waits for a lock before it gives up. This is
@@ -81,17 +81,20 @@ long enough for one of mqlite's own transactions to end."""
 _SHORT_POOL_WAIT_S: Final = 1
 """How long a notification, poll or status query waits for a connection."""
 REPLAN_S: Final = 1.0
-"""A connection discards its query plans after this much time in operations."""
+"""A connection discards its cached query plans each time it has spent this many seconds running
+operations. A plan that was made for a nearly empty table gets slow as the table grows."""
 _MAX_CATALOG_CONFLICTS: Final = 2
 """The *catalog* is the set of queues and topics. An operation that changes the catalog must
 restart if another operation changes it at the same time. After this many restarts, the operation
 blocks all other catalog changes, so that it can finish."""
 _EXPECT_FOLLOW_UPS_S: Final = 10.0
-"""How long receives keep checking for *follow-ups*: work that an application's own transaction
-has stored, to be done after its commit. See `_expect_follow_ups`."""
+"""An application can call mqlite inside its own transaction. Such a call may store *follow-ups*:
+work that mqlite must do after the application commits. For this long after the call, each receive
+checks for follow-ups."""
 _INTERRUPTED_SEND_WAIT_S: Final = 1.0
-"""How long closing waits for a send that a signal handler may have interrupted."""
-# The shortest intervals of maintenance passes; see `_create_maintenance`.
+"""How long closing the store waits for an inline send. A signal handler may have interrupted the
+send in order to close the store, and the send then cannot finish."""
+# The minimum intervals of periodic background tasks; see `_create_maintenance`.
 _MIN_POLLED_PASS_INTERVAL_MS: Final = 300_000
 _MIN_OTHER_PASS_INTERVAL_MS: Final = 60_000
 
@@ -129,8 +132,8 @@ class PostgresStore(RemoteStore):
         self._runners: dict[Connection, PostgresRunner] = {}
         self._scan_floors = ScanFloorsByQueue()
         """For each queue, the index position at which a receive starts to look for messages.
-        Deleted messages stay in an index until PostgreSQL vacuums it, and this position skips
-        them."""
+        Deleted messages stay in the index until PostgreSQL vacuums it. Starting at this position
+        avoids scanning past them again."""
         self._inline_run_lock = new_lock()
         """Held while an operation runs inline. Only one operation at a time may do so."""
         self._is_inline_run_interruptible = False
@@ -180,8 +183,8 @@ class PostgresStore(RemoteStore):
         return connection
 
     def _run_on_spare_connection(self, work: Callable[[Connection], object]) -> None:
-        """Runs a notification or poll on a pooled connection, without waiting behind
-        transactions."""
+        """Runs `work`, which sends a notification or polls. Uses a settlement connection if the
+        main pool is full, so that the work is not delayed."""
         pool = self._main_connections
         if pool.in_use_count >= pool.size:
             pool = self._settlement_connections
@@ -194,8 +197,8 @@ class PostgresStore(RemoteStore):
         super().start()
 
     def delegate_maintenance(self) -> None:
-        """Leaves periodic maintenance to another process. Until this process has a waiter or calls
-        `start`, it also stops polling every second."""
+        """Leaves periodic maintenance to another process. The poller also stops, until a caller in
+        this process waits for something (such as a message) or calls `start`."""
         self._wakeups.polls_without_waiters = False
         self._maintenance.runs_at_intervals = False
 
@@ -210,7 +213,8 @@ class PostgresStore(RemoteStore):
         is_interruptible = (
             threading.current_thread() is threading.main_thread() or forks.is_gevent_patched()
         )
-        # Recognize a send by these two fields. No other kind of operation sets both.
+        # A *send* is an operation that adds messages. It has no flag of its own, but it is the only
+        # kind of operation that sets both of these fields.
         is_send = operation.try_without_write_lock and operation.estimated_bytes
         # A send may always run inline, because an interrupted one leaves nothing to undo. Any other
         # operation goes to the thread pool in two cases:
@@ -249,11 +253,12 @@ class PostgresStore(RemoteStore):
             try:
                 return self._run_and_commit(connection, operation, lock_timeout_s)
             except LockNotAvailable as error:
-                # The wait for a lock has timed out. Usually `with_retries` should simply try again,
-                # so re-raise the error. But if a short first wait has used up its whole timeout,
-                # raise LockContended, which asks the thread pool for a long wait.
-                # A wait can also end before `lock_timeout_s`, because the runner shortens waits
-                # that could deadlock. A longer timeout would not help in that case.
+                # The wait for a lock has timed out. There are two ways to retry:
+                # - LockContended asks the thread pool to retry with a long wait. That helps if this
+                #   was the short first wait, and the wait lasted its full `lock_timeout_s`.
+                # - Otherwise, re-raise the error, so that `with_retries` retries in the same way.
+                #   In particular, the runner ends a wait early if the wait could deadlock, and a
+                #   longer timeout would not change that.
                 if waits_for_locks or monotonic() - started < lock_timeout_s:
                     raise
                 raise LockContended from error
@@ -276,9 +281,8 @@ class PostgresStore(RemoteStore):
         This method rolls back, makes that change, and runs the operation again.
         """
         runner = self.runner_for(connection)
-        # A query plan that was made for a nearly empty table gets slow as the table grows, but the
-        # server keeps it until the next ANALYZE. So discard the plans regularly. The interval
-        # counts only time spent in operations, so slow plans are discarded sooner.
+        # PostgreSQL would keep an outdated query plan until the next ANALYZE, so discard the plans
+        # regularly.
         if runner.busy_s_since_plan_reset >= REPLAN_S:
             runner.busy_s_since_plan_reset = 0
             connection.execute("DISCARD PLANS", prepare=False)
@@ -321,8 +325,8 @@ class PostgresStore(RemoteStore):
                 connection.commit()
         runner.invalidate_cache_after_commit()
         self.publish_effects(runner.take_effects())
-        # A lease is the time-limited lock on a received message, and can expire during a slow
-        # commit. A result that contains leases has a method to drop or report the expired leases.
+        # A received message is *leased*: reserved for its receiver for a limited time. The lease
+        # can expire during a slow commit, so let the result check its leases, if it has any.
         check_leases = getattr(result, "check_leases_after_commit", None)
         return result if check_leases is None else check_leases(self.clock.now())
 
@@ -350,7 +354,8 @@ class PostgresStore(RemoteStore):
         return runner
 
     def publish_effects(self, effects: Sequence[Effect]) -> None:
-        """Publishes committed effects, such as wake-ups, here and to other processes."""
+        """Publishes the effects of a committed operation, both in this process and to other
+        processes."""
         if self._scan_floors:
             self._scan_floors.on_commit(effects)
         super().publish_effects(effects)
@@ -383,8 +388,7 @@ class PostgresStore(RemoteStore):
         )
 
     def _expect_follow_ups(self) -> None:
-        """Called when the application's transaction has stored follow-ups: work to do after its
-        commit.
+        """Called when the application's transaction has stored follow-ups.
 
         The store cannot see when the application commits. So for a while, each receive first runs
         any follow-ups that have been committed.
@@ -395,9 +399,8 @@ class PostgresStore(RemoteStore):
         """Lengthens the intervals of the maintenance passes (the periodic background tasks)."""
         slowed_passes = []
         for each in passes:
-            # If a pass has a `due_kind`, the poller sees when the pass has work, and starts it
-            # within a second. Such a pass hardly depends on its interval, which can therefore be
-            # longer.
+            # A pass with a `due_kind` is also started by the poller, as soon as the pass has work
+            # to do. Its interval is only a fallback, and can therefore be longer.
             min_interval_ms = (
                 _MIN_POLLED_PASS_INTERVAL_MS if each.due_kind else _MIN_OTHER_PASS_INTERVAL_MS
             )

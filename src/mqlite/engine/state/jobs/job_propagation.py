@@ -41,8 +41,11 @@ from mqlite.types.activity import AttemptReport
 from mqlite.types.jobs import HANDLER_NOT_NEEDED_ERROR
 
 _MAX_DEPTH: Final = 16
-"""How many levels of a chain of jobs are canceled one at a time. If B runs after A, and C runs
-after B, then B is at level 1 and C is at level 2. Children and grandchildren count the same way."""
+"""Canceling proceeds one level at a time: first a job's dependents, then their dependents, and so
+on. This is the maximum number of such levels. Any deeper dependents are then canceled all together.
+
+The same maximum applies to generations of child jobs. Deeper generations are left to a follow-up.
+"""
 
 CanceledMessagesByQueue = dict[int, list[MessageRef]]
 """The messages of canceled dependents and children, by queue id. The functions here do not delete
@@ -73,12 +76,14 @@ def end_jobs_and_update_dependents(
         canceled = yield from _cancel_dependents(
             {job_id: _dependent_error(ending, job_id) for job_id in predecessor_ids}
         )
-    # Only a job that has paused to wait for something can have child jobs.
+    # Cancel the children too. A parent always pauses to wait for its children, so a job that has
+    # never paused has no children.
     if ending == "canceled" and (parent_ids := [job.job_id for job in ended if job.has_paused]):
         _merge_into(canceled, (yield from cancel_children(parent_ids, depth)))
-    # A job under a concurrency or rate limit holds a *slot* in the limit that `limit_key` names.
-    # Freeing a slot locks the limit until the commit, which delays the limit's other jobs. So free
-    # the slots last. An enqueue takes its locks in the same order: first jobs, then limits.
+    # A concurrency or rate limit has a number of *slots*, and each of its jobs needs a slot to run.
+    # `limit_key` names the job's limit. Free the slots of the ended jobs last, for two reasons:
+    # - Freeing a slot locks the limit until the commit, which delays the limit's other jobs.
+    # - An enqueue also locks jobs first and limits second. Using the same order avoids deadlocks.
     limit_key_by_seq = {job.seq: job.limit_key for job in ended}
     if any(job.lease_until for job in ended):
         # `lease_until` is set for a job that was canceled while running. Such a job keeps its slot
@@ -94,8 +99,8 @@ def cancel_children(
     """Cancels the children of these jobs, then the grandchildren, and so on. A job in `job_ids`
     that has not been canceled is ignored."""
     if depth == _MAX_DEPTH or (yield IN_APP_TRANSACTION):
-        # Leave the children to a follow-up. `CHECK_WAITS` looks at a paused job again after the
-        # commit, and cancels the job's children if the job is canceled.
+        # Leave the children to a follow-up. After the commit, the `CHECK_WAITS` follow-up cancels
+        # the children of each of these jobs that has been canceled.
         yield from follow_ups.record(follow_ups.CHECK_WAITS, job_ids)
         return {}
     children = yield from waits.lock_children_of_canceled(job_ids)
@@ -107,8 +112,9 @@ def cancel_children(
 
 
 def update_dependents(job_ids: Collection[str]) -> OperationSteps[CanceledMessagesByQueue]:
-    """Updates the dependents of jobs that have ended or were requeued. Each dependent is unblocked,
-    canceled or left waiting, according to the current state of all its predecessors."""
+    """Updates the dependents of these jobs, which have ended or have been queued to run again. Each
+    dependent is unblocked, canceled or left waiting, according to the current state of all its
+    predecessors."""
     rows = []
     if job_ids:
         rows = yield Statement(
@@ -214,7 +220,8 @@ def _cancel_dependents(
         ended_ids += error_by_predecessor_id.keys()
         levels_canceled += 1
         if error_by_predecessor_id and levels_canceled == _MAX_DEPTH:
-            # The chain is long, so it is cheaper to cancel all remaining levels in the next round.
+            # The chain is long, and one round for each level would be slow. So treat all indirect
+            # dependents as predecessors now. The next round then cancels all remaining levels.
             error_by_predecessor_id = yield from job_dependents.extend_to_all_dependents(
                 error_by_predecessor_id
             )
@@ -222,8 +229,8 @@ def _cancel_dependents(
 
 
 def _cancel_one_level(error_by_seq: Mapping[int, str]) -> OperationSteps[dict[str, str]]:
-    """Cancels these jobs but not their dependents. Returns the errors to pass on to the next level:
-    for each canceled job that has dependents, the job's id and its error."""
+    """Cancels these jobs but not their dependents. Returns the errors to pass on to the dependents.
+    The result maps the id of each canceled job that has dependents to that job's error."""
     ended = yield from job_ending.mark_canceled(error_by_seq)
     return {job.job_id: error_by_seq[job.seq] for job in ended if job.has_dependents}
 
@@ -231,8 +238,9 @@ def _cancel_one_level(error_by_seq: Mapping[int, str]) -> OperationSteps[dict[st
 def _unblock_dependents(
     ended_ids: Sequence[str], kinds: IfFailedRange
 ) -> OperationSteps[CanceledMessagesByQueue]:
-    """Counts these jobs as ended, and unblocks each dependent that has no predecessor left to wait
-    for. `kinds` is `ALL_DEPENDENTS`, or `FAILURE_HANDLERS` to update only the failure handlers."""
+    """Subtracts these ended jobs from each dependent's count of unfinished predecessors, and
+    unblocks a dependent whose count reaches 0. `kinds` is `ALL_DEPENDENTS`, or `FAILURE_HANDLERS`
+    to update only the failure handlers."""
     dependents = yield from job_dependents.lock_dependents(ended_ids, kinds)
     recounted_rows = yield from job_dependents.subtract_from_waiting_for(
         {dependent.ref.seq: len(dependent.predecessor_ids) for dependent in dependents}

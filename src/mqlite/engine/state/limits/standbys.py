@@ -14,9 +14,10 @@ Suppose that there is only one slot:
 3. B's worker claims first. The claim finds the flag and calls `reassign_slots`, which moves the
    slot from A's job to B's job. Had A's worker claimed first, A's job would have kept the slot.
 
-A's workers could win that race every time, and B's job would never run. So a job remembers that a
-worker tried to claim it in vain. When the job later gets a slot, that slot is *reserved* for a
-short time: workers that do not serve the job's queue cannot take it away.
+A's workers could win that race every time, and B's job would never run. So mqlite records that B's
+worker tried to claim the job and failed. When B's job later gets a slot, the slot is *reserved* for
+a short time. During that time, only a worker that also serves queue B may move the slot to another
+job.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
 sequence number of its message.
@@ -51,8 +52,8 @@ class Claimant(NamedTuple):
     """Whether the claimant prefers the queues that come earlier in `queues`."""
 
     def prefers(self, other_queue: Queue | None, own_queue: Queue) -> bool:
-        """Whether the claimant would claim from `other_queue` before `own_queue`. It never prefers
-        a queue that is deleted (None) or paused."""
+        """Whether the claimant would claim from `other_queue` before `own_queue`. The result is
+        False if `other_queue` is paused, or is None because it was deleted."""
         if not self.strict_order or other_queue is None or other_queue.is_delivery_paused:
             return False
         names = self.queues
@@ -74,8 +75,9 @@ def reassign_slots(
     key_names = sorted({limit_key for _, limit_key, _ in rows})
     keys = yield from slot_queries.lock_limit_keys(key_names)
 
-    # For each key, find the candidates (waiting jobs that should get a slot now), and the jobs that
-    # have a slot but have not started.
+    # For each key, choose the *target queue*, whose jobs should get the slots. The *candidates* are
+    # the first jobs in that queue that wait for a slot. Also find the *unstarted* jobs, which have
+    # a slot but are not running yet.
     target_queues = yield from _choose_target_queues(keys, queue, claimant)
     candidates_by_key = yield from _select_candidates(target_queues, max_messages)
     unstarted_lists = yield from slot_queries.select_unstarted_jobs(keys)
@@ -87,7 +89,7 @@ def reassign_slots(
         if target_queues[key] is queue:
             revocable = yield from _revocable_in_other_queues(unstarted_jobs, queue, claimant, now)
         else:
-            # The claimant prefers another queue, so the jobs in this queue give way.
+            # The claimant prefers another queue, so take the slots from the jobs in `queue`.
             revocable = [job for job in unstarted_jobs if job.queue_id == queue.id]
         if candidates := candidates_by_key[key]:
             free_slots = key.free_slot_count(candidates[0])
@@ -113,13 +115,15 @@ def reassign_slots(
     yield from admission.assign_slots(changed_key_names, claiming_queue_id=queue.id)
     key_names_without_slot = yield from _clear_flags_and_defer_waiting(flagged_seqs, claimant)
 
-    # A follow-up is work that background maintenance does later. A job was skipped if its message
-    # could not be locked, so a follow-up must assign that key's slots again.
+    # The steps above skip any job whose message another transaction has locked. So record a
+    # *follow-up*, which asks background maintenance to assign the slots of that job's key again
+    # later.
     yield from follow_ups.record_retry(
         follow_ups.ASSIGN_SLOTS, [key.name for key in keys if key.skipped_seqs]
     )
-    # A job may have got no slot because the slot is reserved for an unstarted job in another queue.
-    # That job might never start, so assign the slots again when the reservation has ended.
+    # A job may still lack a slot because the slot is reserved for an unstarted job in another
+    # queue. The unstarted job might never start, so assign the slots again when the reservation
+    # ends.
     key_names_with_unstarted = {
         key.name for key, unstarted_jobs in unstarted_by_key.items() if unstarted_jobs
     }
@@ -133,8 +137,9 @@ def reassign_slots(
 def _choose_target_queues(
     keys: Sequence[LimitKeyState], own_queue: Queue, claimant: Claimant
 ) -> OperationSteps[dict[LimitKeyState, Queue]]:
-    """Returns for each key the queue whose jobs should get its slots. That is `own_queue`, which is
-    being claimed from, unless the claimant prefers another queue with a waiting job."""
+    """Returns for each key the queue whose jobs should get its slots. The target is normally
+    `own_queue`, from which the claimant is claiming. If a job with the same key waits in a queue
+    that the claimant prefers, that queue is the target instead."""
     target_queues = dict.fromkeys(keys, own_queue)
     if claimant.strict_order:
         for key, job in (yield from slot_queries.select_first_waiting_per_queue(keys)):
@@ -182,8 +187,8 @@ def _revocable_in_other_queues(
 def _clear_flags_and_defer_waiting(
     seqs: Sequence[int], claimant: Claimant
 ) -> OperationSteps[set[str]]:
-    """Clears the `standby` flag of these messages, and defers those whose jobs got no slot. Returns
-    the limit keys of the deferred ones."""
+    """Clears the `standby` flag of these messages, and defers each message whose job got no slot.
+    Returns the limit keys of the jobs without a slot."""
     rows = yield Statement(SELECT_LIMIT_KEYS, (json.dumps(seqs),))
     flag_off = 0
     yield ExecuteMany(slot_changes.SET_STANDBY, [(flag_off, json.dumps(seqs))])
@@ -193,8 +198,8 @@ def _clear_flags_and_defer_waiting(
         seqs_json = json.dumps([*key_by_waiting_seq])
         yield ExecuteMany(slot_changes.DEFER, [(seqs_json,)])
         if claimant.is_worker:
-            # Record that a worker tried to claim these jobs in vain, by setting `missed_claim`.
-            # When such a job gets a slot, the slot will be reserved.
+            # Set `missed_claim`, to record that a worker tried to claim these jobs and failed. When
+            # such a job gets a slot, the slot will be reserved.
             missed_claim = 1
             yield ExecuteMany(slot_changes.SET_PHASE, [("limited", missed_claim, seqs_json)])
     return {*key_by_waiting_seq.values()}

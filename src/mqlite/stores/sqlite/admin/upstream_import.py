@@ -1,11 +1,12 @@
 """Lets `mqlite copy` read a database file of the Go program mqlite 0.3, here called *upstream*.
 
-Upstream's tables differ from ours, so SQL views translate them. The file is attached to an empty
-mqlite database in memory, which gets a temporary view with the name of each of our tables. SQLite
-looks up temporary names first, so a query of our tables reads the file.
+Upstream's tables differ from ours, so SQL views translate them. This module attaches the file to an
+empty mqlite database in memory. It then creates temporary views that have the same names as our
+tables. SQLite prefers a temporary view to a table of the same name, so a query of our tables reads
+the file.
 
-The views turn an unreadable value into NULL. The target of the copy rejects that NULL, so the copy
-fails instead of losing data.
+The views turn an unreadable value into NULL. The destination database rejects that NULL, so the
+copy fails instead of losing data.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ UPSTREAM_SCHEMA_VERSION: Final = "5"
 """The supported version of upstream's schema."""
 
 _HAS_ACCESS_KEYS: Final = "SELECT 1 FROM upstream.sqlite_master WHERE name = 'access_keys'"
-# Records the highest ids that the file has used, so that the target continues after them.
+# Records the highest ids that the file has used, so that the destination never reuses an id.
 _COPY_ID_COUNTERS: Final = """
     INSERT INTO main.sqlite_sequence (name, seq)
     SELECT 'mqlite_messages', seq FROM upstream.sqlite_sequence WHERE name = 'messages'
@@ -40,8 +41,9 @@ _COPY_ID_COUNTERS: Final = """
 
 _FIFO_GROUP: Final = """CASE WHEN m.state = 'dead_lettered' THEN NULL
     WHEN q.ordering_mode = 'strict_fifo' THEN '' ELSE nullif(m.group_id, '') END"""
-"""SQL for our column `line`: the group within which a message keeps its order, or NULL for none. A
-`strict_fifo` queue is the single group ''."""
+"""SQL for our column `line`, which names the message's *FIFO group*: a set of messages that are
+delivered in order. NULL means no group. In a `strict_fifo` queue, all messages belong to the group
+''."""
 _IS_LARGE: Final = f"length(m.body) + length(coalesce(m.properties, '')) > {MAX_INLINE_BYTES}"
 """SQL: whether the body and properties belong in a separate row of `mqlite_payloads`."""
 _PROPERTIES: Final = """
@@ -84,7 +86,8 @@ _VIEWS: Final = {
         " ordering_mode created_at updated_at",
         computed_columns={
             "id": "q.rowid",
-            # Upstream treats all negative values alike. We have one value for them: 0 or -1.
+            # In these columns, all negative values mean the same upstream. We store that meaning as
+            # one value, which is 0 or -1 depending on the column.
             "default_ttl_ms": "max(default_ttl_ms, 0)",
             "dedup_window_ms": "max(dedup_window_ms, 0)",
             "dlq_max_age_ms": "max(dlq_max_age_ms, -1)",
@@ -133,8 +136,9 @@ _VIEWS: Final = {
             "line": _FIFO_GROUP,
             "priority": "0",
             "sort_at": "0",
-            # Upstream stores only the time of expiry. Count the time to live from when the message
-            # became visible or, if it has been delivered, from when it was sent.
+            # Upstream stores only the time of expiry, so derive the time to live. For a message
+            # that was never delivered, count from `visible_at`. Otherwise count from when the
+            # message was sent.
             "ttl_ms": """CASE WHEN expires_at <= 0 THEN 0 WHEN delivery_count = 0
                 THEN max(expires_at - visible_at, 1) ELSE max(expires_at - enqueued_at, 1) END""",
             "group_id": "nullif(group_id, '')",
@@ -252,9 +256,9 @@ _CONVERTIBLE_SETTLEMENTS: Final = {
         "",
     ),
 }
-"""Maps upstream's form of a settlement (the operation and a digest of its arguments) to ours (the
-operation and the arguments themselves). A digest cannot be reversed, so only settlements with the
-default arguments are listed."""
+"""Maps upstream's record of a settlement to ours. Upstream stores the operation and a digest of its
+arguments, whereas we need the arguments themselves. A digest cannot be reversed, so we can
+recognize only the settlements that used the default arguments."""
 
 
 def receipt_of(

@@ -9,9 +9,9 @@ So a checkpoint here uses two connections. The *checkpoint connection* copies th
 the *writer connection*, which this process otherwise uses for its writes, prevents a reset in one
 of two ways:
 
-- Normally it holds SQLite's write lock, so that all writers wait.
-- In a checkpoint *without the write lock*, it only keeps a read open. Other connections can then
-  keep writing, so the checkpoint may never catch up with them.
+- Normally the writer connection holds SQLite's write lock, so that all writers wait.
+- In a checkpoint *without the write lock*, the writer connection only keeps a read open. Other
+  connections can then keep writing, so the WAL may grow faster than it is copied.
 
 A checkpoint is *complete* if it has copied the whole WAL. A checkpoint is *urgent* if the WAL is so
 large that it must be copied even though the database is busy.
@@ -54,24 +54,25 @@ CHECKPOINT_BYTES: Final = 5 * 1024 * 1024
 because all writers wait during a checkpoint."""
 _GIL_CONTENDED_CHECKPOINT_BYTES: Final = 4 * CHECKPOINT_BYTES
 """Replaces `CHECKPOINT_BYTES` in a process whose threads compete for the GIL. Such a process is
-slow to release the write lock, so it should checkpoint less often."""
+slow to release the write lock, which delays other processes. So it should checkpoint less often."""
 _FORCE_RESET_BYTES: Final = 6 * CHECKPOINT_BYTES
 """If the WAL is still this large after a checkpoint without the write lock, a second checkpoint may
 take the lock, so that the WAL can be reset."""
 _PRECOPY_BYTES: Final = 8 * CHECKPOINT_BYTES
-"""From this size on, most of the WAL is copied before SQLite's write lock is taken. Otherwise an
-application's write could time out behind the checkpoint."""
+"""From this WAL size on, a checkpoint copies most of the WAL before it takes the write lock.
+Otherwise the checkpoint could hold the lock so long that an application's write times out."""
 
 _MAX_RETRY_DELAY_S: Final = 1.0
 _FIRST_RETRY_DELAY_S: Final = _MAX_RETRY_DELAY_S / 32
-"""The delay after an incomplete checkpoint starts short, because the usual obstacle is a brief read
-in another process. It doubles with each further failure."""
+"""How long to wait before retrying an incomplete checkpoint. The delay is short, because the usual
+obstacle is a brief read in another process. The delay doubles with each further failure."""
 _IN_PROGRESS_MS: Final = 250
-"""Once a process has started a checkpoint, no process considers a second checkpoint urgent until
-the first has ended or this time has passed."""
+"""While one process runs a checkpoint, other processes do not start an urgent checkpoint. They hold
+back for at most this long."""
 READER_WAIT_S: Final = 0.05
-"""How long a checkpoint waits for each `Reader` of this process to finish its current read. All
-writers are blocked meanwhile. Without this wait, back-to-back reads would prevent every reset."""
+"""How long a checkpoint waits for each `Reader` (a read-only connection of this process) to finish
+its current read. Without this wait, some read might always be open, and the WAL could never be
+reset. The wait is short, because all writers are blocked meanwhile."""
 _NOT_RUN: Final = -1
 """The number of frames that SQLite reports if a checkpoint could not run, because another one is
 running."""
@@ -100,8 +101,8 @@ class Checkpointer:
         self._wal = committer.wal
         self._file_monitor = file_monitor
         self._reserve = reserve
-        """Disk space that is set aside so that consumers can still write on a full disk. A
-        checkpoint can borrow it."""
+        """Disk space that is set aside so that messages can still be processed on a full disk. A
+        checkpoint can borrow this space."""
         self._shared_state = shared_state
         self._hold_writer_connection = hold_writer_connection
         """Returns a context manager that gives this thread sole use of the writer connection. The
@@ -113,8 +114,8 @@ class Checkpointer:
         self._last_attempt_at = float("-inf")
         self._retry_delay_s = _MAX_RETRY_DELAY_S
         self._copied_frames = 0
-        """How many frames of the WAL were copied, as of the last checkpoint without the write lock
-        that made progress."""
+        """The total number of copied frames, as last reported by a checkpoint without the write
+        lock."""
         self._made_progress = True
         """Whether the last checkpoint without the write lock copied any new frames."""
 
@@ -230,9 +231,9 @@ class Checkpointer:
 
     def _copy_with_write_lock(self, wait_s: float) -> bool:
         """Returns whether the whole WAL was copied."""
-        # Check whether another program has overwritten the WAL or the database file. Do so before
-        # copying: the checkpoint would copy a damaged WAL into the database, and its own writes
-        # would hide the signs that the database file was overwritten.
+        # Check whether another program has overwritten the WAL or the database file. Check before
+        # copying, because the checkpoint would copy a damaged WAL into the database. The
+        # checkpoint's writes would also hide the signs that the database file was overwritten.
         self._file_monitor.inspect_files()
         try:
             if wal_has_reached(self.wal_path, _PRECOPY_BYTES):
@@ -243,8 +244,9 @@ class Checkpointer:
             run_checkpoint = partial(
                 self._checkpoint_connection.execute, "PRAGMA wal_checkpoint(PASSIVE)"
             )
-            # An open read can keep frames from being copied. So wrap the call once for each reader
-            # of this process. Each wrapper first waits for its reader to finish the current read.
+            # An open read can keep frames from being copied, so run the checkpoint when none of
+            # this process's readers is reading. Each `call_between_reads` waits for one reader, and
+            # then calls the next function in the chain. The last function runs the checkpoint.
             for reader in self.readers:
                 run_checkpoint = partial(reader.call_between_reads, run_checkpoint, READER_WAIT_S)
             was_busy, total_frames, copied_frames = run_checkpoint().fetchone()
@@ -254,8 +256,9 @@ class Checkpointer:
             raise_if_database_failure(error)
             raise
         finally:
-            # Both calls roll back. The first is a single C call, so even a KeyboardInterrupt cannot
-            # keep it from releasing the lock. The second also resets the committer's own state.
+            # Roll back to release the write lock. `release_write_lock` does so in a single C call,
+            # which a KeyboardInterrupt cannot interrupt. `rollback` then also resets the
+            # committer's Python state.
             self._committer.release_write_lock()
             self._committer.rollback()
         self._file_monitor.inspect_files()
@@ -297,10 +300,13 @@ def checkpoint_without_write_lock(
     """Checkpoints while other connections write. Returns how many frames the WAL has, and how many
     of them are copied; both are -1 if another checkpoint is running. Raises sqlite3.Error.
 
-    `guard_connection` keeps a read open meanwhile, so that a reset and copying cannot overlap:
+    `guard_connection` keeps a read open during the checkpoint. The read ensures that SQLite never
+    resets the WAL while frames are being copied. There are two cases:
 
-    - If part of the WAL was uncopied when the read began, SQLite cannot reset the WAL.
-    - If all of it was copied, a reset is possible, but the checkpoint cannot copy anything.
+    - The WAL had uncopied frames when the read began. The read then uses the WAL, so SQLite cannot
+      reset the WAL.
+    - The WAL had no uncopied frames. The read then uses only the database file, so SQLite cannot
+      change that file, and the checkpoint copies nothing.
     """
     try:
         guard_connection.execute("BEGIN")

@@ -40,11 +40,12 @@ _LARGE_WAL_BYTES: Final = 3 * CHECKPOINT_BYTES
 """The WAL size at which this module takes over. A maintenance thread keeps the WAL well below this
 size."""
 _BLOCK_WRITERS_AT_BYTES: Final = 2 * _LARGE_WAL_BYTES
-"""From this size on, a checkpoint may block the writers so that the WAL can be reused."""
+"""From this WAL size on, a checkpoint may block the writers, so that it can copy the whole WAL.
+Only then can SQLite overwrite the WAL from its start."""
 _MQLITE_AUTOCHECKPOINT_PAGES: Final = _LARGE_WAL_BYTES // 4096
 """When this module turns automatic checkpoints back on, it sets `PRAGMA wal_autocheckpoint` to this
-number of pages. An application is unlikely to choose the same number, so the value also shows that
-mqlite made the setting."""
+number of pages. An application is unlikely to choose the same number, so mqlite can tell its own
+setting from an application's."""
 
 _SIZE_CHECK_INTERVAL_S: Final = 0.05
 """The normal pause between two checks of a WAL's size."""
@@ -170,8 +171,8 @@ class _WatchedWal:
         """Copies the WAL into the database file. If writers keep appending to a very large WAL,
         this method blocks them so that the copying can finish.
 
-        Blocking is a last resort, because it can make the application's writes fail. SQLite does
-        not let a connection wait for the write lock while that connection has an unfinished read.
+        Blocking is a last resort, because it can make the application's writes fail. A connection
+        with an unfinished read cannot wait for the write lock, so its write fails immediately.
         """
         location = SqliteLocation(self.database)
         with (
@@ -189,8 +190,9 @@ class _WatchedWal:
                 lock_connection, checkpoint_connection
             )
             writers_keep_appending = frames_before >= 0 and frames_after > frames_before
-            # While a read transaction is open, a checkpoint cannot copy frames that were written
-            # after the read began. Blocking the writers would not help in that case.
+            # An open read transaction can also keep a checkpoint from finishing, and blocking the
+            # writers would not help then. Rule that out: the second checkpoint must have copied at
+            # least the frames that the first one saw.
             copying_is_unhindered = copied_frames >= frames_before
             if (
                 writers_keep_appending
@@ -207,8 +209,8 @@ class _WatchedWal:
 def _checkpoint_with_write_lock(
     lock_connection: sqlite3.Connection, checkpoint_connection: sqlite3.Connection
 ) -> None:
-    """Checkpoints with all writers blocked, which is the only way to catch up with a busy WAL. The
-    lock is released when `lock_connection` closes."""
+    """Checkpoints with all writers blocked, so that the WAL cannot grow during the copy. The lock
+    is released when `lock_connection` closes."""
     # Retry every millisecond. With a longer `busy_timeout`, SQLite would sleep longer between
     # attempts, and miss the short moments when the write lock is free.
     lock_connection.execute("PRAGMA busy_timeout = 1")
