@@ -6,8 +6,9 @@ caller waits on the ticket. Separate background threads run the maintenance, suc
 leases.
 
 A pre-forking web server such as uWSGI can open the store in its master process, which must not run
-background threads. The store then *defers* starting the threads until a worker process uses the
-store. Until then, the store's callers run the maintenance in their own threads.
+background threads. In that case the store *defers* its background threads: it starts them only when
+a worker process uses the store. Until then, the store's callers run the maintenance in their own
+threads.
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ class RemoteStore(Store):
         """Raises unless the caller can use the store now. Also starts any deferred threads."""
         super().check_usable()
         if self._threads_deferred and not forks.is_prefork_master():
-            # The process that opened the store as a master has itself become a worker.
+            # The store was opened in a master process, but this process is now a worker.
             run_uninterrupted(self._start_deferred_threads)
 
     def run(
@@ -121,9 +122,9 @@ class RemoteStore(Store):
             ticket = AsyncTicket(operation, monotonic() + timeout, on_abandoned)
             self._pool_for(ticket).enqueue(ticket)
             result: T | LockContended = await self._deadline_watchers.wait(ticket)
-        # An operation can combine the requests of several callers. If such an operation needs a row
-        # that is locked, the pool returns LockContended instead of raising it. Raise the exception
-        # here, so that the caller retries the requests separately.
+        # An operation can combine the requests of several callers. If such an operation needs a
+        # locked row, the pool returns a LockContended exception as the result. Raising the
+        # exception makes the code that combined the requests retry them separately.
         if isinstance(result, LockContended):
             raise result
         return result
@@ -142,7 +143,8 @@ class RemoteStore(Store):
         self._deadline_watchers.for_loop(ticket.loop).watch(ticket)
 
     def submit_cleanup(self, operation: Operation[Any]) -> None:
-        """Hands an operation to the pool without waiting for it, even while closing."""
+        """Hands an operation to the pool, and does not wait for the result. This also works while
+        the store is closing."""
         ticket = Ticket(operation, monotonic() + DEFAULT_LOCK_TIMEOUT_S)
         with suppress(Closed):
             self._pool_for(ticket).enqueue_ignoring_limits(ticket)
@@ -167,14 +169,15 @@ class RemoteStore(Store):
         return async_wrapper
 
     def publish_effects(self, effects: Sequence[Effect]) -> None:
-        """Carries out, in this process, what a transaction has asked to happen after its commit,
-        such as waking the receivers of a queue."""
+        """Carries out the *effects* of a committed transaction in this process. An effect is an
+        action that had to wait for the commit, such as waking the receivers of a queue."""
         if effects:
             with self._publish_lock:  # several threads commit
                 try:
                     self._effect_publisher.publish(effects)
                 except BaseException:
-                    # A signal handler has raised. Finish publishing, which is safe to repeat.
+                    # An interrupt such as Ctrl-C may have left effects undone. Publish them all
+                    # again, which is safe, and then let the exception propagate.
                     self._effect_publisher.publish(effects)
                     raise
 
@@ -202,7 +205,7 @@ class RemoteStore(Store):
         self._maintenance.start()
 
     def start(self, *, prefer_for_maintenance: bool = False) -> None:
-        """Ignores `prefer_for_maintenance`, which only the SQLite store supports."""
+        """Runs any overdue maintenance. Only the SQLite store uses `prefer_for_maintenance`."""
         self.run_overdue_maintenance()
 
     def run_overdue_maintenance(self) -> None:
@@ -215,7 +218,7 @@ class RemoteStore(Store):
             self._maintenance.run_due()
 
     def _status_fields(self, probe: HealthProbe) -> dict[str, Any]:
-        """Returns the fields that this store adds to a status report. It does not need `probe`."""
+        """Returns the fields that this store adds to a status report."""
         return {"remote": True, "warnings": self._warnings()}
 
     @abstractmethod

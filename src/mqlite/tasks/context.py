@@ -1,9 +1,12 @@
 """Defines `TaskContext`, through which a running task reads its job, stores progress and waits.
 
-A job that waits is parked: it gives up its worker, and later runs its task again from the top. One
-attempt can therefore consist of several runs. Steps and checkpoints let a later run skip finished
-work. A step is a named function call whose result is stored, and a checkpoint is a named value that
-the task can overwrite.
+A task can *wait* for a time, for a signal, or for child jobs. Its job is then *parked*: the job
+gives up its worker, and later runs the task's function again from the top. One attempt can
+therefore consist of several *runs*.
+
+Steps and checkpoints let a later run skip finished work. A *step* is a named function call whose
+result is stored. A *checkpoint* is a named value that the task can overwrite. The outcome of each
+wait is stored too, so that a later run does not wait again.
 
 The sync and async methods share their logic as generators that yield database requests.
 """
@@ -49,16 +52,18 @@ class TaskContext:
     """The running attempt of a task; see `current_task`.
 
     `id` is the job's id, and `name` is the task's name. `attempt` counts from 1 to `max_attempts`.
-    `message` has the queue, the properties and the times; it is None if the function was called
-    directly, outside of a job.
+    `message` is the message that delivered the job, with its queue, properties and timestamps.
+    `message` is None if the task's function was called directly, outside of a job.
     """
 
     _transaction: Any = None
-    """The transaction from `using`, in which steps and checkpoints are stored."""
+    """The transaction in which steps and checkpoints are stored, if `using` has set one."""
     _has_warned_of_blocking_result = False
-    """Whether this run has logged the warning that `job.result()` keeps its worker occupied."""
+    """Whether this run has already logged a warning about calling `job.result()`. That call
+    occupies the worker while it waits for another job."""
     _cached_job_run: JobRun | None = None
-    """None until the task needs `_job_run`. Most tasks never do."""
+    """The value of the property `_job_run`. None until the first use, because most tasks have no
+    steps, checkpoints or waits."""
 
     def __init__(
         self,
@@ -222,11 +227,11 @@ class TaskContext:
         """Park the job until it receives the named signal, and return the signal's value, decoded
         to `type`.
 
-        Raises TimeoutError if `timeout` expires first. The expiry is stored, so the same call also
-        raises in later runs of the job, even if the signal has arrived since. If the timeout made
-        the job fail, `job.retry()` clears the stored timeout.
+        Raises TimeoutError if `timeout` expires first. The timeout is stored, so this call also
+        raises in later runs of the job, even if the signal has arrived since. To keep waiting,
+        catch the error and make a second call to `wait_signal`.
 
-        To keep waiting after a timeout, call `wait_signal` again.
+        If the TimeoutError made the job fail, `job.retry()` clears the stored timeout.
         """
         return self._execute(self._receive_signal(name, timeout, type))
 
@@ -277,8 +282,8 @@ class TaskContext:
     def using(self, *, on: Any) -> TaskContext:
         """Return a copy of this context that stores steps and checkpoints in the transaction `on`.
 
-        They then take effect together with your own writes, when you commit. Waits do not use the
-        transaction.
+        The steps and checkpoints then take effect together with your own writes, when you commit.
+        `sleep`, `wait_signal` and `gather` do not use the transaction.
         """
         if self.message is not None:
             _ = self._job_run  # create the `JobRun` now, so that both contexts share it
@@ -304,7 +309,7 @@ class TaskContext:
             )
         return self._job_run
 
-    # The worker's message handler uses the next four members after the task's function has ended.
+    # The worker uses the next four members after the task's function has returned or raised.
 
     @property
     def _park_outcome(self) -> ParkOutcome | None:
@@ -312,11 +317,11 @@ class TaskContext:
         return self._cached_job_run.park_outcome if self._cached_job_run else None
 
     def _mark_records_that_caused(self, error: BaseException) -> None:
-        """Marks the stored record that caused the attempt's error, if there is such a record.
+        """If the stored outcome of a wait caused `error`, marks that outcome as replaceable.
 
-        Like steps, waits store their outcomes as records, which later runs read back. A stored
-        timeout, an unusable signal value or a failed gather would therefore fail every later run.
-        The mark allows a manual retry of the job, or a new signal, to replace the record.
+        For example, `wait_signal` times out, and the task does not catch the error. The timeout is
+        stored in a record, so every later run would fail in the same way. The mark allows a manual
+        retry of the job, or a new signal, to replace the record.
         """
         if self._cached_job_run:
             self._execute(self._cached_job_run.mark_fatal_records(error))
@@ -335,12 +340,12 @@ class TaskContext:
     # Helpers of the public methods
 
     async def _wait_async(self, requests: RequestGenerator[T]) -> T:
-        """Executes the requests of a sleep, signal wait or gather. If they park the job, the async
-        steps that are in progress finish first."""
+        """Executes the database requests of a wait. If the wait parks the job, any async steps that
+        are still running finish first."""
         if self.message is None:
             # Only `await_signal` gets here outside of a job. Its generator raises InvalidArgument.
             return self._execute(requests)
-        await asyncio.sleep(0)  # let steps that were scheduled together with this wait begin
+        await asyncio.sleep(0)  # let concurrent steps start before the job can be parked
         async with self._job_run.finish_steps_before_parking():
             return await self._execute_async(requests)
 
@@ -363,8 +368,9 @@ class TaskContext:
         return (yield from waits.decode_signal(job_run, signal, value_type))
 
     def _save(self, request: SaveCheckpoint, transaction: Any) -> None:
-        """Stores a step or checkpoint, in the task's own transaction unless that is None. Raises
-        LockLost if the worker has lost the job's lease."""
+        """Stores a step or checkpoint in `transaction`, which the task has opened. If `transaction`
+        is None, stores and commits the value immediately. Raises LockLost if the worker has lost
+        the job's lease."""
         message: Any = self.message
         message.claim.raise_if_lost()
         if transaction is None:
@@ -382,7 +388,7 @@ class TaskContext:
             await transactions.save_step_async(message.mq, transaction, request)
             self._job_run.track_transaction(transaction)
         else:
-            # A sync connection belongs to this thread, so use it here although that blocks.
+            # A sync connection must be used in its own thread, even if that blocks the event loop.
             self._save(request, transaction)
 
     def _report_progress(self, progress: float, note: str) -> RequestGenerator[None]:
@@ -404,8 +410,8 @@ class TaskContext:
         return self._decode_result(job) if job.state == "completed" else None
 
     def _failed_jobs(self) -> RequestGenerator[list[Job]]:
-        """Returns the failed jobs that this job directly depends on, oldest first. They are picked
-        from its workflow, which is all jobs that are connected to it by dependencies."""
+        """Returns the failed jobs that this job directly depends on, oldest first. The search
+        covers this job's *workflow*: all the jobs that are connected to it by dependencies."""
         if not self.id:
             return []
         predecessor_ids = set((yield from jobs.get_job(self.id)).after)
@@ -452,8 +458,8 @@ _current_task_context: Final[ContextVar[TaskContext]] = ContextVar("mqlite_task"
 class TaskScope:
     """A context manager in which `current_task` describes this message's job.
 
-    If an outer scope has the same message, its context is reused, so that a task and its
-    `around_job` hooks share one.
+    If an enclosing `TaskScope` has the same message, this scope reuses that scope's `TaskContext`.
+    A task and its `around_job` hooks therefore see the same context.
     """
 
     def __init__(

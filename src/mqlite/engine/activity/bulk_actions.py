@@ -1,7 +1,8 @@
 """Retries, cancels or deletes the jobs and messages that match a filter, one page at a time.
 
-An unfinished job has a message, which delivers it to a worker. A failed job may still have its
-message, as a dead letter. An action reaches such jobs through their messages.
+An unfinished job has a message, which delivers the job to a worker. When the job fails, the message
+may stay in its queue as a *dead letter*, which is no longer delivered. If a job has a message, an
+action finds and changes the job through that message.
 
 Each call of `apply_to_next_page` handles one page and returns a cursor for the next. The cursor
 goes through these stages:
@@ -10,15 +11,16 @@ goes through these stages:
 2. The messages, with one stage for each queue. They are visited in order of `seq`, their sequence
    number, so that messages of the same FIFO group stay in order.
 
-Users can list messages with `peek`, and jobs with `find_jobs`. This module searches with the same
-code, so that a filter means the same in a listing and in an action.
+This module searches with `peek` and `find_jobs`, the functions that also list messages and jobs for
+users. A filter therefore selects the same items in a listing and in an action.
 
-When a job fails, the jobs that were to run after it (its *dependents*) are canceled. A retry of the
-failed job can *restore* the dependents, which undoes their cancellation. Otherwise the retry
-reports that they stay canceled.
+When a job fails, the jobs that were to run after it (its *dependents*) are canceled. With the
+option `restore_dependents`, retrying the failed job also *restores* the dependents: it undoes their
+cancellation. Without the option, the retry only reports which dependents stay canceled.
 
-An `OperationSteps` generator yields SQL to the store, which runs it and sends back the rows. A
-`TransactionPlan` yields whole operations, each of which is one transaction; see `engine/steps.py`.
+The functions here are generators, which the store (the database backend) runs. An `OperationSteps`
+generator yields SQL statements within one transaction. A `TransactionPlan` generator yields whole
+operations, and the store runs each operation in a separate transaction.
 """
 
 from __future__ import annotations
@@ -128,15 +130,16 @@ class _ProgressTally(msgspec.Struct):
 def apply_to_next_page(
     action: str, selection: BulkFilter, cursor_text: str, dry_run: bool
 ) -> TransactionPlan[BulkProgress]:
-    """Applies the action to the page at the cursor, which is empty in the first call. Raises
-    InvalidArgument, NotFound."""
+    """Applies the action to the page that starts at `cursor_text`. Pass an empty text for the first
+    page. Raises InvalidArgument or NotFound."""
     _validate(action, selection)
     if cursor_text:
         cursor = BulkCursor.parse(cursor_text)
     else:
         cursor = BulkCursor(highest_seq=(yield _highest_seq()))
-    # Delete finished jobs before messages, because deleting a message can cancel other jobs. If
-    # the finished jobs came second, they would include those newly canceled jobs.
+    # Delete finished jobs before messages. Deleting a job's message can cancel the job's
+    # dependents, and a canceled job counts as finished. In the opposite order, the action could go
+    # on to delete dependents that did not match the filter when the action began.
     job_states_to_delete = selection.finished_job_states() if action == "delete" else ()
     while (job_state := cursor.finished_job_state) is not None:
         if job_state in job_states_to_delete:
@@ -188,9 +191,9 @@ def _delete_page_of_jobs(
         _delete_jobs_without_message,
         job_id_by_seq=job_id_by_seq,
         dry_run=dry_run,
-        # A later retry of a failed job may need other finished jobs: it restores canceled jobs, and
-        # reads the results of completed jobs. So keep the jobs that a retry would need. But if the
-        # filter selects canceled jobs, the user has chosen to give up restoring them.
+        # The user may later retry a failed job. That retry needs the job's canceled dependents, and
+        # the results of the jobs that ran before it. Keep such jobs, unless the user has asked to
+        # delete canceled jobs.
         keep_if_needed_for_retry="canceled" not in selection.finished_job_states(),
     )
     deleted_counts = yield from _run_in_chunks(delete, [*job_id_by_seq])
@@ -225,8 +228,9 @@ def _delete_jobs_without_message(
 def _apply_to_page_of_messages(
     action: str, selection: BulkFilter, cursor: BulkCursor, dry_run: bool
 ) -> TransactionPlan[BulkProgress]:
-    """Handles one page of a queue's messages. If the page is the queue's last and has no match,
-    the same call goes on to the next queue."""
+    """Applies the action to the next page of a queue's messages. If that page is the queue's last,
+    the same call may continue with the next queue. The call continues only if it has changed
+    nothing and has examined fewer than `PAGE_SIZE` messages."""
     queues: list[tuple[int, str]] = yield _queues_from(cursor.queue_id, selection.queue)
     states = selection.message_states_among(_MESSAGE_STATES_BY_ACTION[action])
     tally = _ProgressTally()
@@ -252,9 +256,9 @@ def _apply_to_page_of_messages(
                 tally.restore_outcomes.append((yield _preview_dependents(seqs, restore)))
         elif seqs:
             if restore:
-                # Canceling the dependents of a failed job is sometimes left to background work (a
-                # follow-up). Run that work now, so that the retry finds the dependents canceled
-                # and can restore them.
+                # When a job fails, canceling its dependents may be postponed as background work,
+                # called a follow-up. Run that work now, because the retry can restore only
+                # dependents that are already canceled.
                 yield job_retry.run_pending_follow_ups()
             change = partial(
                 _apply_to_messages, action, queue_id, states, restore_dependents=restore
@@ -270,8 +274,8 @@ def _apply_to_page_of_messages(
 
 @operation(read_only=True)
 def _queues_from(first_id: int, only_name: str) -> OperationSteps[list[tuple[int, str]]]:
-    """Returns the ids and names of the next queues, in order of id. The list has one more queue
-    than a call of `apply_to_next_page` may visit. The following call begins at that extra queue."""
+    """Returns the ids and names of the queues from `first_id` on, in order of id. The list includes
+    one queue beyond `_MAX_QUEUES_PER_CALL`, so that the cursor can point to that queue."""
     if only_name:
         queue = yield from require_queue(only_name)
         return [(queue.id, only_name)] if queue.id >= first_id else []
@@ -281,7 +285,8 @@ def _queues_from(first_id: int, only_name: str) -> OperationSteps[list[tuple[int
 def _matching_seqs(
     page: PeekedMessages, action: str, selection: BulkFilter, highest_seq: int
 ) -> TransactionPlan[list[int]]:
-    """Narrows a page by the conditions that `peek` cannot check."""
+    """Returns the sequence numbers of the page's messages that the action applies to. This checks
+    the parts of the filter that `peek` cannot check."""
     seqs = [
         message.seq_number
         for message in page
@@ -305,8 +310,8 @@ def _in_workflow(job_id: str, seqs: Sequence[int]) -> OperationSteps[list[int]]:
 def _preview_dependents(
     seqs: Sequence[int], restore_dependents: bool
 ) -> OperationSteps[dependents.RestoreOutcome]:
-    """Returns the dependents that would stay canceled after a retry of these messages. With
-    `restore_dependents`, the result is empty."""
+    """For a dry run: returns the dependents that would stay canceled after a retry of these
+    messages. With `restore_dependents`, the result lists no jobs."""
     rows = [] if restore_dependents else (yield Statement(SELECT_FAILED_JOBS, (json.dumps(seqs),)))
     failed_job_ids = {id_ for (id_,) in rows}
     return (yield from dependents.mark_dependents_left_canceled(failed_job_ids, dry_run=True))
@@ -368,8 +373,8 @@ def _cancel_or_delete(
     *,
     delete: bool,
 ) -> OperationSteps[None]:
-    """Cancels the unfinished messages, and purges the dead letters. With `delete`, it then deletes
-    their jobs too."""
+    """Cancels the unfinished messages, and deletes the dead letters. If `delete` is true, also
+    deletes the jobs of all these messages."""
     if unfinished:
         # A queue may be configured to keep a copy of each canceled message. A delete should leave
         # no copy. The exception is a message with an idempotency key: its copy is needed to

@@ -3,20 +3,22 @@
 If job B is enqueued to run after job A, then B is a *dependent* of A, and A is a *predecessor* of
 B. Jobs that are connected in this way form a *workflow*.
 
-If A fails, B is canceled. A copy of B's message is *kept*, so that B can be restored. The user then
-has two ways to run A again:
+If A fails, B is canceled. mqlite saves a copy of B's message, the *kept message*, so that it can
+later *restore* B, that is, undo the cancellation. The user has two ways to run A again:
 
-- A *retry* of A also restores B.
-- A *redrive* of A leaves B canceled.
+- A *retry* puts A back into its queue, and also restores B.
+- A *redrive* only puts A back into its queue. B stays canceled.
 
-After a redrive, the application may enqueue a new job to do B's work: a *replacement*. If A is
-retried later, B must stay canceled, or the work would be done twice.
+After a redrive, the application may enqueue a new job to do B's work: a *replacement*. Suppose that
+A then fails again, and the user retries A. This retry must not restore B, or the work would be done
+twice.
 
-To recognize a replacement, the retry must know which jobs were enqueued after the redrive. Jobs
-have increasing sequence numbers (`seq`). So the redrive *marks* B's kept message with the highest
-number so far. If that is 40, only a job numbered 41 or higher can be a replacement.
+To recognize a replacement, the retry must know which jobs were enqueued after the redrive. Each new
+job gets a higher sequence number (`seq`). So the redrive *marks* B's kept message: it stores the
+highest existing number there. If the mark is 40, only a job numbered 41 or higher can be a
+replacement.
 
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+The generators yield SQL statements, which the store (the database backend) runs.
 """
 
 from __future__ import annotations
@@ -35,16 +37,16 @@ from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement
 # an index on that column, where another index is faster.
 
 _DEPENDENT_ERROR_PREFIX: Final = "it comes after job "
-"""How a job's error begins if it was canceled because of a predecessor."""
+"""The start of the error text of a job that was canceled because of a predecessor."""
 _IS_CANCELED_IN_WORKFLOWS: Final = """
     j.workflow IN (SELECT value FROM json_each(?)) AND j.followed + j.step > 0
     AND j.phase || '' = 'canceled'
 """
 """The SQL condition that the job `j` is canceled and belongs to one of the given workflows.
 
-`followed + step > 0` is true for a job that has a dependent (`followed > 0`) or a predecessor
-(`step > 0`). The index on `workflow` contains only such jobs, and the planner uses that index only
-if the query repeats this condition.
+The column `followed` is 1 if the job has a dependent. The column `step` is above 0 if the job has a
+predecessor. The index on `workflow` contains only the jobs with `followed + step > 0`, so a query
+must include that condition to use the index.
 """
 
 
@@ -89,7 +91,7 @@ SELECT_REPLACED: Final = Sql.no_lock(f"""
            AND n.queue_id + 0 = j.queue_id AND n.subject = j.subject AND n.if_failed = j.if_failed
          LIMIT 1) IS NOT NULL
 """)
-"""Selects the given dependents for which the application has enqueued a replacement.
+"""Selects those of the given dependents that have a replacement. In the SQL:
 
 - `j` is the canceled dependent.
 - `n` is the new job. It was enqueued after the redrive, with the same queue and task as `j`.
@@ -114,7 +116,8 @@ class CanceledDependent(msgspec.Struct):
     """A job that was canceled because a predecessor did not complete."""
 
     depth: int
-    """The job's level in the workflow. A job is always deeper than its predecessors."""
+    """The job's level in the workflow (the column `step`). A job's depth is always greater than the
+    depths of its predecessors."""
     seq: int
     """The sequence number of its message, which is also the key of the job's row."""
     id: str
@@ -124,15 +127,16 @@ class CanceledDependent(msgspec.Struct):
     limit_key: str
     """The key of its concurrency or rate limit."""
     former_key: str
-    """The key that prevented duplicates of this job until it was canceled."""
+    """The key that kept duplicates of this job from being enqueued. The job gave up the key when it
+    was canceled."""
     group_id: str
     last_seq_at_redrive: int | None
-    """The mark on the job's kept message: the highest sequence number of any job at the time of the
-    redrive. It is 0 if there was no redrive, and None if the message is not kept."""
+    """The mark on the job's kept message: the highest sequence number that existed when a redrive
+    left this job canceled. The value is 0 if there was no such redrive, and None if the job has no
+    kept message."""
     predecessor_ids: list[str] = []
     is_replaced: bool = False
-    """Whether the application has enqueued a replacement since that redrive, either for this job or
-    for a job that it depends on."""
+    """Whether this job has a replacement, or depends on a job that has a replacement."""
 
     @property
     def message_is_kept(self) -> bool:
@@ -151,8 +155,9 @@ class CanceledDependent(msgspec.Struct):
 
 
 def find_canceled_dependents(job_ids: Collection[str]) -> OperationSteps[list[CanceledDependent]]:
-    """Returns the canceled dependents of these jobs, direct and indirect. A given job is included
-    if it is a canceled dependent itself. In the list, each job comes after its predecessors."""
+    """Returns the canceled jobs that depend on `job_ids`, directly or indirectly. If a job in
+    `job_ids` is itself a canceled dependent, that job is included too. In the list, each job comes
+    after its predecessors."""
     candidates = yield from _load_canceled_in_workflows(job_ids)
     dependents = _reachable_from(job_ids, candidates)
     yield from _detect_replacements(dependents, job_ids)
@@ -206,8 +211,9 @@ def _reachable_from(
 def _detect_replacements(
     dependents: list[CanceledDependent], requested_ids: Collection[str]
 ) -> OperationSteps[None]:
-    """Sets `is_replaced` on each dependent that has a replacement, and on the dependents after it.
-    It does not look for replacements of `requested_ids`, the jobs being redriven or retried."""
+    """Sets `is_replaced` on each dependent that has a replacement, and on the jobs that depend on
+    such a dependent. `requested_ids` are the jobs that the user has asked to run again, so this
+    function does not look for their replacements."""
     marked_seqs = [
         each.seq for each in dependents if each.was_left_canceled and each.id not in requested_ids
     ]

@@ -4,7 +4,10 @@ In peek-lock mode, a claim leases the messages: the receiver gets a lock token f
 settle (for example, complete) the message before a deadline. In receive-and-delete mode, the claim
 deletes the messages immediately.
 
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+A *follow-up* is work that an earlier transaction has postponed until after its commit. A follow-up
+can make messages ready, so a claim may run the follow-ups that are due.
+
+The generators yield steps, such as SQL statements, for the store (the database backend) to run.
 """
 
 from __future__ import annotations
@@ -68,14 +71,15 @@ from mqlite.types.limits import MAX_RESPONSE_BYTES, ReserveMemory
 from mqlite.types.messages import ReceiveMode
 
 UNLIMITED_DELIVERIES: Final = 1_000_000
-"""A delivery limit this high, such as that of a task queue, is practically never reached."""
+"""A `max_delivery_count` of this size or more is treated as no limit."""
 _MAX_TRIES: Final = 100
-"""How often one claim tries to take messages. Without this bound, a claim that keeps finding jobs
-blocked by a concurrency or rate limit could hold its transaction open for a long time."""
+"""The most times that one claim tries to take messages. Without this bound, a claim that keeps
+finding blocked jobs could hold its transaction open for a long time."""
 
 ClaimCallback = Callable[[ClaimedMessages], object]
-"""A callback that gets the claimed messages before the commit, so that the receiver can undo the
-claim if the call is interrupted. The callback runs again if the operation is retried."""
+"""A callback that gets the claimed messages before the commit. If an interrupt such as Ctrl-C then
+prevents `claim` from returning, the receiver still knows which messages to give back. The callback
+runs again if the store retries the claim."""
 
 
 @operation(try_without_write_lock=True)
@@ -97,7 +101,7 @@ def claim(
     """Claims up to `limit` messages. The batch ends at 32 MiB, but has at least one message if any
     is ready.
 
-    - `attempt_id`: a retry with the same id returns the first batch again.
+    - `attempt_id`: identifies the request. A retry with the same id gets the same messages again.
     - `lease_ms`: overrides the queue's lock duration.
     - `reserve_memory`: is called with the batch's size in bytes, and raises if memory is short.
     - `remote`: the receiver is an HTTP client, so its leases outlive this process.
@@ -105,8 +109,8 @@ def claim(
       maintenance reclaims them.
     - `max_last_deliveries`: how many messages of the batch may be on their *last delivery*, that
       is, the final attempt that the queue's `max_delivery_count` allows.
-    - `served_queues`: all queues of the receiver, if it has several. This helps to choose which job
-      may run when jobs in different queues share a concurrency or rate limit.
+    - `served_queues`: all the queues that the receiver reads, if it reads several. When jobs in
+      different queues share a concurrency or rate limit, the claim uses this list to choose a job.
     - `strict_order`: the receiver always tries `served_queues` in the given order.
 
     Raises NotFound, InvalidArgument, and any error from `reserve_memory`; then nothing is claimed.
@@ -132,15 +136,15 @@ def claim(
             yield MessagesReady(queue.id, count=1)
             return claimed
 
-    # `max_last_deliveries` is normally enforced after the claim, by releasing the excess messages.
-    # That costs two extra round trips. In two cases it is unnecessary, so the setting is cleared.
+    # `_limit_last_deliveries` enforces `max_last_deliveries` by releasing excess messages, which
+    # costs two extra round trips. The two cases below can skip that function.
     if max_last_deliveries is not None and queue.config.max_delivery_count == 1:
         limit = min(limit, max_last_deliveries)  # every delivery is a last one
         max_last_deliveries = None
     elif queue.config.max_delivery_count >= UNLIMITED_DELIVERIES:
         max_last_deliveries = None  # no delivery is a last one
 
-    # Bring the queue up to date, and return early if there is nothing to claim.
+    # Expire old messages, and return early if there is nothing to claim.
     if queue.is_delivery_paused or not limit:
         return claimed
     next_expiry_at = yield GetEarliestDueTime(TTL_EXPIRY_DUE)
@@ -152,23 +156,22 @@ def claim(
         if not has_ready_message:
             return claimed
     if (yield FOLLOW_UPS_EXPECTED):
-        # When mqlite runs inside an application's transaction, it postpones some work until after
-        # the commit. These *follow-ups* can make messages ready, so run them before claiming.
+        # Follow-ups can make messages ready, so run them before claiming.
         yield from follow_up_runner.run_due(wait_for_lock=True).create_steps()
 
-    # A local receiver's lock token includes a mark that identifies this process, so that its leases
-    # can be reclaimed when the process ends.
+    # If the receiver is in this process, the lock token identifies the process. Maintenance can
+    # then reclaim the receiver's leases when the process ends.
     process_mark = None if remote else (yield GET_PROCESS_MARK)
     token = lease_tokens.new_lease_token(process_mark)
     if for_worker:
         token = worker_leases.add_worker_mark(token)
     deadline = now + (lease_ms or queue.config.lock_duration_ms)
-    # Whether leasing the messages is this operation's last statement. If so, it is yielded as a
-    # `FinalStatement`, which lets the store commit in the same round trip.
+    # If no statement follows the one that leases the messages, the store can commit in the same
+    # round trip. Wrapping a statement in `FinalStatement` allows the store to do so.
     lease_is_last_statement = not attempt_id and max_last_deliveries is None
 
-    # Take the messages. An obstacle can make a try return no messages although the queue is not
-    # empty; see `_remove_obstacles`. In that case, remove the obstacle and try again.
+    # Take the messages. A try can find nothing although the queue is not empty. In that case,
+    # `_remove_obstacles` deals with the cause, and the loop tries again.
     for try_number in range(_MAX_TRIES):
         if mode == "receive_and_delete":
             yield from delete_ready_messages(
@@ -219,8 +222,8 @@ def _lease_one(
     reserve_memory: ReserveMemory | None,
     lease_is_last_statement: bool,
 ) -> OperationSteps[None]:
-    """Leases the next message until `deadline`, and adds it to `claimed`. A single message is
-    small enough that its memory can be reserved after it is read."""
+    """Leases the next message until `deadline`, and adds the message to `claimed`. Reading a single
+    message needs little memory, so `reserve_memory` is called after the read."""
     statement = Statement(LEASE_ONE, (deadline, token, queue.id, now))
     # If `reserve_memory` raises, the lease must be rolled back, so it must not be committed yet.
     can_commit = lease_is_last_statement and reserve_memory is None
@@ -278,14 +281,16 @@ def _remove_obstacles(
     is_first_try: bool,
     lease_is_last_statement: bool,
 ) -> OperationSteps[bool]:
-    """Deals with the reason why a claim took nothing, and returns whether to try the claim again.
+    """Finds out why a claim took no message, and removes the cause if possible. Returns whether the
+    claim should try again.
 
-    Apart from an empty queue, there are two possible reasons:
+    Two obstacles can keep a claim from taking messages:
 
     - One of the next messages is a *standby*. Jobs in several queues can share a concurrency or
-      rate limit, and a standby is a job that competes with another queue's job for a free slot of
-      that limit. The claim's SQL takes nothing until `reassign_slots` has chosen between the jobs.
-    - A follow-up (postponed work of an earlier transaction) is due, and may make messages ready.
+      rate limit. A standby is a job that competes with another queue's job for permission to run
+      under that limit. The claim's SQL takes nothing until `reassign_slots` has chosen which job
+      may run.
+    - A follow-up is due, and the messages become ready only after the follow-up has run.
     """
     check = Statement(SELECT_OBSTACLES, (queue.id, now, limit, now))
     can_commit = lease_is_last_statement and is_first_try
@@ -300,21 +305,23 @@ def _remove_obstacles(
             # Decide which of the jobs that share the limit may run.
             yield from standbys.reassign_slots(queue, standby_seqs, limit, claimant)
             return True
-    # No standby was in the way. For any other obstacle, the claim is retried only once.
+    # No standby was in the way. The checks below apply only to the first try, so that they cause at
+    # most one retry.
     if not is_first_try:
         return False
     if follow_up_id:
         yield from follow_up_runner.run_due(wait_for_lock=True).create_steps()
-    # Retry if there was a follow-up. Another transaction may have run the follow-ups just after
-    # our claim, so also retry if a message is ready now.
+    # The follow-ups that just ran may have made messages ready. A message can also have become
+    # ready since the first try, because another transaction ran the follow-ups. Retry in both
+    # cases.
     return follow_up_id is not None or has_ready_messages
 
 
 def _limit_last_deliveries(
     queue: Queue, claimed: ClaimedMessages, max_last_deliveries: int, now: int
 ) -> OperationSteps[None]:
-    """Cuts the batch so that at most `max_last_deliveries` messages are on their last delivery, and
-    releases the rest. A batch rarely needs cutting, so the claim's SQL does not check this."""
+    """Shortens the batch until at most `max_last_deliveries` of its messages are on their last
+    delivery. The removed messages go back into the queue."""
     last_delivery_indexes = [
         index
         for index, message in enumerate(claimed)

@@ -4,9 +4,10 @@ A consumer that receives a message gets a *lease* on it, which is identified by 
 sequence number (`seq`) and a lock token. Completing the message removes it from its queue.
 Releasing the message makes it available again.
 
-Both actions end the lease, so a retry of the request would fail. To prevent that, both store a
-*receipt*: a row that shows that the first request succeeded. A lease that is not valid and has no
-receipt is *lost*, and is reported with `ok=False`.
+A consumer may retry a request, for example because the response was lost. The first request has
+already ended the lease, so the retry would fail. To prevent that, both actions store a *receipt*: a
+row that shows that the first request succeeded. A lease that is not valid and has no receipt is
+*lost*, and is reported with `ok=False`.
 
 A message is completed in one of three ways:
 
@@ -58,7 +59,8 @@ _FROM_SIMPLE_LEASED: Final = f"""
         ON m.seq = CAST(lease.key AS INTEGER) AND m.lock_token = lease.value
      WHERE m.queue_id = ?2 AND m.state = 'locked' AND {lease_is_live_sql("?3", "m.")} AND {IS_SIMPLE_MESSAGE}
 """
-"""Finds those of the listed messages that are simple and have a valid lease.
+"""The FROM and WHERE clauses that find the simple messages whose leases are in `?1` and are still
+valid.
 
 `?1` is a JSON object `{seq: lock token}`, `?2` is the queue id, and `?3` is the current time.
 """
@@ -97,8 +99,8 @@ SELECT_LEASED: Final = Sql.for_update(f"""
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'
        AND {lease_is_live_sql()}
 """)
-"""Selects and locks those of the listed messages that are still leased, under any token.
-Parameters: a JSON list of sequence numbers, the queue id and the current time."""
+"""Selects and locks those of the given messages that are still leased. The caller compares the
+tokens. Parameters: a JSON list of sequence numbers, the queue id and the current time."""
 
 
 @operation(is_settlement=True)
@@ -140,9 +142,9 @@ def complete_batch(
         if fast_path_count >= len(chunk):
             continue
         # The fast path for simple messages returns only a count, so we cannot tell which messages
-        # it deleted. Pass all leases on, except those of the completed jobs. The general path
-        # ignores a message that is already deleted, and the message's receipt keeps its lease from
-        # counting as lost.
+        # it deleted. Their leases therefore go to the general path too, which skips a deleted
+        # message. Such a lease is not reported as lost, because the fast path has written its
+        # receipt.
         leases_to_check = [lease for lease in chunk if lease not in completed_jobs]
         completed = yield from _complete_by_general_path(
             queue, leases_to_check, job_return_values, reports, now
@@ -169,8 +171,8 @@ def _complete_by_fast_paths(
     reports: Mapping[int, AttemptReport],
     now: int,
 ) -> OperationSteps[tuple[set[Lease], int]]:
-    """Completes the jobs and simple messages that need no cleanup. Returns the leases of the
-    completed jobs, and the number of all completed messages."""
+    """Runs both fast paths. Returns the leases of the completed jobs, and the total number of
+    messages that the two paths completed."""
     # Only a job has a return value or a worker's report.
     job_leases = [
         lease for lease in leases if lease[_SEQ] in reports or job_return_values.get(lease)
@@ -214,8 +216,8 @@ def _complete_by_general_path(
         for lease, ref in refs.items()
         if job_return_values.get(lease)
     ]
-    # Long return values are stored now, separately. The short values come back from this call, so
-    # that `finish_messages` can store them when it marks the jobs as completed.
+    # `store_long_results` stores the long return values, and returns the short ones.
+    # `finish_messages` stores the short values when it marks the jobs as completed.
     short_values = yield from job_results.store_long_results(values_and_refs)
     if refs:
         yield from removal.finish_messages(
@@ -257,9 +259,9 @@ def release_batch(queue_name: str, leases: Sequence[Lease]) -> OperationSteps[li
     stored_receipts: set[Row] = set()
     if len(valid_leases) < len(digest_by_lease):
         stored_receipts = yield from receipts.load(seqs, now)
-        # Canceling a running job makes its lease invalid. The job still occupies a slot of its
-        # concurrency limit, because the worker might still be running it. This request shows that
-        # the worker has stopped the job, so free the slot.
+        # A lease can be invalid because its job was canceled while running. Such a job keeps
+        # counting toward its concurrency limit, because the worker might still be running it. This
+        # release shows that the worker has stopped, so free the job's slot in that limit.
         yield from job_limits.vacate_slots_on_hold(
             [seq for seq, token in digest_by_lease if is_worker_token(token)]
         )

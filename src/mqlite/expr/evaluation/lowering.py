@@ -1,8 +1,12 @@
-"""Lowering, the last stage of compilation: turns a checked and optimised syntax tree into a tree of
-`Executable` objects, which compute the expression's value.
+"""Lowering is the last stage of compiling an expression of the filter language. It turns a checked
+and optimised syntax tree into a tree of `Executable` objects, which compute the expression's value.
 
-Most nodes become an `Apply(function, pos, *operands)`. At run time it calls
-`function(budget, *operand_values)`, and reports errors at the source offset `pos`.
+Most nodes become an `Apply(function, pos, *operands)`. At run time, an `Apply` calls
+`function(budget, *operand_values)`. The `budget` limits the work of one evaluation, and also holds
+its local variables. `pos` is the offset in the source text at which errors are reported.
+
+In this language, a builtin such as `filter(xs, # > 1)` is a *loop*. The loop evaluates its *body*,
+here `# > 1`, for each element `#` of the collection `xs`.
 """
 
 from __future__ import annotations
@@ -55,8 +59,8 @@ class LoweredTree(NamedTuple):
 
 
 def lower(tree: Node, env: Env) -> LoweredTree:
-    """Builds the executable for a tree. Raises ExprTypeError if constant folding has produced an
-    invalid regular expression."""
+    """Builds the executable for a tree. Raises ExprTypeError if the optimiser has computed a
+    constant pattern for `matches`, and the pattern is not a valid regular expression."""
     lowering = _Lowering(env)
     root: Executable = trampoline.run(lowering.visit(tree))
     return LoweredTree(root, local_count=lowering.slot_count)
@@ -93,7 +97,8 @@ _BINARY_OPERATORS: dict[str, Callable[..., Any]] = {
     **ORDERINGS,
 }
 
-# The loops to use where the optimiser has merged a following `map` into the builtin.
+# The optimiser can merge two loops, such as `map(filter(xs, p), e)`, into one. This table gives the
+# function for the merged loop, by the name of the inner builtin.
 _LOOPS_WITH_MERGED_MAP = {
     "filter": loops.filter_map,
     "find": loops.find_map,
@@ -102,11 +107,12 @@ _LOOPS_WITH_MERGED_MAP = {
 
 
 # The type check skips some subexpressions, so a call with the wrong number of arguments can reach
-# run time. This is the error that expr-lang's Go implementation then gives.
+# run time. The message matches that of expr-lang, the Go implementation of this language.
 _WRONG_ARGUMENT_COUNT_MESSAGE = "runtime error: index out of range"
 
-# Local variables are kept in a list, and a variable's index in it is its *slot*. A loop has a slot
-# for its current element `#`. Those of its `#index` and accumulator `#acc` follow at these offsets.
+# Local variables are kept in a list, and a variable's index in the list is its *slot*. A loop has
+# three variables: the current element `#`, its position `#index`, and the accumulator `#acc`. This
+# table gives the slots of the last two, relative to the slot of `#`.
 _LOOP_VARIABLE_SLOT_OFFSETS = {
     "index": loops.INDEX_SLOT_OFFSET,
     "acc": loops.ACCUMULATOR_SLOT_OFFSET,
@@ -154,7 +160,8 @@ class _Lowering(nodes.Visitor[Executable]):
             return completed_walk(self._lower_env(node))
         if node.name in self.env.variables:
             return completed_walk(Variable(node.name))
-        # The name of a function that is not called passes the type check, but fails at run time.
+        # A function's name can be used as a value, without a call. The type check accepts that, but
+        # evaluating the name must fail.
         message = f"cannot fetch {node.name} from {self.env.type_name}"
         return completed_walk(Apply(_make_failing_function(message), node.pos))
 
@@ -216,7 +223,7 @@ class _Lowering(nodes.Visitor[Executable]):
             case "and" | "&&":
                 return IfElse(node.pos, condition=left, then=right, otherwise=FALSE)
             case "or" | "||":
-                # Without a `then` branch, a true condition gives True.
+                # With `then=None`, an `IfElse` evaluates to True if its condition is true.
                 return IfElse(node.pos, condition=left, then=None, otherwise=right)
             case "??":
                 return Coalesce(left, right)
@@ -314,8 +321,7 @@ class _Lowering(nodes.Visitor[Executable]):
         return Apply(builtin.call, node.pos, *arguments)
 
     def _lower_loop(self, node: nodes.Builtin) -> Walk[Executable]:
-        """Lowers a builtin such as `filter(xs, # > 1)`, which evaluates its body, `# > 1`, for each
-        element `#` of a collection."""
+        """Lowers a builtin that is a loop, such as `filter(xs, # > 1)`."""
         collection: Executable = yield self.visit(node.arguments[0])
         slot = self._allocate_slots(SLOTS_PER_LOOP)
         self.loop_slots.append(slot)

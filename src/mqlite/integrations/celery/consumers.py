@@ -72,8 +72,8 @@ class ChannelConsumers:
         self._fetch_error: Exception | None = None
         """The error that ended the fetcher's thread, for `deliver_next` to raise."""
         self._command_queue: str | None = None
-        """The queue that brings this channel Celery's remote-control commands, such as `revoke`.
-        None if the channel receives no commands."""
+        """The queue through which this channel receives Celery's remote-control commands, such as
+        `revoke`. None if the channel receives no commands."""
 
     @property
     def _leases(self) -> LeaseKeeper:
@@ -158,10 +158,10 @@ class ChannelConsumers:
         """Buffers a batch of messages from one queue. Runs in the fetcher's thread."""
         self._leases.keep_renewing(messages)
         # Commands and tasks arrive through different queues, so a task could overtake the `revoke`
-        # command that should stop it. To prevent that, wait for earlier commands to be handled.
-        # The wait needs a database read, so a busy channel skips the wait.
+        # command that should stop it. To prevent that, wait until the earlier commands are handled.
+        # Waiting costs a database read, so a busy channel does not wait.
         is_task = messages[0].subject != ""  # a task's name is its subject; others have no subject
-        # A channel that settles messages quickly fetches `claim_ahead_count` extra ones in advance.
+        # A channel is busy if it settles messages so quickly that it fetches extra ones in advance.
         is_busy = self._window.claim_ahead_count > 0
         if is_task and not is_busy:
             self._commands.wait_for_commands()
@@ -199,9 +199,9 @@ class ChannelConsumers:
         if consumer.no_ack:
             self.settle("complete", [delivery_tag], synchronously=False)
         elif not has_small_prefetch_limit:
-            # Without a small prefetch limit, the buffer's size is what holds the fetcher back, and
-            # this delivery has made room in the buffer. With a small limit, a delivered message
-            # still counts toward the limit, so there is no new room until `settle` runs.
+            # The fetcher may be waiting for room in the buffer, and this delivery has made room.
+            # With a small prefetch limit, waking the fetcher would not help: the delivered message
+            # counts toward the limit until it is settled.
             window.wake_fetcher_if_needed()
         consumer.callback(envelope.to_kombu(message, self._channel, delivery_tag))
         if message.queue == self._command_queue:
@@ -242,10 +242,11 @@ class ChannelConsumers:
             self._leases.settle_soon(verdict, messages)
 
     def release_unless_running(self) -> None:
-        """Releases a closing channel's delivered messages, unless their tasks are running.
+        """Releases the delivered messages whose tasks are not running. Called when the channel
+        closes.
 
-        A running task continues while Celery reconnects, and later acknowledges its message on the
-        closed channel. So its message must stay leased.
+        Celery closes the channel when it reconnects, but running tasks continue. Such a task later
+        acknowledges its message on the closed channel, so the message must stay leased until then.
         """
         is_running_by_tag = hooks.running_checks_by_delivery_tag(self._channel)
         unsettled = self._window.unsettled.copy()

@@ -1,8 +1,12 @@
 """Runs the engine's operations on a libSQL server, in as few round trips as possible.
 
-An operation, such as a send, is a generator that yields steps, such as SQL statements. The base
-class `Driver` passes each step to a method here. `Driver` also collects the operation's *effects*:
-things that must happen after the commit, such as waking a waiting receiver.
+An operation, such as a send, is a generator that yields steps, such as SQL statements. A *runner*
+executes those steps: its base class `Driver` passes each step to a method here. `Driver` also
+collects the operation's *effects*, which are things that must happen after the commit.
+
+One kind of effect wakes the callers that wait for an event, such as the end of a job. To reach
+callers in other processes, the runner writes a *signal* to the database, which those processes
+poll.
 
 The *store* is the object that creates a runner for each operation, and retries the operation if
 necessary.
@@ -76,13 +80,15 @@ class LibsqlRunner(Driver):
         use_catalog_cache: bool = True,
         row_limit: int = 0,
     ) -> None:
-        """Without an `operation`, the runner serves a transaction that the application holds open.
+        """Creates a runner for `operation`. If `operation` is None, the runner serves a transaction
+        that the application holds open.
 
         With `use_catalog_cache=False`, the runner reads queues and topics from the database.
 
-        The server limits the size of a response. After a response was too large, the store retries
-        with a `row_limit`; 0 means no limit. The runner then fetches a query's rows in pages. A
-        claim (the statement that takes messages for a receiver) takes fewer messages instead.
+        The server limits the size of a response. If a response is too large, the store retries the
+        operation with a `row_limit` (0 means no limit). The runner then fetches a query's rows in
+        pages. The exception is a *claim*, the statement that takes messages for a receiver: a claim
+        takes fewer messages instead.
         """
         self.row_limiter = RowLimiter(row_limit)
         self._read_only = operation is not None and operation.read_only
@@ -90,14 +96,15 @@ class LibsqlRunner(Driver):
             shared_catalog_cache, read_only=self._read_only, use_shared_cache=use_catalog_cache
         )
         super().__init__(clock, self.catalog_cache, get_due_time)
-        # An operation yields `GetProcessMark` to get the id that marks this process's leases.
+        # An operation yields `GetProcessMark` to get an id for this process. The id records which
+        # process has received a message.
         self._handlers[GetProcessMark] = lambda _: get_lease_holder_id()
         self.is_safe_to_retry = operation is not None and operation.is_safe_to_retry
         self._is_app_transaction = operation is None
         self._has_sent_request = False
         self._effect_count_at_commit = 0
-        """How many effects the operation had yielded when COMMIT was sent. It may yield more
-        later."""
+        """How many effects the operation had yielded when COMMIT was sent. The operation can yield
+        more effects afterwards, because COMMIT is sent together with its last statement."""
         self._deadline = deadline
         self._stream = Stream(server)
         """The session on the server, which stays open while a transaction spans requests."""
@@ -124,11 +131,12 @@ class LibsqlRunner(Driver):
         return result
 
     def _verify_catalog_cache(self) -> None:
-        """Sends the version check on its own, if no request has included it yet. Raises
+        """Sends the version check in a separate request, if the check is still needed. Raises
         OutdatedCatalogCache if the cache is outdated.
 
-        This method does nothing if the operation writes and has already sent a request. The request
-        may have committed, and the error would then make the store repeat the committed write.
+        The check is skipped once a writing operation has sent a request, because that request may
+        have committed. Raising OutdatedCatalogCache would make the store run the operation again,
+        and so write the same data twice.
         """
         if self.catalog_cache.needs_version_check and (
             self._read_only or not self._has_sent_request
@@ -161,23 +169,23 @@ class LibsqlRunner(Driver):
         effects_after_commit = self.effects[self._effect_count_at_commit :]
         late_wakeup_queries = signals.queries_to_record_signals(effects_after_commit)
         if late_wakeup_queries:
-            # To wake receivers in other processes, the runner writes *signals* to the database,
-            # normally just before COMMIT. These wake-ups were yielded too late for that, so they
-            # need an extra request. If the request fails, the receivers wait until their timeout.
+            # Signals are normally written just before COMMIT. These effects were yielded after
+            # COMMIT, so their signals need an extra request. If that request fails, the waiting
+            # callers are not woken, and wait until their timeout.
             with suppress(sqlite3.Error, *TRANSACTION_LOST_ERRORS):
                 self._stream.execute(late_wakeup_queries, self._deadline, close_stream=True)
         self.catalog_cache.on_commit()
 
     def abort(self) -> None:
-        """Rolls back. If the request does not arrive, the server rolls back after its idle
-        timeout."""
+        """Rolls back the transaction. If the server cannot be reached, the server itself rolls back
+        once the transaction has been idle for too long."""
         self._buffered.clear()
         self.effects.clear()
         with suppress(*TRANSACTION_LOST_ERRORS):
             self._stream.close()
 
     def execute(self, queries: Sequence[Query]) -> list[QueryResult]:
-        """Runs statements inside the transaction, after the buffered ones."""
+        """Sends the buffered statements and then `queries`, inside the transaction."""
         buffered = self._buffered
         try:
             return self._flush(queries)
@@ -202,11 +210,11 @@ class LibsqlRunner(Driver):
             self.buffer(query)
 
     def roll_back_to_savepoint(self, savepoint: Query, *, if_already_sent: Sequence[Query]) -> None:
-        """Undoes everything since the statement `savepoint`.
+        """Undoes everything since `savepoint`, which is a SAVEPOINT statement.
 
-        If `savepoint` is still in the buffer, dropping it and the later statements is enough.
-        Otherwise the server must roll back. `if_already_sent` holds the statements for that
-        rollback, and they replace the buffer's contents.
+        If `savepoint` is still in the buffer, the server has not seen it. Dropping `savepoint` and
+        the later statements from the buffer is then enough. Otherwise the server must roll back, so
+        this method replaces the buffer with `if_already_sent`, the statements that do the rollback.
         """
         if savepoint in self._buffered:
             del self._buffered[self._buffered.index(savepoint) :]
@@ -220,7 +228,8 @@ class LibsqlRunner(Driver):
             return []
         buffered = self._buffered
         self._buffered = []
-        # A read keeps a transaction open across requests only if it fetches rows in pages.
+        # A read-only operation needs a transaction that spans requests only to fetch rows in pages.
+        # Without a row limit there are no pages, so each request is its own transaction.
         if self._read_only and not self.row_limiter.limit:
             return self._send_standalone_read(queries)
         if self._is_app_transaction or self._stream.is_open:
@@ -243,7 +252,7 @@ class LibsqlRunner(Driver):
     def _send_and_commit(
         self, queries: Sequence[Query], *, begin: Sequence[Query]
     ) -> list[QueryResult]:
-        """Like `_send`, but also stores the wake-ups for other processes, and commits."""
+        """Like `_send`, but also writes the signals for other processes, and commits."""
         self._effect_count_at_commit = len(self.effects)
         commit_queries = [
             *self.catalog_cache.queries_before_commit(),
@@ -324,9 +333,11 @@ class LibsqlRunner(Driver):
     def _delete_with_receipts(self, step: DeleteWithReceipts) -> int:
         """Deletes messages that a receiver has finished with, and returns how many.
 
-        For each message, this method also writes a *receipt*: a row by which the engine recognizes
-        a retry of the same request. If no transaction is open yet, the request includes both BEGIN
-        and COMMIT, to save a round trip.
+        For each message, this method also writes a *receipt*. If the receiver retries its request,
+        the receipt shows that the first request succeeded.
+
+        If no transaction is open yet, BEGIN and COMMIT go into the same request, to save a round
+        trip.
         """
         queries = [
             Query(sql.text, step.params, returns_rows=False) for sql in (step.receipt_sql, step.sql)

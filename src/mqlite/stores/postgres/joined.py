@@ -64,7 +64,8 @@ _SET_ENCODING: Final = "SELECT FROM set_config('client_encoding', $1, true)"
 
 
 class SchemaIdentity(NamedTuple):
-    """Identifies one set of mqlite's tables, to check that a connection leads to the right ones."""
+    """Identifies one installation of mqlite's tables. Comparing two identities shows whether the
+    application's connection reaches the same tables as mqlite's own connections."""
 
     database: str
     messages_table_oid: int
@@ -103,8 +104,9 @@ class JoinedRunner(PostgresRunner):
 
 
 class PostgresJoinedTransaction:
-    """Runs operations in the application's transaction. Its methods are synchronous. For an async
-    connection, `AsyncPostgresJoinedTransaction` calls them in a greenlet, and awaits their I/O."""
+    """Runs operations in the application's transaction. The methods are synchronous. For an async
+    connection, `AsyncPostgresJoinedTransaction` runs them in a greenlet, which lets synchronous
+    code pause while the event loop does the I/O."""
 
     def __init__(
         self,
@@ -119,7 +121,7 @@ class PostgresJoinedTransaction:
         self._clock = clock
         self._schema = schema
         self._expected_identity = expected_identity
-        """The queue's tables, which the connection must reach. None turns this check off."""
+        """The identity of the tables that the connection must reach. None turns this check off."""
         self._check_store_usable = check_store_usable
         """Called before every operation. It raises if, for example, the store is closed."""
         self._on_follow_up = on_follow_up
@@ -153,8 +155,8 @@ class PostgresJoinedTransaction:
         )
         try:
             runner.execute("SAVEPOINT joined_by_mqlite")
-            # The operation runs in UTF-8. The application's encoding is restored below, or after an
-            # error by the rollback to the savepoint.
+            # The operation needs UTF-8. If it succeeds, the code below restores the application's
+            # encoding. If it fails, rolling back to the savepoint restores the encoding.
             if client_encoding != "UTF8":
                 runner.execute(_SET_ENCODING, ("UTF8",))
             self._lock_and_check_schema(runner, writes=not operation.read_only)
@@ -171,7 +173,7 @@ class PostgresJoinedTransaction:
         return result
 
     def _lock_and_check_schema(self, runner: PostgresRunner, *, writes: bool) -> None:
-        """Raises unless mqlite can work with the connection's settings and with its tables."""
+        """Raises if mqlite cannot work with the connection's settings or with the schema."""
         if writes:  # keep queues from being deleted until the transaction ends
             runner.execute(catalog_lock.LOCK_SHARED_WITH_ROW_FALLBACK)
         [row] = runner.execute(_SELECT_SCHEMA_STATUS)
@@ -255,10 +257,10 @@ class AsyncPostgresJoinedTransaction(AsyncJoinedTransaction):
 def _roll_back_to_savepoint(runner: PostgresRunner) -> None:
     """Rolls back to the operation's savepoint.
 
-    An interruption such as Ctrl-C can come before that savepoint is set, or after it is released. A
-    rollback to a missing savepoint would abort the application's whole transaction. So this
-    function first sets a second savepoint. If the rollback fails, rolling back to the second
-    savepoint makes the transaction usable again.
+    That savepoint may not exist: Ctrl-C can arrive before the savepoint is set, or after it is
+    released. Rolling back to a missing savepoint is an error, which would abort the application's
+    whole transaction. So this function first sets a second savepoint as a fallback. After such an
+    error, rolling back to the fallback makes the transaction usable again.
     """
     with suppress(psycopg.Error):
         runner.execute("SAVEPOINT undone_by_mqlite")
