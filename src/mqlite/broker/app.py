@@ -1,8 +1,10 @@
 """The broker as a plain ASGI 3 application, to serve on its own or to mount under a prefix.
 
-It serves two HTTP APIs: mqlite's own (`rpc.py`), and `/v1` (`rest/`), which is compatible with the
-queue server BlockQueue. Any ASGI server can run it. mqlite's built-in server also has a *fast path*
-for common requests (`server/fast_path.py`), which skips `__call__` and calls the broker's other
+The broker serves two HTTP APIs: mqlite's own API (`rpc.py`), and the `/v1` API (`rest/`), which is
+compatible with the queue server BlockQueue.
+
+Any ASGI server can run the broker. mqlite also has a built-in server. For common requests, the
+built-in server takes a *fast path*: it skips `Broker.__call__`, and calls the broker's other
 methods directly.
 
 Clients can rely on the order of checks: CORS preflight, authentication, path and method, overload,
@@ -96,7 +98,8 @@ class Broker:
         """`serve.py` describes the options that users can set. Raises InvalidArgument for invalid
         tokens, origin or hosts, and for metrics without authentication."""
         self._get_current_core = get_current_core or (lambda: core)
-        """Returns this process's open database, which is a different one after a fork."""
+        """Returns this process's open database. A forked child must open the database again, so the
+        result changes after a fork."""
         self.cors = Cors(cors)
         origin_check = CrossOriginProtection(self.cors, allowed_hosts)
         self.auth = Authenticator(tokens, monitor_tokens, origin_check)
@@ -111,7 +114,8 @@ class Broker:
         self.log = RequestLog()
         self._serves_console = ui
         if ui:
-            # Cache the files now, because an upgrade may replace them while the broker runs.
+            # Load the web console's files now, because an upgrade of mqlite may replace the files
+            # while the broker runs.
             console.responses_by_path()
         self._attach_database(core)
         self._draining = False
@@ -235,8 +239,10 @@ class Broker:
         return await self._run_handler(call, route, route.decode_body(body))
 
     def admit_request(self, call: ServerCall, route: HttpRoute) -> BudgetShare:
-        """Checks a request before its body is read, and counts it in the budget. Returns the part
-        of the budget that this kind of request may use.
+        """Checks a request before its body is read, and counts the request in the budget.
+
+        Returns the share of the budget that this request may use. Settlements (requests that finish
+        a message, for example by completing it) may use more than other requests.
 
         Raises if the permission or the method is wrong, or if the broker is stopping or overloaded.
         """
@@ -285,15 +291,15 @@ class Broker:
     def move_budget_to_response(self, response: HttpResponse, call: ServerCall) -> None:
         """Stops counting the request against the budget, and counts the response's bytes instead.
 
-        Two kinds of response count: a large response, and a response for which the handler has
-        reserved bytes in advance. Raises Unavailable if the response does not fit in the budget.
+        A response counts only if it is large, or if the handler has already reserved bytes for it.
+        Raises Unavailable if the response does not fit in the budget.
         """
         call.release_request_budget()
         has_reserved_bytes = call.cached_reservation is not None
         if len(response.body) > _LARGE_RESPONSE_BYTES or has_reserved_bytes:
-            # The messages in a response are locked for this client. If the response is lost, the
-            # operation `undo` returns them to their queue. `undo` stays in memory as long as the
-            # response does, so its size counts too.
+            # A response may carry messages that are now locked for this client. If the response is
+            # lost, the broker runs the operation `undo` to return the messages to their queue.
+            # `undo` stays in memory as long as the response does, so its size counts too.
             undo = call.undo_if_undelivered
             undo_bytes = undo.estimated_bytes if undo else 0
             call.reservation.resize(len(response.body) + undo_bytes)
@@ -301,12 +307,13 @@ class Broker:
     def handle_error(self, error: BaseException, call: ServerCall) -> HttpResponse:
         """Removes a failed request from the budget, and returns its error response. An unexpected
         error is logged, and the client gets only a generic message."""
-        # The request has failed before or during authentication.
+        # Without this timestamp, the request failed before or during authentication.
         if call.authenticated_at_s is None:
             self.monitoring.count_auth_failure(error)
         call.release_all_budget(delivered=False)
         if not isinstance(error, MqliteError) or error.status == _INTERNAL_ERROR.status:
-            # Anything but an Exception means that the task was canceled, which is not logged.
+            # An error that is not an `Exception` is an asyncio cancellation, which needs no log
+            # entry.
             if isinstance(error, Exception):
                 LOGGER.error("unexpected failure of %r", call.path, exc_info=error)
             error = _INTERNAL_ERROR
@@ -332,8 +339,9 @@ class Broker:
     def send_via_builtin_server(
         self, response: HttpResponse, scope: Scope
     ) -> bool | asyncio.Future[bool]:
-        """Sends a response through the built-in server. Returns whether it was delivered, or a
-        future of that result if the client has yet to read part of it."""
+        """Sends a response through the built-in server, and returns whether the response was
+        delivered. If the client has not read the whole response yet, returns a future for that
+        result instead."""
         respond: Respond = scope[RESPOND_SCOPE_KEY]
         return respond(response.status, self._response_headers(response), response.body)
 

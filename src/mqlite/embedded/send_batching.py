@@ -3,10 +3,12 @@
 Every transaction has a fixed overhead, and a batch pays that overhead only once. Each send in a
 batch still succeeds or fails independently.
 
-The store (the database backend) runs each transaction as an `Operation`. On an event loop,
-`SendBatcher` collects the sends of one loop iteration into one operation. Sends from threads are
-collected by the store itself, and `SendBatcher.build_merge_spec` tells the store how to combine
-them.
+The *store* (the database backend) runs each transaction as an `Operation`. Batches are formed in
+two ways:
+
+- For async code, `SendBatcher` collects the sends of one event loop iteration into one operation.
+- For sync code, the store itself collects the sends of different threads.
+  `SendBatcher.build_merge_spec` tells the store how to combine those sends.
 
 A send goes to a queue or to a topic. A topic copies each message to those of its subscriptions
 whose filters accept the message. The message's *routes* list those subscriptions.
@@ -46,8 +48,9 @@ class BatchKey(msgspec.Struct, frozen=True):
     request_type: type[SendOrPublish]
     queue_or_topic: str
     topic_identity: int
-    """`id(routes.topic)`, or 0 without routes. `routes.topic` is a cached copy of the topic's
-    subscriptions. All routes in a batch must have been computed from the same copy."""
+    """`id(routes.topic)`, or 0 if the send has no routes. `routes.topic` is the snapshot of the
+    topic from which the routes were computed. Routes from different snapshots cannot be merged,
+    because the subscriptions may have changed in between."""
     scheduled_at_ms: int = 0
     ttl_ms: int = 0
 
@@ -73,10 +76,10 @@ class PendingSend(msgspec.Struct):
 
     message: OutMessage
     routes: Routes | None
-    """None for a queue. It can also be None for a topic without filters."""
+    """None if the target is a queue. May also be None if the target is a topic without filters."""
     result_sink: ResultSink
-    """A future-like object that receives the send's result or error. If the sender cancels, its
-    `done()` returns True although it has received nothing."""
+    """A future, or a similar object, that receives the send's result or error. As with a future,
+    `done()` also returns True if the sender has canceled the send."""
 
 
 class SendBatch:
@@ -105,7 +108,11 @@ class SendBatch:
 
     def submit(self, *, is_only_request: bool = False) -> None:
         """Submits the batch to the store. Sends that are canceled before the operation starts are
-        left out. `is_only_request` means that no other batch is expected in this loop iteration."""
+        left out.
+
+        `is_only_request` tells the store that this loop iteration is not expected to submit another
+        batch.
+        """
         messages = [pending.message for pending in self.sends]
         estimated_bytes = estimate_bytes(messages)
         is_to_queue = isinstance(self._request, Send) and self.sends[0].routes is None
@@ -156,7 +163,8 @@ class SendBatch:
     def set_exception(self, error: BaseException, /) -> None:
         """Handles the failure of the whole operation. If a single send could have caused the error,
         each send is retried separately, so that the others can succeed. Otherwise they all fail."""
-        # No single send can cause Unavailable, OutcomeUnknown or InTransaction.
+        # Unavailable, OutcomeUnknown and InTransaction concern the store or the transaction as a
+        # whole, so retrying the sends separately would not help.
         may_concern_one_send = isinstance(error, LockContended) or (
             isinstance(error, MqliteError)
             and not isinstance(error, Unavailable | OutcomeUnknown | InTransaction)
@@ -186,8 +194,8 @@ class SendBatcher:
         self._open_batches: dict[BatchKey, SendBatch] = {}
 
     async def send(self, request: SendOrPublish, routes: Routes | None) -> Any:
-        """Sends a request that has exactly one message, and returns after the commit. The caller
-        must already know that the target is a queue, or else pass the topic's `routes`."""
+        """Sends a request that has exactly one message, and returns after the commit. `routes` may
+        be None only if the target has no filters to run, as is the case for a queue."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Any] = loop.create_future()
         self.add(loop, request, routes, future)

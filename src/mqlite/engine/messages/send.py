@@ -1,9 +1,16 @@
 """Sends messages to a queue or topic, now or for a later time, and cancels scheduled ones.
 
-A send validates the messages, chooses the matching subscriptions if the target is a topic, and
-drops duplicates if a queue has a deduplication window. `insertion.py` then writes the rows.
+A send has these stages:
 
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+- Validate the messages.
+- If the target is a topic, choose the subscriptions whose filters accept each message. This choice
+  is called the *routes*. Each subscription is a queue, and gets its own copy of the message.
+- If a queue has a deduplication window, drop the messages that the queue has already accepted
+  within that period.
+- Insert the rows. `insertion.py` does this.
+
+The generators here do no I/O. They yield *steps*, such as SQL statements. The *store* (the database
+backend) runs each step, and sends the result back into the generator.
 """
 
 from __future__ import annotations
@@ -60,7 +67,8 @@ FILTER_FAILURE_EVENTS: Final[dict[FilterFailureStage, str]] = {
     "compile": "filter_uncompiled",
     "evaluate": "filter_failed",
 }
-"""The metric for a filter's error, by the stage at which it failed."""
+"""The metric that counts the errors of subscription filters. The key says whether the filter failed
+to compile, or failed while it was evaluated for a message."""
 
 SELECT_CANCELABLE: Final = Sql.for_update(f"""
     SELECT {MESSAGE_REF_COLUMNS} FROM mqlite_messages
@@ -77,8 +85,8 @@ class SequenceNumbers(list[int]):
     """
 
     conflicts: Mapping[int, DedupConflict] = MappingProxyType({})
-    """The errors of the messages whose id was already used with another body. The keys are indexes
-    into the sent messages."""
+    """A DedupConflict for each message whose `message_id` was already used with a different body.
+    The key is the message's index in the list that was passed to `send`."""
 
 
 def send(
@@ -96,8 +104,8 @@ def send(
     - `max_bytes`: the size limit of a body. None skips all of `check_messages`.
     - `routes`: the subscriptions that each message matches, if they were computed in advance.
 
-    Raises InvalidArgument, MessageTooLarge, NotFound, GroupRequired, and for a single message
-    DedupConflict.
+    Raises InvalidArgument, MessageTooLarge, NotFound and GroupRequired. A send of a single message
+    can also raise DedupConflict. A send of several messages reports conflicts in its result.
     """
     steps = partial(_send, target, messages, at, ttl_ms, max_bytes, routes)
     size = estimate_bytes(messages)
@@ -106,12 +114,15 @@ def send(
 
 
 def fits_one_statement(messages: Sequence[OutMessage], size: int) -> bool:
-    """Whether these messages can probably be sent by one statement, without a transaction. `size`
-    is the result of `estimate_bytes`.
+    """Guesses whether one SQL statement can insert all these messages. `size` is the result of
+    `estimate_bytes`.
 
-    One statement is always enough for a single message. Several messages need further statements if
-    they have large bodies or a `group_id`. A guess is good enough here, so this function checks
-    just the average size and the first message's `group_id`.
+    A single statement is atomic, so the store can run it without first taking the database's write
+    lock, which is faster. A wrong guess is harmless: the store then starts over with the lock.
+
+    One message always fits, because `insert_without_write_lock` can insert any message in one
+    statement. Several messages fit only if they have small bodies and no `group_id`. To save time,
+    this function checks just the average size and the first message's `group_id`.
     """
     count = len(messages)
     if count <= 1:
@@ -155,15 +166,17 @@ def _send(
     if queue.config.dedup_window_ms:
         return (yield from _send_with_deduplication(queue, messages, times))
 
-    # Small bodies are stored inline, in the messages' own rows. If any is too large for that,
-    # `contents` is None, and `store_contents` must write separate rows.
+    # A message's *content* is its body and its properties. Small contents are stored inline, in the
+    # message's own row. If any content is too large for that, `contents` is None, and
+    # `store_contents` below writes separate rows.
     contents = content.try_inline_contents(messages)
     if len(messages) == 1:
-        # For speed, the store may first try a send without taking the database's write lock. The
-        # send must then do all its writing in one statement. A large body or FIFO ordering normally
-        # needs several statements, so `insert_without_write_lock` handles those cases.
-        needs_several_statements = not contents or messages[0].group_id or queue.is_strict_fifo
-        if needs_several_statements and (yield RUNS_WITHOUT_WRITE_LOCK):
+        # The general code below needs several statements for a large body or for FIFO ordering. But
+        # the store may be running this send without the write lock, which allows only one write.
+        # Yielding `RUNS_WITHOUT_WRITE_LOCK` asks the store whether that is the case. If so, use the
+        # special insert that does all the work in one statement.
+        general_insert_needs_lock = not contents or messages[0].group_id or queue.is_strict_fifo
+        if general_insert_needs_lock and (yield RUNS_WITHOUT_WRITE_LOCK):
             seq = yield from insert_without_write_lock(queue, messages[0], times)
             return SequenceNumbers([seq])
     if not contents:
@@ -176,8 +189,8 @@ def _send_with_deduplication(
     queue: Queue, messages: Sequence[OutMessage], times: SendTimes
 ) -> OperationSteps[SequenceNumbers]:
     if queue.config.dedup_window_ms >= _RETRY_PERIOD_MS:
-        # Any retry falls within the deduplication window, so it cannot send a message twice. The
-        # store may therefore rerun this send if the outcome of its commit is unknown.
+        # If a commit's outcome is unknown, the store may safely run this send again. The store's
+        # retries all fall within the deduplication window, so the queue would drop a second copy.
         yield MARK_SAFE_TO_RETRY
     all_indexes = range(len(messages))
     dedup_result = yield from dedup.find_duplicates(queue, messages, all_indexes, times.now)
@@ -210,7 +223,8 @@ def _insert_new_messages(
     """Inserts into each queue the messages that its `DedupResult` lists as new. A duplicate gets
     the sequence number of its original.
 
-    Raises DedupConflict if the call has a single message, and a conflict prevented storing it.
+    If `messages` has just one message, a conflict is raised as DedupConflict. Otherwise the
+    conflicts are returned in the result.
     """
     # Store each message's content once, for all queues that get a copy.
     copy_counts = [0] * len(messages)

@@ -1,16 +1,20 @@
-"""Removes messages from their queue, by dead-lettering or deleting them.
+"""Removes messages from their queue, by deleting them or by dead-lettering them. A *dead letter* is
+a message that has failed permanently: its row stays in the table, but it is no longer delivered.
 
 Removing a message can have three consequences:
 
-- Its job ends.
-- The next message of its FIFO group can be delivered.
-- Its dependent rows (failure history and separately stored body) are deleted.
+- If the message belongs to a job, the job ends.
+- If the message is in a *FIFO group*, whose messages are delivered one at a time and in order, the
+  group's next message can be delivered.
+- If the message is deleted, its *dependent rows* in other tables are deleted too. These rows hold
+  the history of its failures, and its body if the body is stored separately.
 
 `dead_letter`, `finish_messages` and `purge_messages_of_deleted_queue` each perform a complete
 removal. The other functions are building blocks.
 
-The generators here yield SQL for the store to run. They take each message as a `MessageRef`, which
-holds the message's sequence number (`seq`), its FIFO group, and the ids of its job and its body.
+The generators here yield SQL for the store (the database backend) to run. They take each message as
+a `MessageRef`, which holds the message's sequence number (`seq`), its FIFO group, and the ids of
+its job and its body.
 """
 
 from __future__ import annotations
@@ -45,7 +49,10 @@ DEAD_LETTER: Final = Sql.write(
     """,
     stores_error_text=True,
 )
-"""Dead-letters a message. Setting `line = NULL, head = 1` takes the message out of its FIFO group.
+"""Dead-letters a message.
+
+The column `line` names the message's FIFO group, and `head = 1` means that no earlier message
+blocks this message. So `line = NULL, head = 1` takes the message out of its group.
 
 The parameters are the number of failures to add, the reason, the description, the time and the
 sequence number. A NULL description keeps the old description.
@@ -68,9 +75,9 @@ def dead_letter(
     """Dead-letters messages of one queue, fails their jobs, and adds `added_failures` to their
     failure counts.
 
-    `at_ms` is the time of the dead-lettering; 0 means now. If the caller has just added an entry to
-    the messages' failure history, it must pass the time of that entry. Equal times are how mqlite
-    later recognizes the failure that caused a dead letter.
+    `at_ms` is the time of the dead-lettering; 0 means now. If the caller has just recorded a
+    failure in the messages' history, `at_ms` must be the time of that failure. mqlite later finds
+    the failure that caused a dead letter by looking for a history entry with exactly this time.
     """
     now: int = at_ms or (yield GET_TIME)
     yield ExecuteMany(
@@ -96,8 +103,9 @@ def finish_messages(
 ) -> OperationSteps[None]:
     """Removes completed or canceled messages, and ends their jobs.
 
-    If the queue retains finished messages, they are copied to `mqlite_finished` with the `reason`.
-    With `retain_only_with_idempotency_key`, only messages that have an idempotency key are copied.
+    A queue can be configured to retain finished messages. The messages are then copied to the table
+    `mqlite_finished`, together with the `reason`. If `retain_only_with_idempotency_key` is set,
+    only messages that have an idempotency key are copied.
 
     `results` has the jobs' return values, and `reports` describes their last attempts. Both are
     keyed by sequence number, and are stored with the jobs.
@@ -107,6 +115,7 @@ def finish_messages(
     )
     yield from end_jobs(refs, outcome, reason, reports, results)
     yield delete_rows_step(refs)
+    # The copy of a retained message still needs the message's dependent rows.
     yield from delete_dependent_rows(not_retained)
     yield from fifo.make_group_heads_claimable(queue.id, [ref.fifo_group for ref in refs])
 

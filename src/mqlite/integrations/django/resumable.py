@@ -1,5 +1,11 @@
-"""Child jobs and signals for Django's tasks. These are functions, because Django's task classes
-have no methods for them."""
+"""Lets Django's tasks use two features of mqlite: child jobs and signals.
+
+A *job* is one call of a task. A running job can start other jobs, its *children*, and wait for
+their results. A job can also wait for a *signal*: a named value, such as an approval, that the
+application sends to the job. These signals are unrelated to `django.dispatch`.
+
+Django's task classes have no methods for these features, so this module provides functions.
+"""
 
 from __future__ import annotations
 
@@ -11,26 +17,38 @@ import mqlite
 
 
 def job(task: Any, /, *args: Any, **kwargs: Any) -> mqlite.OutJob:
-    """A call of a task that is not enqueued yet, for `mqlite.current_task().gather`."""
+    """Build a job that calls `task` with these arguments, without enqueuing the job.
+
+    To run such jobs as children of the current job, pass a list of them to
+    `mqlite.current_task().gather`.
+    """
     new_job, _call = _backend_of(task)._build_job(task, args, kwargs)
     return cast("mqlite.OutJob", new_job)
 
 
 def signal(task: Any, result_id: str, name: str, value: Any = None) -> mqlite.Job:
-    """Send the value that `wait_signal(name)` returns in the run of `task` with this result id.
-    Like an enqueue, it is part of the caller's transaction. See `mqlite.TaskJob.signal`."""
+    """Send a signal to a job of `task`, and return the job.
+
+    `result_id` identifies the job: it is the `id` of the result that `task.enqueue()` returned. The
+    job receives `value` by calling `mqlite.current_task().wait_signal(name)`.
+
+    Sending the signal is part of the caller's database transaction, just as enqueuing a task is.
+    See `mqlite.TaskJob.signal` for details.
+    """
+    # The outbox writes to mqlite's tables through Django's database connection.
     with _backend_of(task)._open_outbox() as outbox:
         signaled_job: mqlite.Job = outbox.signal_job(str(result_id), name, value)
     return signaled_job
 
 
 async def asignal(task: Any, result_id: str, name: str, value: Any = None) -> mqlite.Job:
-    """`signal` for async callers."""
+    """The async version of `signal`."""
     return await sync_to_async(signal)(task, result_id, name, value)
 
 
 def _backend_of(task: Any) -> Any:
-    """Returns the task's `MqliteBackend`. Raises InvalidArgument if it has another backend."""
+    """Returns the task's `MqliteBackend`. Raises InvalidArgument if the task has another
+    backend."""
     backend = task.get_backend() if hasattr(task, "get_backend") else None
     if not hasattr(backend, "_open_outbox"):
         raise mqlite.InvalidArgument("task must be a Django task whose backend is mqlite's")

@@ -1,13 +1,20 @@
-"""Sends a worker's heartbeats, which report that it is alive, its running jobs and its statistics.
+"""Sends a worker's heartbeats: reports that tell the database that the worker is alive.
 
-A heartbeat goes out at a fixed interval, and sooner if the worker's status changes. The response
-can tell the worker to drain, which means to shut down gracefully.
+A heartbeat also lists the worker's running jobs. The worker sends a heartbeat at a fixed interval,
+and sooner if its status changes. The response can tell the worker to *drain*, which means to shut
+down gracefully.
 
-The statistics are sent as *samples*, which sum up the recent handler calls of each task. A set of
-samples stays *unconfirmed*, and is sent again, until a heartbeat that carries it succeeds.
+Heartbeats carry statistics too. Each *attempt* (one call of a handler for a message) goes through
+three stages in a `SampleBuffer`:
 
-The *dispatcher* receives the worker's messages and starts their handlers. A `Claim` is one leased
-message, and a `Batch` holds the claims for one handler call.
+- `new_attempts` lists the attempts that have just ended.
+- `unsent` sums up these attempts into *samples*, one sample for each task in each queue.
+- `unconfirmed` holds the set of samples that is being sent. Every heartbeat carries this set until
+  a heartbeat succeeds.
+
+The worker's *dispatcher* receives messages and starts their handlers. The dispatcher keeps a
+`Claim` for each received message. A `Batch` holds the claims for one handler call, and a *lane*
+holds the dispatcher's state for one queue.
 """
 
 from __future__ import annotations
@@ -47,7 +54,7 @@ if TYPE_CHECKING:
 _CHECK_INTERVAL_S: Final = 1.0
 """The interval between checks for changes that are worth a heartbeat."""
 _IS_FAILURE_BY_OUTCOME: Final = {"completed": False, "abandoned": True, "rejected": True}
-"""The outcomes that count in the statistics, and whether each is a failure."""
+"""The outcomes of an attempt that the statistics count. True marks a failure."""
 _MAX_PROBLEM_CHARS: Final = 500
 
 
@@ -55,9 +62,10 @@ class ReportedDispatcher(Protocol):
     """The parts of a dispatcher (`run_loop.Dispatcher`) that heartbeats read and control."""
 
     groups: Sequence[LaneGroup]
-    """The queues and the capacity of each process that runs handlers."""
+    """One group for each process that runs handlers. A group holds the lanes that the process
+    serves, and the number of handlers that the process can run concurrently."""
     lanes: dict[str, QueueLane]
-    """The state of each queue, by queue name."""
+    """The lanes, by queue name."""
 
     @property
     def stopping(self) -> bool: ...
@@ -74,7 +82,7 @@ class ReportedDispatcher(Protocol):
 
 
 class _WorkerStatus(NamedTuple):
-    """The facts whose change causes an early heartbeat."""
+    """The worker's status. If any field changes, the worker sends a heartbeat early."""
 
     running_deliveries: list[tuple[int, int]]
     """The sequence number and delivery count of each running job."""
@@ -96,8 +104,11 @@ def _send_interval_s() -> float:
 
 
 class Heartbeats:
-    """Sends one dispatcher's heartbeats. A failed heartbeat stops the worker only if its
-    credentials have been refused for too long."""
+    """Sends the heartbeats of one worker.
+
+    The worker normally keeps running if a heartbeat fails. There is one exception: if the database
+    keeps refusing the worker's credentials, `login_refusals` can decide that the worker must stop.
+    """
 
     def __init__(
         self,
@@ -114,21 +125,24 @@ class Heartbeats:
         self._worker_stamp = WorkerStamp(
             id=self._new_worker_id(), epoch_ms=clock.now() - clock.elapsed()
         )
-        """The worker's id and clock offset. Adding the offset, `epoch_ms`, to `clock.elapsed()`
-        gives the database's time. Each queue's state (its `lane`) refers to this same object, and
-        so sees later changes to it."""
+        """The worker's id, and the offset between the worker's clock and the database's clock.
+
+        The offset is the field `epoch_ms`: `clock.elapsed() + epoch_ms` is the database's current
+        time. Both the id and the offset can change, so all lanes share this one object.
+        """
         for group in dispatcher.groups:
             for lane in group.lanes.values():
                 lane.worker_stamp = self._worker_stamp
-        # A dispatcher that receives only the replies to `mq.call` is not a worker, and sends no
-        # heartbeats.
+        # A client that calls `mq.call` also runs a dispatcher, just to receive the replies. Such a
+        # client is not a worker, so it sends no heartbeats.
         self._enabled = not all(queue.startswith(REPLY_QUEUE_PREFIX) for queue in dispatcher.lanes)
         self._process_mark = ""
-        """Lets other processes on this machine detect that this one has ended."""
+        """A string that identifies this process more reliably than its pid. Other processes on this
+        machine use the string to detect that this process has ended."""
         self._samples = SampleBuffer()
-        """The statistics of each task, which wait to be sent."""
         self._last_sent_status: _WorkerStatus | None = None
-        """None makes the next check send a heartbeat."""
+        """The status that the latest heartbeat reported. None before the first heartbeat and after
+        a failed heartbeat, so that the next check sends a heartbeat."""
         self._heartbeat_due_s = 0.0
         self._samples_due_s = 0.0
         self._last_send_failed = False
@@ -144,15 +158,18 @@ class Heartbeats:
             self._report(last=True)
 
     def record_attempt(self, batch: Batch, claim: Claim) -> None:
-        """Adds a finished handler call to the statistics. For a job or a failure, it also sets
-        `claim.attempt_report`, which is stored in the message's history."""
+        """Adds a finished attempt to the statistics.
+
+        If the message belongs to a job, or if the attempt failed, this method also sets
+        `claim.attempt_report`. That report is later stored in the message's history.
+        """
         failed = _IS_FAILURE_BY_OUTCOME.get(claim.outcome.counted_as)
         if batch.began_at is None or not self._enabled:
             return
         message = claim.message
         ended_at = batch.ended_at or self._clock.elapsed()
-        # `failed` is None for an outcome that is neither a success nor a failure, such as returning
-        # the message to its queue. The statistics leave it out.
+        # Some attempts neither succeed nor fail: for example, the worker may just return the
+        # message to its queue. `failed` is then None, and the statistics omit the attempt.
         if failed is None:
             if message.job_id:
                 claim.attempt_report = build_attempt_report(
@@ -174,7 +191,8 @@ class Heartbeats:
             self._timer.schedule_within_seconds(_CHECK_INTERVAL_S)
 
     def _report(self, *, last: bool) -> None:
-        """Sends a heartbeat if one is due, the status has changed, or this is the `last` one."""
+        """Sends a heartbeat if one is due, or if the worker's status has changed. `last` means that
+        the worker is exiting; the heartbeat is then always sent."""
         self._process_mark = self._process_mark or current_process_mark()
         self._samples.aggregate_new_attempts()
         running_jobs = self._running_jobs()
@@ -184,8 +202,8 @@ class Heartbeats:
             unavailable_reason=self._unavailable_reason(),
         )
         now_s = time.monotonic()
-        # Storing samples takes a dozen SQL statements, and a heartbeat without them only one. So
-        # samples are sent once per interval, and not with every change of the status.
+        # Samples are expensive: storing them takes a dozen SQL statements, while the rest of a
+        # heartbeat takes one. So send samples only once per interval.
         with_samples = bool(self._samples.unsent) and (last or now_s >= self._samples_due_s)
         if with_samples:
             self._samples_due_s = now_s + _send_interval_s()
@@ -204,7 +222,7 @@ class Heartbeats:
         """Sends a heartbeat, and records its success or failure."""
         try:
             # A heartbeat carries only one set of samples. If an earlier set is still unconfirmed,
-            # send it separately, so that the last heartbeat can carry the newest samples.
+            # send that set in an extra heartbeat. The last heartbeat can then carry the rest.
             if last and self._samples.unconfirmed:
                 self._send(running_jobs, draining=True, stopped=False)
             if with_samples:
@@ -226,8 +244,9 @@ class Heartbeats:
             # Debug level is enough, because failing receive requests already report an outage.
             log.debug("cannot send a heartbeat: %s", error)
         if isinstance(error, PermissionDenied):
-            # A worker id belongs to the access key that first used it. If that key was replaced,
-            # heartbeats with the old id are refused, so continue under a new id.
+            # The broker ties a worker id to the access key (the credential) that first used the id.
+            # If the worker now has a different key, the broker refuses heartbeats with the old id.
+            # So continue under a new id.
             self._worker_stamp.id = self._new_worker_id()
         self._last_sent_status = None
         self._last_send_failed = True
@@ -260,8 +279,9 @@ class Heartbeats:
             )
         )
         self._samples.confirm_sent()
-        # The database read its clock between our request and its response. That gives a lower and
-        # an upper bound for the offset between the two clocks. Move our offset into that range.
+        # Correct the clock offset. The database read its clock (`reply.now_ms`) at some moment
+        # between the request and the response. For example, if the request left at 10, the response
+        # arrived at 14, and the database read 1000, the offset is between 986 and 990.
         min_offset = reply.now_ms - self._clock.elapsed()
         max_offset = reply.now_ms - requested_at
         stamp = self._worker_stamp
@@ -285,7 +305,9 @@ class Heartbeats:
                     continue
                 for claim in batch.claims:
                     message = claim.message
-                    if message.seq_number:  # 0 if the claim has just finished
+                    # Another thread may have just finished with this claim, and replaced its
+                    # message with a placeholder. The placeholder's sequence number is 0.
+                    if message.seq_number:
                         started.append(_StartedMessage(began_at, pid, batch, message))
         started.sort(key=lambda each: each.began_at)
         return [
@@ -295,7 +317,7 @@ class Heartbeats:
                 job_id=message.job_id,
                 task=message.subject[:MAX_TASK_CHARS],
                 delivery_count=message.delivery_count,
-                # The attempt's number, or 0 if the task has no attempt limit of its own.
+                # The attempt's number, counted from 1. It is 0 if the task sets no `max_attempts`.
                 number=message.failure_count + 1 if batch.max_attempts else 0,
                 max_attempts=batch.max_attempts,
                 pid=pid,
@@ -306,7 +328,7 @@ class Heartbeats:
         ]
 
     def _memory_bytes(self) -> int:
-        import psutil  # imported late, to keep the import of a handler's module fast
+        import psutil  # imported here, to keep the import of mqlite fast
 
         total = 0
         for pid in {os.getpid(), *self._dispatcher.batches_by_pid()}:

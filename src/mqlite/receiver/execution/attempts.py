@@ -1,9 +1,13 @@
 """Runs one *attempt*: a single call of a queue's handler.
 
-The call is for a `Batch`, which usually has just one message. Each message comes in a `Claim`, the
-worker's record of its lease. `QueueHandler` builds the handler's arguments from the messages, and
-calls the handler inside the application's `around_job` hooks. It returns one `HandlerResult` for
-each message: an outcome such as `Complete`, or the exception that the handler raised.
+A worker *leases* each message that it receives: the message is reserved for the worker for a
+limited time. A `Claim` is the worker's record of one leased message. A `Batch` holds the claims for
+one attempt, and usually has just one claim.
+
+`QueueHandler` builds the handler's arguments from the messages, and calls the handler inside the
+application's `around_job` hooks. The result is one `HandlerResult` for each message. A result is
+either the exception that the handler raised, or an *outcome* such as `Complete`, which says what
+should happen to the message.
 
 A job can also stop partway, to wait for a time, a signal or child jobs. This module then *parks*
 the job: the job's lease ends, and the job waits in the database until it can continue.
@@ -63,7 +67,8 @@ class QueueHandler:
         around_job_hooks: Sequence[AroundJob] = (),
     ) -> None:
         self.lane = lane
-        """The queue's settings, and the reporter that logs its events."""
+        """The worker's state for this queue. `lane.settings` holds the queue's options, and
+        `lane.reporter` logs the queue's events."""
         self.is_async = not routed and is_async(handler)
         self.may_be_async = routed or self.is_async
         """Whether the handler is a coroutine function, or a router that might select one."""
@@ -82,9 +87,11 @@ class QueueHandler:
     ) -> list[Claim]:
         """Returns a claim for each received message.
 
-        A handler can call methods on its message, such as `complete`. So each message gets a
-        connection to mqlite: `mq` if its handler is a plain function, and `async_mq` if its handler
-        is a coroutine function. If `async_mq` is None, a coroutine function's attempt will fail.
+        A handler can call methods on its message, such as `complete`. So each message needs a
+        connection to mqlite. The message gets `mq` if its handler is a plain function, and
+        `async_mq` if its handler is a coroutine function.
+
+        `async_mq` may be None. The attempts of a coroutine function then fail.
         """
 
         def claims_for(messages: Sequence[BaseMessage], *, handler_is_async: bool) -> list[Claim]:
@@ -112,12 +119,12 @@ class QueueHandler:
             return Route(handler=lambda _: router_error)
 
     def call(self, batch: Batch) -> list[HandlerResult]:
-        """Calls a plain function for the batch, and returns its result for each message. Exceptions
-        are returned, not raised."""
+        """Calls a handler that is a plain function, and returns a result for each message of the
+        batch. If the handler raises an exception, the exception is returned as the result."""
         if batch.at_most_once:
             # The job must never start twice. If a database crash undid the lease, the job would be
-            # delivered again. So wait until the lease is on disk. If the wait fails, return the job
-            # to its queue without starting the job.
+            # delivered again. So first wait until the lease is on disk. If the wait fails,
+            # `release_outcome` is an outcome that returns the job to its queue.
             message: Any = batch.claims[0].message
             release_outcome = run_requests(message._runner, make_claim_durable(message))
             if release_outcome is not None:
@@ -135,7 +142,8 @@ class QueueHandler:
                     with self._enter_hooks(batch, messages):
                         returned = handler(*args) if args else None
                 except Parked as parked:
-                    # A hook parks the job by raising. A handler returns the `ParkOutcome` instead.
+                    # There are two ways to ask for parking: a hook raises `Parked`, and a handler
+                    # returns a `ParkOutcome`. Convert the first into the second.
                     returned = parked.outcome
             if type(returned) is ParkOutcome:  # the job has to wait, and will be resumed later
                 returned = _roll_back_and_park(batch.claims[0], messages[0], returned)
@@ -255,5 +263,6 @@ def _park(claim: Claim, outcome: ParkOutcome) -> RequestGenerator[Outcome]:
     except (Unavailable, OutcomeUnknown, LockLost) as error:
         # Return the job to its queue. The job will run again, and be parked at the same point.
         return release_with_reason(f"not parked: {error}", delay=1)
-    # Every attempt needs an outcome. RELEASE has no effect here, as parking has ended the lease.
+    # The caller expects an outcome. `RELEASE` normally returns a message to its queue. Here it has
+    # no effect, because parking has already ended the lease.
     return RELEASE

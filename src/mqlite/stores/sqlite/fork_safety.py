@@ -4,9 +4,9 @@ SQLite keeps a record in memory of the file locks that its process holds. A fork
 that record, but not the file locks themselves. So even a new connection in the child would write
 without file locks, which can corrupt the database.
 
-To clear the record, the child closes the connections that it has inherited. That is safe only if
-they were idle at the fork, so the parent first waits for them to become idle. If a transaction is
-still open at the fork, the child can never use that file.
+To clear the record, the child closes the connections that it has inherited. Closing is safe only if
+the connections were idle at the fork. So before the fork, the parent waits for its connections to
+become idle. If a transaction is still open at the fork, the child can never use that database.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ from mqlite.stores.sqlite.inode import duplicate_sqlite_locks
 _LOCK_WAIT_S: Final = 1.0
 """How long a fork waits for the connections to one file to become idle."""
 _WRITER_SLEEP_WAIT_S: Final = 0.01
-"""The extra wait for a writer that is blocked by another process; see `ForkGuard.pause`."""
+"""How much longer a fork waits for the thread that uses the write connection, in case that thread
+is only waiting for another process. `ForkGuard.pause` explains why."""
 _MAX_FORK_DELAY_S: Final = 30.0
 """The longest time that a fork waits for each running `delay_forks` block."""
 _fork_lock = new_rlock()
@@ -62,14 +63,15 @@ class ForkGuard:
         locks: Sequence[threading.Lock],
         writer_is_waiting: Callable[[], bool],
     ) -> None:
-        """`locks` has the locks of the read connections, and last that of the write connection."""
+        """`locks` lists the locks of the read connections, followed by the lock of the write
+        connection. The thread that holds this last lock is called the *writer*."""
         self.file = file
         self.connections = connections
         self._all_locks = locks
         self._reader_locks = locks[:-1]
         self._writer_is_waiting = writer_is_waiting
-        """Returns whether the thread that holds the writer's lock is only waiting for another
-        process. It then has no transaction open, so a fork is safe."""
+        """Returns whether the writer is sleeping because another process has locked the database.
+        The writer then has no transaction open, so a fork is safe."""
         self._acquired: list[threading.Lock] = []
         _guards.add(self)
 
@@ -93,11 +95,13 @@ class ForkGuard:
         deadline = monotonic() + _LOCK_WAIT_S
         for lock in self._all_locks:
             if not try_acquire(lock, max(deadline - monotonic(), 0)):
-                # The lock's holder may be a writer that is blocked by another process. Such a
-                # writer keeps the lock while it retries, and sleeps between its tries. No
-                # transaction is open during that sleep, so wait until the writer sleeps.
-                # The writer needs the GIL to continue, and this thread normally keeps the GIL from
-                # here until the fork.
+                # The lock may be held by a writer that is waiting for another process. Such a
+                # writer alternates between trying to begin a transaction and sleeping, and never
+                # releases the lock in between. A fork is safe while the writer sleeps, so wait for
+                # its next sleep.
+                #
+                # The writer normally cannot wake up before the fork, because waking up needs the
+                # GIL, and this thread keeps the GIL until the fork.
                 while (
                     not self._writer_is_waiting()
                     and lock.locked()
@@ -136,8 +140,8 @@ def delay_forks() -> Iterator[None]:
 
 
 def _before_fork() -> None:
-    # This process may itself be the child of a fork by C code, which skips Python's fork hooks.
-    # In that case, do the cleanup for that earlier fork first.
+    # C code can fork without running Python's fork hooks. If this process was created that way,
+    # `_after_fork_in_child` may not have run yet. This call runs it if necessary.
     forks.reset_if_forked_and_get_pid()
     _fork_lock.acquire()
     for done in _delay_end_events.copy():
@@ -169,9 +173,10 @@ def _after_fork_in_child() -> None:
 def _close_inherited(guard: ForkGuard) -> None:
     """Closes the child's copies of the connections.
 
-    When a file's last connection closes, SQLite deletes the write-ahead log. If the parent has
-    exited, SQLite could treat these copies as the last connections, and delete a log that holds
-    commits made after the fork. So the child first takes file locks that mark the file as in use.
+    When the last connection to a database closes, SQLite deletes the write-ahead log. The parent
+    may have committed more data to that log after the fork, and then exited. Closing the child's
+    outdated copies could then delete those commits. To prevent that, the child first takes file
+    locks that make SQLite believe that the database is still in use.
     """
     with ExitStack() as duplicate_locks:
         duplicate_sqlite_locks(guard.file, duplicate_locks)

@@ -1,13 +1,17 @@
 """Wakes this process's waiters when another process commits something that they wait for.
 
-A *waiter* is a thread or task that waits on a numeric id. The id stands for a queue, or for an
-event such as the end of a job. A *receiver* is a waiter that waits for a queue's messages.
+A *waiter* is a blocked thread or asyncio task. Each waiter waits on a numeric id. A *receiver*
+waits for messages, and uses the id of its queue. Other waiters use an id that stands for an event,
+such as the end of a job.
 
 Processes use PostgreSQL's NOTIFY and LISTEN to tell each other which ids to wake. The ids are
 spread over many NOTIFY channels, so that a process can listen to only the channels that it needs.
+In this module's comments, "channel" always means a NOTIFY channel. Other modules also call a
+waiter's id a channel, as in the names `wake_channel`, `active_channels` and `effect.channel`.
 
-This module runs two threads. The *sender* notifies other processes of this process's commits. The
-*listener* receives notifications, and also polls the database in case a notification is lost.
+Each process runs two threads. The *sender* notifies other processes of this process's commits. The
+*listener* receives notifications. Because a notification can be lost, the listener also *polls*: it
+regularly queries the database to find out which waiters to wake.
 """
 
 from __future__ import annotations
@@ -73,7 +77,8 @@ class Wakeups:
         logger: logging.Logger | InterruptSafeLogger,
     ) -> None:
         self.polls_without_waiters = True
-        """Whether to poll every second even before this process has had a waiter."""
+        """Whether to poll every second even before this process has had a waiter. If False, the
+        listener then polls only when the process needs to read the server's clock again."""
         self._connect = connect
         self._run_on_pooled_connection = run_on_pooled_connection
         self._poller = poller
@@ -82,8 +87,9 @@ class Wakeups:
         self._common_channel = common_channel(schema)
         """The channel that every process listens to, whatever its waiters wait for."""
         self._private_channel = f"{self._common_channel}_own_{secrets.token_hex(8)}"
-        """A channel that only this process listens to. The sender uses it to interrupt the
-        listener, when the listener must stop or subscribe to a new channel."""
+        """A channel that only this process listens to. While the listener waits for notifications,
+        only a notification can wake it early. So the sender notifies this channel when the listener
+        must stop, or must subscribe to a new channel."""
         self._wanted_channels: set[str] = set()
         """The channels of all ids that have had a waiter. The listener subscribes to them."""
         self._first_waiter_arrived = InterruptibleEvent()
@@ -129,11 +135,13 @@ class Wakeups:
                 thread.join(_POLL_S)
 
     def on_commit(self, effects: Sequence[Effect]) -> None:
-        """Notifies other processes of a commit that concerns all waiters on an id, such as the
-        deletion of a queue. `effects` lists the actions that the transaction requested for after
-        its commit.
+        """Tells other processes to wake all their waiters on the ids that a commit concerns.
 
-        New messages are not handled here, because a new message wakes only one receiver.
+        `effects` describes what the committed transaction did. For example, if the transaction
+        deleted a queue, all receivers of that queue must wake up.
+
+        A new message needs only one receiver, so new messages take a different path: `Waiters`
+        calls the sender's `wake_one_receiver`.
         """
         for effect in effects:
             if isinstance(effect, QueuePaused | QueueDeleted):
@@ -159,7 +167,8 @@ class Wakeups:
         """Polls until there is a first waiter, and listens from then on."""
         while not self._first_waiter_arrived.wait(_POLL_S):
             if self.polls_without_waiters or self._poller.is_clock_sync_due:
-                # An outage is not logged here, because the application's operations report it.
+                # Do not log a failed poll. If the server is down, the application's own calls fail
+                # too, and report the outage.
                 with suppress(psycopg.Error, Unavailable):
                     self._run_on_pooled_connection(self._poll)
         while not self._stopped.is_set():
@@ -188,9 +197,9 @@ class Wakeups:
             self._fall_back_to_polling(connection)
         self._is_polling_only = not gets_notifications
         subscribed_channels = {self._common_channel}
-        # The listener has missed any notification that was sent before its LISTEN. A "full" poll
-        # makes up for that. It wakes the waiters on events too, while a normal poll wakes only
-        # receivers.
+        # The listener has missed any notification that was sent before its LISTEN. A normal poll
+        # would make up for that only for receivers. So request a *full* poll, which also covers the
+        # waiters on events.
         self._poller.make_next_poll_full()
         while not self._stopped.is_set():
             new_channels = self._wanted_channels - subscribed_channels
@@ -227,19 +236,20 @@ class Wakeups:
         return self._receive_until(connection, monotonic() + _TEST_NOTIFICATION_TIMEOUT_S)
 
     def _receive_until(self, connection: Connection, deadline: float) -> bool:
-        """Wakes the waiters that incoming notifications name. Returns True as soon as a
+        """Wakes the waiters whose ids arrive in notifications. Returns True as soon as a
         notification arrives on the private channel, or False at the deadline.
 
-        A notification's payload is a comma-separated list of codes. For example, "7,-9" wakes one
-        receiver of queue 7, and all waiters on id 9.
+        A notification's payload is a comma-separated list of ids, called *wake codes*. A plain id
+        such as "7" wakes one receiver of queue 7. An id with a minus sign, such as "-9", wakes all
+        waiters on id 9.
         """
         while (remaining_s := deadline - monotonic()) > 0 and not self._stopped.is_set():
             notifications = [*connection.notifies(timeout=remaining_s, stop_after=1)]
             wake_codes = {code for each in notifications for code in each.payload.split(",")}
             if FOLLOW_UP_WAKE_CODE in wake_codes:
-                # An application's transaction has left work for mqlite to do after the commit.
+                # This special code wakes no waiter. It announces a *follow-up*: work that a
+                # transaction has left for background maintenance to do.
                 self._poller.schedule_follow_ups()
-            # Despite their names, these methods of `Waiters` deal with ids, not NOTIFY channels.
             for id_ in self._waiters.active_channels():
                 if f"-{id_}" in wake_codes:
                     self._waiters.wake_channel(id_)

@@ -1,11 +1,15 @@
 """The triggers that some migrations install on PostgreSQL only.
 
-Processes of mqlite 0.2 may keep running on an upgraded schema, although they do not know its newer
-features. These triggers refuse or correct the mistakes that such a process would make. Only
-`_CHECK_LEASE_AT_COMMIT` has another purpose, and applies to the current version.
+During an upgrade, processes of mqlite 0.2 may keep running on the new schema. Those processes do
+not know the newer features, so they would make mistakes. Most triggers here refuse or correct such
+a mistake. The exception is `_CHECK_LEASE_AT_COMMIT`, which the current version needs itself.
 
-A job's `forget_at` is the time at which its row may be deleted, and is 0 until the job has ended.
-So a trigger on an update of `forget_at` fires when a job ends.
+Each job has a row in `mqlite_jobs`. A job that is waiting or running also has a message in
+`mqlite_messages`. A worker *claims* the message to run the job. The worker then holds a *lease* on
+the message, which the message's `lock_token` identifies.
+
+Several triggers must fire when a job ends, so they watch the job's column `forget_at`. That column
+is 0 until the job ends, and is then set to the time at which the job's row may be deleted.
 """
 
 from __future__ import annotations
@@ -14,9 +18,9 @@ from typing import Final
 
 from mqlite.engine import columns
 
-# Jobs in several queues can share a concurrency limit. A message with `standby = 1` may be claimed
-# only after a check of that shared limit. Version 0.2 would claim the message without the check,
-# and exceed the limit.
+# Jobs in several queues can share a concurrency limit. The message of such a job may have `standby
+# = 1`, which tells a worker to check the shared limit before claiming the message. Version 0.2
+# would skip the check and exceed the limit, so this trigger refuses its claim.
 _REFUSE_STANDBY_CLAIM: Final = """
 CREATE FUNCTION mqlite_refuse_standby() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -27,12 +31,16 @@ CREATE TRIGGER standby AFTER UPDATE OF lock_token ON mqlite_messages FOR EACH RO
     WHEN (NEW.standby = 1 AND NEW.state = 'locked') EXECUTE FUNCTION mqlite_refuse_standby();
 """
 
-# When a job of a workflow fails, the later jobs of that workflow (`step > 0`) are canceled. Version
-# 0.2 deletes their messages, so a retry could not restore them. This trigger saves a copy of each
-# message in `mqlite_finished`, where the queue id 0 marks such copies.
+# Suppose that job B must run after job A. B's row then has `step > 0`. If A fails, B is canceled
+# and B's message is deleted. If the user later retries A, mqlite needs B's message again. So newer
+# versions keep a copy of the message, but version 0.2 does not.
 #
-# The trigger recognizes version 0.2 by the text of the statement that ends the job. Only newer
-# versions mention the column `former_key` in it.
+# This trigger makes the copy for version 0.2. The copy goes into `mqlite_finished` with the queue
+# id 0, which belongs to no queue, so that no queue lists or deletes the copy. The trigger also
+# saves the job's `unique_key` in the column `former_key`.
+#
+# The trigger must not fire for newer versions. Their statement for ending a job mentions
+# `former_key`, so the trigger fires only if the running statement does not contain that word.
 _KEEP_CANCELED_WORKFLOW_JOBS: Final = f"""
 CREATE FUNCTION mqlite_keep_step() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -53,14 +61,15 @@ CREATE TRIGGER keep_step AFTER UPDATE OF forget_at ON mqlite_jobs FOR EACH ROW
     EXECUTE FUNCTION mqlite_keep_step();
 """
 
-# A job can wait for its child jobs, but version 0.2 does not know that. When it ends a job, it
-# leaves some work undone. This trigger adds that work to `mqlite_follow_ups`, the to-do list of
-# background maintenance. There are two cases:
+# A parent job can wait for its child jobs, but version 0.2 does not know that. So version 0.2
+# leaves work undone when it ends a child or a parent. This trigger adds the work to
+# `mqlite_follow_ups`, the to-do list of background maintenance. There are two cases:
 #
-# - A parent waits for the ended job (`awaited > 0`). A newer version would have woken the parent
-#   and changed `awaited`. If `awaited` is unchanged, maintenance must wake the parent.
-# - The ended job was canceled while it waited for its children (`parked_in > 0`). Maintenance must
-#   cancel the children.
+# - The ended job is a child whose parent is waiting for it (`awaited > 0`). Maintenance must wake
+#   the parent. Newer versions wake the parent themselves and change `awaited`, so the trigger fires
+#   only if `awaited` is unchanged.
+# - The ended job is a parent that was canceled while it was waiting (`parked_in > 0`). Maintenance
+#   must cancel the children.
 _FOLLOW_UP_ON_WAITING_JOBS: Final = """
 CREATE FUNCTION mqlite_follow_up_waits() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -74,8 +83,8 @@ CREATE TRIGGER waits AFTER UPDATE OF forget_at ON mqlite_jobs FOR EACH ROW
     EXECUTE FUNCTION mqlite_follow_up_waits();
 """
 
-# Version 0.2 does not know about checkpoints, the saved intermediate results of a running job. This
-# trigger deletes them together with their job.
+# A running job can save intermediate results, called *checkpoints*. Version 0.2 would delete a job
+# and leave the job's checkpoints behind, so this trigger deletes them.
 _DELETE_CHECKPOINTS_WITH_JOB: Final = """
 CREATE FUNCTION mqlite_delete_checkpoints() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -87,8 +96,11 @@ CREATE TRIGGER checkpoints AFTER DELETE ON mqlite_jobs REFERENCING OLD TABLE AS 
     FOR EACH STATEMENT EXECUTE FUNCTION mqlite_delete_checkpoints();
 """
 
-# Debouncing replaces the arguments of a waiting job. Version 0.2 would do that even if the job has
-# already saved checkpoints for its old arguments.
+# With *debouncing*, enqueuing a job again replaces the arguments of the job that is still waiting.
+# That is wrong if the waiting job has already saved checkpoints, because they were computed from
+# the old arguments. Version 0.2 would replace the arguments anyway, so this trigger refuses.
+#
+# Rows of the kind 'signal' do not count. They hold values that were sent to the job from outside.
 _REFUSE_DEBOUNCE_AFTER_CHECKPOINT: Final = """
 CREATE FUNCTION mqlite_refuse_debounce() RETURNS trigger LANGUAGE plpgsql AS $$
 DECLARE
@@ -106,16 +118,22 @@ CREATE TRIGGER debounce AFTER UPDATE OF body ON mqlite_messages FOR EACH ROW
     WHEN (NEW.job_id <> '') EXECUTE FUNCTION mqlite_refuse_debounce();
 """
 
-# Refuses to commit a checkpoint if the worker has lost its lease on the job. An application's
-# transaction that writes a checkpoint sets `mqlite.lease` to the message's sequence number and lock
-# token. The trigger runs only at the commit, so the open transaction need not lock the message.
+# A job can save a checkpoint inside the application's own transaction. If the worker loses its
+# lease meanwhile, another worker may already be running the job, so that transaction must not
+# commit. This trigger checks the lease. The check is deferred until the commit, so that the open
+# transaction need not lock the message's row.
 #
-# The commit is allowed in two cases, with one query for each:
+# The transaction tells the trigger which lease to check through the setting `mqlite.lease`. The
+# value has the form "<message's sequence number> <lock token>".
 #
-# 1. The message still has the lock token.
-# 2. The lease is gone because this same transaction has ended the job. The query tests whether the
-#    transaction that wrote the job's row (`xmin`) is still in progress. Such a transaction must be
-#    this one, because the uncommitted rows of other transactions are invisible.
+# The trigger allows the commit in two cases, and has one query for each:
+#
+# - The message still has this lock token, so the worker still holds the lease.
+# - This same transaction has ended the job, and thereby also ended the lease. PostgreSQL's column
+#   `xmin` names the transaction that last wrote the job's row. A transaction cannot see the
+#   uncommitted rows of other transactions. So if the transaction `xmin` is still in progress, it
+#   must be this transaction. The arithmetic with `age` converts the 32-bit `xmin` into the 64-bit
+#   id that `pg_xact_status` requires.
 _CHECK_LEASE_AT_COMMIT: Final = """
 CREATE FUNCTION mqlite_check_lease() RETURNS trigger LANGUAGE plpgsql AS $$
 DECLARE
