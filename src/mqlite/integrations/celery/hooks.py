@@ -18,15 +18,11 @@ from celery.exceptions import ImproperlyConfigured
 from mqlite.integrations import celery_plugin
 from mqlite.integrations.celery import inspect_scheduled, urls
 
-_COMMON_MODULES: Final = (
-    "engine.admin.queues",
-    "engine.schedules.runs",
-    "integrations.celery.transport",
-    "integrations.celery.backend",
-)
+_COMMON_MODULES: Final = ("integrations.celery.transport", "integrations.celery.backend")
+_ENGINE_MODULES: Final = ("embedded", "engine.admin.queues", "engine.schedules.runs")
 _STORE_MODULES: Final = {
-    "sqlite": ("embedded", "stores.sqlite.store"),
-    "postgresql": ("embedded", "stores.postgres.store"),
+    "sqlite": (*_ENGINE_MODULES, "stores.sqlite.store"),
+    "postgresql": (*_ENGINE_MODULES, "stores.postgres.store"),
     "http": ("client.sync",),
 }
 """The modules that `_preload_modules` imports besides `_COMMON_MODULES`, by the kind of URL."""

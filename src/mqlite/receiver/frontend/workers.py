@@ -339,9 +339,9 @@ class Workers:
         self._lanes = [queue_handler.lane for queue_handler in queue_handlers]
         return queue_handlers
 
-    def attach(self, dispatcher: DispatcherControl) -> None:
-        """Make `stop`, `abandon` and `running` refer to this dispatcher."""
-        self._dispatcher, self._pid = dispatcher, os.getpid()
+    def attach(self, run: DispatcherControl) -> None:
+        """Make `stop`, `abandon` and `running` refer to `run`, a running dispatcher."""
+        self._dispatcher, self._pid = run, os.getpid()
 
     def _make_dispatcher_starter(
         self, mq: BaseMQ | AsyncBaseMQ, wait_for_queues: bool
