@@ -72,8 +72,8 @@ class _Handle:
 
     def __init__(self, shared_core: SharedCore) -> None:
         self.opened = shared_core
-        """The owner of the open database, which it exposes as `opened.core`. In a forked child, it
-        opens the database again. Several handles can have the same owner."""
+        """The object that owns the open database, `opened.core`. After a fork, this object opens
+        the database again in the child process. Several handles can share this object."""
         self._context = LocalContext()
         """The state that belongs to this handle alone. It tracks the handle's *long polls*: calls
         that are blocked while they wait, for example for a message."""
@@ -105,8 +105,9 @@ class _Handle:
         end of a lease as wall-clock time. The wall clock can jump, so the receiver also needs that
         time on the monotonic clock. A result without leases is returned unchanged.
         """
-        # Only the results of receives and renewals have this method. An `isinstance` check is
-        # avoided, because it would load the lazily imported modules of their classes.
+        # Only the results of receives and renewals contain leases, and only they have a method
+        # `check_leases_after_commit`. Testing for that method is cheaper than `isinstance`, which
+        # would have to import their lazily loaded classes.
         has_leases = hasattr(result, "check_leases_after_commit")
         if not has_leases:
             return result
@@ -159,15 +160,16 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
     @property
     def _needs_round_trips(self) -> bool:
         """Whether the database is on a server."""
-        # The store is the layer that runs SQL. It merges concurrent operations to save network
-        # round trips, so `merges_operations` is true only for a database server.
+        # Only the stores (database backends) for servers merge concurrent operations, which they do
+        # to save round trips. So `merges_operations` identifies a server.
         return self.core.store.merges_operations
 
     def _watch_queues(self, wake: Callable[[], object]) -> tuple[Embedded, StoreWakeups]:
         """Arranges for `wake` to be called when one of a worker's queues may have new messages.
 
         Returns a new handle, and the `StoreWakeups` object that calls `wake`. The worker must
-        receive through the new handle, because a queue is watched only after such a receive.
+        receive its messages through the new handle, because that is how `StoreWakeups` learns which
+        queues to watch.
         """
         from mqlite.embedded.worker_wakeups import StoreWakeups  # only workers need it
 
@@ -275,7 +277,7 @@ class _WorkerHandle(BorrowedHandle):
         return super()._claim(request, deliver)
 
     def _finish_request(self, result: Any) -> Any:
-        # The worker only receives on this handle, so every `result` has a `queue_id`.
+        # The worker uses this handle only to receive messages, so every `result` has a `queue_id`.
         self._wakeups.after_claim(self._current_queue, result.queue_id)
         return super()._finish_request(result)
 

@@ -8,7 +8,9 @@ such as "completed". The counts come from three sources, none of which sees ever
 - The rows that recent messages and jobs have left in the database.
 - The numbers of succeeded and failed jobs, which workers report to the database with some delay.
 
-The caller reads the last two sources from the database, and passes them in as one `Traffic` object.
+The last two sources together are called the *traffic*. The caller reads the traffic from the
+database, and passes it in as a `Traffic` object.
+
 A source can miss events but never invents any, so the estimate is the largest of the three counts.
 """
 
@@ -55,7 +57,7 @@ class ThroughputEstimator:
         self._counter_totals: _MetricCounts | None = None
         """The totals of this process's counters at the last sample, or None before the first."""
         self._unreported_by_workers: _MetricCounts = Counter()
-        """How many events the last sample counted before workers had reported them."""
+        """How many events the last sample included that workers had not reported yet."""
 
     @property
     def has_sampled(self) -> bool:
@@ -71,6 +73,7 @@ class ThroughputEstimator:
         """Returns the new samples, keyed by the time of each sample.
 
         `event_totals` has the running totals of this process's counters, by queue id and event.
+        `traffic` is None if the caller skipped reading the database, or if the read failed.
 
         A call normally returns a single sample, for `now`, with the events since the previous call.
         The first call also reconstructs the past: it adds a sample for each earlier minute, back to
@@ -91,8 +94,8 @@ class ThroughputEstimator:
             # The counters have run for several minutes, and do not record when an event happened.
             # Putting all their events into one sample would show a false peak, so ignore them.
             counter_growth.clear()
-        # A past minute may overlap the time in which the counters were running. Its events are then
-        # also in `counter_growth`, so subtract them to avoid counting them twice.
+        # Avoid counting an event twice. If the counters were already running during a past minute,
+        # the events of that minute are both in its reconstructed sample and in `counter_growth`.
         for sample_time, counts in counts_by_time.items():
             if sample_time > self._counters_started_at:
                 counter_growth -= counts
@@ -104,13 +107,14 @@ class ThroughputEstimator:
     def _consume_traffic(
         self, traffic: Traffic, queue_ids_by_name: Mapping[str, int], now: int
     ) -> dict[int, _TrafficCounts]:
-        """Advances `traffic_position`, and returns the traffic by sample time."""
+        """Returns the traffic grouped by sample time, and remembers where the next read starts."""
         is_first_read = self.traffic_position is None
         self.traffic_position = traffic.position
         if is_first_read and self.has_sampled:
-            # The previous calls got no traffic, so this first read covers the whole past day. Its
-            # counts belong to minutes before the samples that were already returned. `StatsHistory`
-            # can only append samples, so discard the counts.
+            # All earlier reads of the database failed, so this read covers the whole past day.
+            # Adding a day of events to the current sample would show a false peak. It is also too
+            # late to reconstruct past minutes, because the history only accepts newer samples. So
+            # discard this traffic.
             return {}
         return _group_by_sample_time(
             traffic, queue_ids_by_name, now, spread_over_minutes=not self.has_sampled
@@ -136,8 +140,8 @@ class ThroughputEstimator:
     def _estimate_next_sample(
         self, traffic: _TrafficCounts, from_counters: _MetricCounts
     ) -> _MetricCounts:
-        """Returns the largest count among the sources, for each queue and metric. Call it once for
-        each sample, in order."""
+        """Estimates one sample, by taking the largest count among the sources for each queue and
+        metric. Call this method once for each sample, oldest first."""
         # Workers report late, so a report may repeat events that the last sample already counted.
         # Suppose that sample counted 10 completions, of which workers had reported only 7. Then the
         # next 3 completions that workers report are not new, and must be subtracted.

@@ -32,8 +32,8 @@ from mqlite.stores.waiters import TaskWaiter, ThreadWaiter
 from mqlite.types.limits import MAX_WAIT_MS
 
 _NO_QUEUE: Final = 0
-"""An id that no queue has. A waiter needs the id of the queue that it receives messages from, but
-the waiters in this file receive no messages."""
+"""A placeholder for the `queue_id` argument of a waiter. That argument matters only to waiters that
+receive messages, and the waiters in this file never do. No real queue has this id."""
 
 
 class _Condition:
@@ -47,9 +47,11 @@ class _Condition:
     ) -> None:
         self.query = query
         self.channels = [event.channel for event in wake_on]
-        """The channels that signal a change. The list is empty while they are not known."""
+        """The channels on which a commit announces that the result may have changed. An empty list
+        means that the channels are not known yet."""
         self.check_result = check_result
         self.has_waited = False
+        """Whether the long poll has slept at least once."""
 
     def to_response(self, result: Any) -> Any:
         """Converts the query's result to the request's response."""
@@ -69,21 +71,22 @@ class _QueueCondition(_Condition):
         self._request = request
 
     def _update_channels_and_check(self, states: list[readiness.QueueState]) -> bool:
-        """Returns whether `states` shows a ready message or a missing queue that the client does
-        not know about yet.
+        """Sets `channels` from the queues' ids, and returns whether there is news for the client.
 
-        The request says what the client knows from its previous response. `request.known` names the
-        next message of each queue, and `request.missing` lists the queues that did not exist.
+        News is a ready message or a missing queue that the client has not heard about yet. To show
+        what it has heard, the client repeats its previous response in the request. `request.known`
+        maps each queue to a marker that identifies the first ready message in that queue.
+        `request.missing` lists the queues that did not exist.
         """
         # An empty list would mean "not known yet", so use a dummy channel if no queue exists.
         self.channels = [state.id for state in states] or [_NO_QUEUE]
         current = self.to_response(states)
-        # Suppose the client knows that message A is next, and message B then arrives behind A. The
-        # client must be notified, although A is still next. So after a wait, ignore `known`.
-        known_next_messages = {} if self.has_waited else self._request.known
+        # Once the poll has slept, any ready message counts as news. For example, the client knows
+        # that message A is first in the queue, and the arrival of message B wakes the poll. The
+        # marker still identifies A, so comparing markers would hide B from the client.
+        known_markers = {} if self.has_waited else self._request.known
         has_new_message = any(
-            known_next_messages.get(queue) != next_message
-            for queue, next_message in current.ready.items()
+            known_markers.get(queue) != marker for queue, marker in current.ready.items()
         )
         newly_missing_queues = set(current.missing) - set(self._request.missing)
         return has_new_message or bool(newly_missing_queues)
@@ -100,7 +103,7 @@ class _QueueCondition(_Condition):
 def _condition_of(request: WatchRequest[Any]) -> _Condition:
     if isinstance(request, GetJob):
         return _Condition(
-            # `is_outermost` says that this query runs on its own, which can save a round trip.
+            # `is_outermost=True` lets the query end its own transaction, which saves a round trip.
             query=job_tracking.get_job(request.id, is_outermost=True),
             wake_on=[job_ending.job_ended_signal(request.id)],
             check_result=lambda job: job.finished,
@@ -151,12 +154,13 @@ def watch(store: Store, request: WatchRequest[Any], long_polls: LongPollStopper)
             wait_until = _end_of_next_wait(store, deadline, long_polls)
             if wait_until is None:
                 break
-            if waiter.watched_channels:  # The waiter was already registered during the query.
+            if waiter.watched_channels:
+                # The waiter was registered before the query ran, so no change can be missed.
                 waiter.wait(wait_until)
                 condition.has_waited = True
             else:
-                # The query has only now revealed the channels. Register for them, and query again
-                # so that a change in between is not missed.
+                # The channels were unknown until this query ran. Register for them now. Then query
+                # again without sleeping, in case a change happened before the registration.
                 store.waiters.add_watcher(waiter, condition.channels)
         unregister()
     except BaseException:
@@ -189,8 +193,11 @@ async def watch_async(store: Store, request: WatchRequest[Any], long_polls: Long
 
 
 def _end_of_next_wait(store: Store, deadline: int, long_polls: LongPollStopper) -> int | None:
-    """Converts the monotonic `deadline` to epoch milliseconds, or returns None if it has passed.
-    Raises Closed if `long_polls` is stopped."""
+    """Returns the wall-clock time, in epoch milliseconds, until which the poll may sleep.
+
+    `deadline` is on the monotonic clock. Returns None if the deadline has passed. Raises Closed if
+    `long_polls` is stopped.
+    """
     now = store.clock.now()
     remaining_ms = deadline - store.clock.elapsed()
     if remaining_ms <= 0:

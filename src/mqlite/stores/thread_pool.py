@@ -12,8 +12,8 @@ Concurrent operations of one kind are merged, so that they share round trips and
 5. On its first run, an operation gives up quickly if it needs a database lock that is held. Its
    ticket then moves to a separate lane, where operations wait for locks.
 
-The pool never runs an operation on a caller's thread. An exception such as KeyboardInterrupt could
-interrupt a merged batch there, and damage the work of other callers.
+The pool never runs an operation on a caller's thread. There, an exception such as KeyboardInterrupt
+could stop a merged batch halfway, which would also affect the other callers in that batch.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ MAX_MERGED_OPERATIONS: Final = 128
 MAX_MERGED_BYTES: Final = 1024 * 1024
 """The maximum total size of the operations that are merged into one."""
 _BATCHES_IN_FLIGHT: Final = 2
-"""How many batches of one merge key run concurrently: one commits while the next is built. With
-more, each batch would be smaller."""
+"""How many batches of one merge key run concurrently. Two are enough to prepare one batch while the
+other commits. A higher number would only spread the tickets over smaller batches."""
 
 RunOperation = Callable[[Operation[Any], float, bool], Any]
 """A function `run(operation, deadline, waits_for_locks)` that returns the operation's result. The
@@ -95,8 +95,8 @@ class OperationPool:
     Settlements have high priority, so that finished work does not wait behind sends. They start
     first, and get `extra_settlement_threads` more threads.
 
-    If a batch is smaller than the previous batch of its lane, the pool waits briefly for more
-    tickets. `get_batch_wait_s` returns the length of that wait.
+    `get_batch_wait_s` returns how long a thread may delay a small batch, so that more tickets can
+    join the batch.
     """
 
     def __init__(
@@ -119,7 +119,7 @@ class OperationPool:
         # only half of the connections for that.
         max_lock_waits = max(max_connections // 2, 1)
         self._high_priority = _PriorityLevel(self._max_threads, max_lock_waits)
-        """For settlements, which the pool recognizes by `Ticket.may_use_reserve`."""
+        """The priority level of settlements. Their tickets have `may_use_reserve` set."""
         self._normal_priority = _PriorityLevel(self._max_threads, max_lock_waits)
         self._merge_lanes: dict[Hashable, _Lane] = {}
         """The lanes for operations that can be merged, by merge key."""
@@ -208,8 +208,8 @@ class OperationPool:
     def _append(self, ticket: Ticket, lane: _Lane) -> None:
         """Adds the ticket to the lane.
 
-        If a signal handler raises in the middle of this method, no harm is done: the caller then
-        withdraws the ticket, and at worst a thread is woken needlessly.
+        This method may run on a caller's thread, where KeyboardInterrupt can stop it halfway. That
+        is harmless, because the caller then withdraws the ticket.
         """
         self._queued[ticket] = lane
         self._queued_bytes += ticket.size_bytes
@@ -349,8 +349,9 @@ class OperationPool:
             ticket.result = self._run(operation, ticket.deadline, waits_for_locks)
         except LockContended as error:
             if operation.combines_requests:
-                # The caller, not this pool, has combined several requests into this operation.
-                # Return the error as the result, so that the caller retries each request alone.
+                # The caller had already combined several requests into this operation, so only the
+                # caller can split them. Pass the error as the result, which tells the caller to
+                # retry each request separately.
                 ticket.result = error
             elif ticket.is_wanted:  # its caller still waits for it
                 raise

@@ -10,8 +10,8 @@ A child reports in two ways:
 - It sends a *frame*, one of the structs in `protocol`, over its socket.
 - It records a simple success in memory that it shares with the supervisor.
 
-Each assigned batch has a *slot* in the shared memory. Both kinds of report identify the batch by
-its `slot_index`.
+Each assigned batch has a *slot*, which is its own small area of the shared memory. Both kinds of
+report identify the batch by its `slot_index`.
 
 Callers must hold the pool's lock.
 """
@@ -47,8 +47,8 @@ class ChildReportReader:
         self._now = pool.mq.clock.elapsed
 
     def read(self, child: ChildHandle, *, detect_close: bool = True) -> None:
-        """Handles the child's new reports. `detect_close` also detects a closed socket, at the cost
-        of one more system call."""
+        """Handles the child's new reports. If `detect_close` is true, this method also checks
+        whether the child has closed its socket, which costs one more system call."""
         now = self._now()
         was_connected = child.connected
         completions = [
@@ -57,8 +57,9 @@ class ChildReportReader:
         ]
         for frame in child.read(detect_close=detect_close):
             if isinstance(frame, protocol.Logged):
-                # This frame acknowledges log records. A background thread of the child sends it
-                # even when the child is stuck, so the frame must not mark the child as responsive.
+                # This frame only acknowledges log records. Unlike the other frames, it does not
+                # prove that the child is responsive: a background thread sends it even when the
+                # child is stuck.
                 self._pool.shared.log_relay.record_acknowledgement(child, frame.count)
                 continue
             child.record_message(now)  # marks the child as responsive
@@ -151,7 +152,8 @@ class ChildReportReader:
             # The supervisor sets `forced_error` when a batch exceeds its timeout.
             timed_out = assignment.batch.forced_error is not None
             interrupted = timed_out or is_canceled_or_expired(assignment.batch)
-            # With a `prior_failure`, the child calls no handler; see `apply_attempt_report`.
+            # If `prior_failure` is set, the child was only asked to decide whether to retry an
+            # earlier failure. It has not called a handler.
             ran_handler = assignment.prior_failure is None
             if interrupted and ran_handler and self._left_work_running(assignment, report):
                 # Only killing the child can stop the leftover threads and processes. Keep the
@@ -186,9 +188,9 @@ def apply_attempt_report(
     pool.record_start_if_started(assignment)
     pool.unassign(assignment)
     if assignment.prior_failure is not None:
-        # The attempt failed earlier, in another child. The supervisor does not have the
-        # application's retry rules, so it asked this child to apply them to that failure. No
-        # handler ran this time.
+        # The attempt failed earlier, in another child. Only children have the application's retry
+        # rules, so the supervisor asked this child to decide whether to retry. This report contains
+        # that decision. No handler ran, so the batch's end time stays as it is.
         pool.undecided_failures.pop(batch, None)
     else:
         batch.ended_at = report.ended_at_ms

@@ -59,16 +59,18 @@ class FastPathHeader:
     def for_request(cls, broker: Broker, scope: Scope) -> FastPathHeader | None:
         """Returns the header of a request, or None if its route does not support the fast path."""
         method, path = scope["method"], scope["path"]
-        # `find_route` also needs the URL as the client sent it. That is `path`, because the
-        # connection has not percent-decoded `path` or removed its query string.
+        # `target` must be the URL exactly as the client sent it. At this point `path` is still that
+        # URL: it is not percent-decoded, and includes any query string.
         route = broker.api_for_path(path).find_route(method, path, target=path)
         if isinstance(route, FastPathRoute) and route.method == method:
             return cls(broker, route, scope)
         return None
 
     def permissions_or_key_digest(self) -> GrantedPermissions | bytes:
-        """Returns the request's permissions, if the broker knows them without the database.
-        Otherwise returns the digest of the request's access key, for the caller to look up.
+        """Returns the request's permissions, if the broker can determine them without the database.
+
+        Otherwise returns a hash (the *digest*) of the access key that the client sent. The caller
+        must then look up that digest in the database.
 
         The result depends only on the header, so it is cached.
         """
@@ -117,9 +119,9 @@ class FastPathHeader:
 class FastPathCall:
     """Runs one completely received request on the fast path. Use it only on the event loop.
 
-    `begin` submits the request to the store (the database layer), and passes this object in place
-    of a future. The store checks `done`, and then calls `set_result` or `set_exception`. Those two
-    methods send the response.
+    `begin` submits the request to the store (the database layer). The store normally reports its
+    result to a future. This object stands in for that future, so it has the methods `done`,
+    `set_result` and `set_exception`. The last two send the HTTP response.
 
     The broker's *budget* limits the total memory of all requests and responses in progress. The
     request's body counts toward the budget until there is a response. The response then counts
@@ -203,16 +205,18 @@ class FastPathCall:
             if response is None:
                 self._continue_in_task()
             elif self._call.undo_if_undelivered is None:
-                # The request has leased no messages, so a disconnect needs no cleanup.
+                # The request has received no messages, so there is nothing to undo if the client
+                # has disconnected.
                 self._send_response(response)
             else:
-                # The request has leased messages. If the client has disconnected, the messages
-                # must return to their queue. Send the response a little later, so that the event
-                # loop can notice a disconnect first.
+                # The request has received messages, which are now reserved for this client. If the
+                # client has disconnected, the messages must return to their queue. Send the
+                # response a little later, so that the event loop can notice a disconnect first.
                 call_soon = asyncio.get_running_loop().call_soon
                 if self._call.is_only_request:
-                    # This code may be running inside the socket's read callback. A single
-                    # `call_soon` would then send before the loop handles the socket's next event.
+                    # The store may have run the request immediately, inside the socket's read
+                    # callback. One `call_soon` would then send the response before the loop handles
+                    # the socket's next event. So delay by two iterations of the loop.
                     call_soon(call_soon, partial(self._send_response, response))
                 else:
                     call_soon(self._send_response, response)

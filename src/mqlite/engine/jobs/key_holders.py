@@ -13,8 +13,9 @@ Two features complicate this rule:
   job A is not a duplicate of a report that runs after job B. A dependent is *ready* when it no
   longer waits for any predecessor.
 
-So several stored jobs can have the same key, but the database column allows each value only once
-per queue. A suffix keeps the values apart. The key "report" is stored as:
+Because of these features, several stored jobs can have the same key. But the column `unique_key`
+allows each value only once per queue, so mqlite adds a suffix where needed. The key "report" is
+stored in one of three forms:
 
 - "report" in the usual case.
 - "report<tab><job id>" if another job, such as a superseded job, is already stored as "report".
@@ -96,11 +97,11 @@ class KeyHolderLookup:
 
     def __init__(self, queues: Mapping[str, Queue], now: int) -> None:
         self.taken_keys: set[UniqueKey] = set()
-        """The keys that a stored job uses without a job id as a suffix. If "report" is in this set,
-        a new job with that key can only be stored as "report<tab><job id>"."""
+        """The keys whose exact text is already in the column `unique_key`. For example, if "report"
+        is in this set, a new job with that key must be stored as "report<tab><job id>"."""
         self.payload_id_by_unstarted_seq: dict[int, int | None] = {}
-        """Has an entry for each holder that a debounced duplicate can still postpone. These holders
-        have not started, and this transaction has locked their messages.
+        """The holders that a debounced duplicate can still postpone, because they have not started.
+        This transaction has locked the holders' messages.
 
         An entry maps the holder's sequence number to its payload id. A large message body is stored
         in a separate row, and the payload id identifies that row. The id is None for a small body.
@@ -110,9 +111,12 @@ class KeyHolderLookup:
         self._holders: dict[UniqueKey, list[KeyHolder]] = {}
         """For the key of each new job, the holders that could be that job's original."""
         self._ready_dependents: dict[UniqueKey, KeyHolder] = {}
-        """The ready dependents that can serve as originals when `_holders` has none. For example, a
-        new job "report" duplicates the stored job "report<newline><digest>" once that stored job is
-        ready."""
+        """For a key without a holder in `_holders`, a ready dependent that has the same key.
+
+        A ready dependent no longer waits for anything, so it is as good as a job without
+        predecessors. A new job "report" is therefore a duplicate of a ready job that is stored as
+        "report<newline><digest>".
+        """
 
     def key_of(self, job: OutJob, predecessor_ids: Sequence[str]) -> UniqueKey:
         """Returns the job's queue id and key text. The text of a dependent includes the digest."""
@@ -133,8 +137,9 @@ class KeyHolderLookup:
         """Returns the newest holder of a debounced job's key, or None if the key has no holder.
 
         Also returns None if the holder has already been postponed for the longest time allowed
-        (`max_debounce_ms`). The holder's message is then not locked. Otherwise a steady stream of
-        duplicates could keep the message locked forever, and no worker could receive it.
+        (`max_debounce_ms`). This keeps `_read_and_lock` from locking the holder's message.
+        Otherwise a steady stream of duplicates could keep the message locked, and no worker could
+        receive it.
         """
         holder = max(self._holders.get(key, ()), default=None)
         if holder and debounce_delay_ms(job, waited_ms=self._now - holder.enqueued_at):
@@ -175,9 +180,9 @@ class KeyHolderLookup:
     ) -> OperationSteps[None]:
         """Reads the holders of these keys, and takes the locks that are needed for writing.
 
-        A key is locked if its job is new, or if its job is debounced and may thus change the
-        holder. Any other job is a duplicate that writes nothing, so it need not block other
-        transactions.
+        A key needs a lock only if the transaction may write to a job with that key. A job without
+        an original will be inserted, and a debounced job may postpone its original, so both need
+        the lock. Any other job is a duplicate that changes nothing.
         """
         yield from self._read_holders([key for job, key in jobs_with_keys if not job.debounce_ms])
         keys_to_write = [
@@ -185,8 +190,8 @@ class KeyHolderLookup:
         ]
         if not keys_to_write:
             return
-        # Take the locks, and then read these keys, including the keys that were read above. Another
-        # transaction may have inserted a holder since that first read.
+        # Read the holders once the keys are locked. Some of these keys were already read above, but
+        # another transaction may have inserted a holder since then.
         yield lock_keys_statement(keys_to_write)
         yield from self._read_holders(keys_to_write)
         to_postpone = [
@@ -212,9 +217,9 @@ class KeyHolderLookup:
             holders = [KeyHolder(*row) for row in rows]
             if any(holder.unique_key == key_text for holder in holders):
                 self.taken_keys.add(key)
-            # A key without a digest belongs to a new job without predecessors. The original of such
-            # a job must be ready, and must not have been superseded. (A holder in this range can be
-            # a waiting dependent, because mqlite 0.2 stored dependents without a digest.)
+            # If the key has no digest, the new job has no predecessors. Its original must then be
+            # ready, and must not have been superseded. Readiness needs checking because mqlite 0.2
+            # stored dependents without a digest, so the query may have found a waiting dependent.
             if DIGEST_SEPARATOR not in key_text:
                 holders = [holder for holder in holders if holder.is_ready_and_current]
                 if not holders:
@@ -239,9 +244,9 @@ class KeyHolderLookup:
     def find_supersedable_ids(self, keys: Sequence[UniqueKey]) -> OperationSteps[set[str]]:
         """Returns the ids of the stored jobs that new debounced jobs with these keys supersede.
 
-        For each key, the result has the holders and the latest debounced job. That latest job may
-        have failed, and so no longer holds the key. It must still be superseded, because it could
-        otherwise be retried later.
+        A new debounced job supersedes every holder of its key. It also supersedes the previous
+        debounced job with that key, even if that job has failed and no longer holds the key.
+        Otherwise the failed job could be retried later, although a newer job has replaced it.
         """
         if not keys:
             return set()

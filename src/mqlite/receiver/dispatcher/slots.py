@@ -9,10 +9,10 @@ A worker runs *handlers*, the functions that process messages, in one or more pr
 - A *group* (`lane.group`) is all the lanes of one process. Together they may run
   `group.max_running` handlers at once.
 
-A lane normally has one slot for each handler that it may run. If the handlers are fast, the lane
-gets extra slots to *prefetch*: to receive messages before a handler is free. For example, a lane
-with 4 handlers that finished 20 calls in the last 50 ms has 20 slots. Of these, 16 are for
-prefetching.
+A lane normally has one slot for each handler that it may run. Fast handlers would then spend most
+of their time waiting for the next receive. So their lane gets extra slots to *prefetch*: to receive
+messages before a handler is free. For example, suppose that a lane with 4 handlers finished 20
+calls in the last 50 ms. The lane then has 20 slots: 4 for running batches and 16 for prefetching.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ MAX_UNSETTLED: Final = 2 * MAX_RECEIVE_BATCH
 """A message is *unsettled* if its handler has ended, but the outcome is not stored yet. A lane
 stops receiving when it has about this many unsettled messages."""
 PREFETCH_WINDOW_MS: Final = 50
-"""A lane that prefetches gets one slot for each handler call that ended within this recent period.
-The lane thus holds only the work that its handlers can soon finish."""
+"""A lane that prefetches gets one slot for each handler call that ended in the last
+`PREFETCH_WINDOW_MS`. So the lane holds only as many batches as it can finish in about that time."""
 
 
 def count_idle_handlers(lane: QueueLane) -> int:
@@ -49,9 +49,10 @@ def refresh_capacity(lane: QueueLane, clock: Clock) -> int:
     """
     capacity = lane.concurrency
     must_not_prefetch = (
-        # A message that is delivered again may have crashed the process before, and may do so now.
+        # A *redelivery* is a message that was received before, but not completed. Such a message
+        # may have crashed the process last time, and may crash it again.
         lane.last_response_had_redelivery
-        # Prefetched messages would run before newer messages of a queue with a higher priority.
+        # Prefetched messages would delay messages that arrive later in a queue of higher priority.
         or lane.group.has_queue_priorities
         or lane.queue_seems_empty
     )
@@ -69,14 +70,16 @@ def count_reservable_slots(lane: QueueLane, capacity: int, idle_handlers: int) -
     """Returns how many of the lane's `capacity` slots the next receive request may fill."""
     if lane.slots_in_use > lane.refill_threshold:
         return 0
-    # A queue delivers a message only a limited number of times. `batch_blocking_receive` is a batch
-    # that may be on its last delivery, so receive nothing until that batch has started. Otherwise a
-    # newer message could crash the process first, and the batch would never run.
+    # A queue gives up on a message after a limited number of deliveries. If a waiting batch may be
+    # on its last delivery, the lane stores that batch in `batch_blocking_receive`. Receive nothing
+    # until that batch has started. Otherwise a newer message could start first and crash the
+    # process, and the waiting batch would never run.
     batch_to_start_first = lane.batch_blocking_receive
     if batch_to_start_first and batch_to_start_first.began_at is None:
         return 0
-    # After a redelivery the process may crash again. Every unsettled message would then lose its
-    # outcome and use up one of its deliveries. So in that case, hold as few messages as possible.
+    # After a redelivery, the process may crash again. A crash loses the outcomes of all unsettled
+    # messages, so those messages must be delivered again. To limit that loss, a lane that has just
+    # received a redelivery gets no extra room for unsettled messages.
     max_held = lane.concurrency + (0 if lane.last_response_had_redelivery else MAX_UNSETTLED)
     usable_slots = min(capacity, max_held - lane.unsettled_count)
     free_slots = max(usable_slots - lane.slots_in_use, 0)
@@ -87,8 +90,9 @@ def count_reservable_slots(lane: QueueLane, capacity: int, idle_handlers: int) -
 def has_prefetched(lane: QueueLane) -> bool:
     """Returns whether the lane has batches that wait for a handler."""
     group = lane.group
-    # A receive request that is still waiting for messages has reserved slots. `slots_in_use`
-    # includes those empty slots, so the actual batches must be counted too.
+    # `slots_in_use` alone can be misleading: it includes empty slots that are reserved for a
+    # receive request in progress. So also check that the process really holds more batches than the
+    # lane can run at once.
     has_more_batches_than_handlers = len(group.batches) > min(lane.concurrency, group.max_running)
     return has_more_batches_than_handlers and (
         lane.slots_in_use > lane.concurrency or group.slots_in_use > group.max_running

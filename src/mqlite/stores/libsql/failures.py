@@ -96,14 +96,16 @@ def retry_delay_s(error: Exception) -> float | None:
 def open_with_retries(
     work: Callable[[], T], deadline: float, on_retry: Callable[[], None] = lambda: None
 ) -> T:
-    """Like `call_with_retries`, for the first requests to a server.
+    """Calls `work`, which makes the first requests to a server, and retries it until `deadline`.
 
-    At this point NoDatabase may mean that the address is wrong, which raises InvalidArgument. sqld
-    gives the same response while it restarts, so the request is retried first.
+    No request has succeeded yet, so NoDatabase may mean that the address is wrong. A restarting
+    sqld gives the same response, so the request is retried first. If the address still seems wrong
+    after that, this function raises InvalidArgument.
     """
 
     def get_retry_delay_s(error: Exception) -> float | None:
-        # Only sqld's responses are worth a retry. It calls a database a "Namespace" in them.
+        # sqld calls a database a "Namespace" in its errors. An error without that word comes from
+        # some other server, so do not retry.
         if isinstance(error, NoDatabase) and "Namespace" not in str(error):
             return None
         return retry_delay_s(error)
@@ -111,8 +113,8 @@ def open_with_retries(
     try:
         return call_with_retries(work, deadline, on_retry, get_retry_delay_s)
     except NoDatabase as error:
-        # Only a 404 shows that the address is wrong. The exception is a 404 for the database
-        # `default`: a running sqld always has that one, so the server must be restarting.
+        # A 404 normally means that the address is wrong. But a running sqld always has the database
+        # `default`, so a 404 for that database means that the server is restarting.
         if error.status != 404 or "`default`" in str(error):
             raise
         raise InvalidArgument(
@@ -179,8 +181,8 @@ def translate_error(error: BaseException) -> MqliteError | None:
 
 
 def unknown_outcome_error(error: ResponseLost, *, is_safe_to_retry: bool) -> OutcomeUnknown:
-    """Returns the error for a commit whose response was lost. CommitUnacknowledged is the subclass
-    of OutcomeUnknown that the store retries."""
+    """Returns the error for a commit whose response was lost. If a retry is safe, the error is
+    CommitUnacknowledged, which makes `retry_delay_s` allow the retry."""
     error_type = CommitUnacknowledged if is_safe_to_retry else OutcomeUnknown
     return error_type(
         "the database's response was lost during the commit: the operation may have been "

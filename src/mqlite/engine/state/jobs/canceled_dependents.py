@@ -3,14 +3,19 @@
 Suppose that job B must run after job A. B is then a *dependent* of A, and A is a *predecessor* of
 B. A *workflow* is a set of jobs that such dependencies connect.
 
-If A fails, B is canceled, which deletes B's message from its queue. But if the user then retries A,
-B must be restored, and needs its message again. So before the deletion, the message is copied to
-`mqlite_finished`, the table of finished messages. The copy is called a *kept* message. Its queue id
-is 0, which belongs to no queue, so no queue lists the copy or deletes it for being too old.
+Each job has a message in a queue, which delivers the job to a worker. If A fails, mqlite cancels B
+and deletes B's message. But if the user then retries A, B must be restored, and needs its message
+again. So before the deletion, the message is copied to `mqlite_finished`, the table of finished
+messages. The copy is called a *kept* message.
 
-The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
-sequence number of its message. In SQL, adding `+ 0` or `|| ''` to a column stops the query planner
-from using an index on that column, where another index is faster.
+A kept message has the queue id 0, which no real queue has. This hides the copy from the listings of
+each queue, and from the cleanup of each queue's old messages.
+
+The generators here yield SQL to the store, which runs it and sends back the rows. A job's `seq` is
+the sequence number of its message.
+
+Some SQL below adds `+ 0` or `|| ''` to a column. This leaves the value unchanged, but stops the
+query planner from choosing a slow index on that column.
 """
 
 from __future__ import annotations
@@ -28,8 +33,9 @@ _MAX_ORPHANS_PER_TRANSACTION: Final = 500
 
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 _IS_PREDECESSOR_LINK: Final = "d.place >= 0"
-"""True if the row of `mqlite_dependencies` links a dependent (`job_id`) to a predecessor
-(`after_id`). The other rows link a parent to a child job."""
+"""An SQL condition for a row `d` of `mqlite_dependencies`. It is true if the row links a dependent
+(`job_id`) to a predecessor (`after_id`). The table also stores links between parent and child jobs,
+which do not matter here."""
 _IS_IN_WORKFLOW: Final = "j.followed + j.step > 0"
 """True if the job has a dependent (`followed` is nonzero) or a predecessor (`step` is nonzero). The
 index on the `workflow` column covers only such jobs, so a query needs this condition to use it."""
@@ -51,8 +57,9 @@ SELECT_UNSUCCESSFUL_PREDECESSORS: Final = Sql.no_lock(f"""
 """)
 """Selects a row for each failed or canceled predecessor `a` of the given jobs `j`.
 
-The last column is 1 if `a` has failed, or if `a` was canceled because an earlier job failed. The
-statement recognizes the second case by the kept message of `a`.
+The last column is 1 if a failure is the reason why `j` cannot run. That is the case if `a` has
+failed. It is also the case if `a` has a kept message, which shows that an earlier failure canceled
+`a`.
 """
 KEEP_MESSAGES: Final = Sql.write(f"""
     INSERT INTO mqlite_finished (
@@ -63,9 +70,10 @@ KEEP_MESSAGES: Final = Sql.write(f"""
 """)
 """Copies messages to `mqlite_finished`. Parameters: the time and the sequence numbers.
 
-A separate table for the copies would be unsafe, because older versions of mqlite may share the
-database. A large message body is stored in a row of its own, which the message refers to. An older
-version would not see a reference from a new table, and would delete the body as unused.
+The copies cannot have a table of their own, because older versions of mqlite may share the
+database. A large message body is stored in a separate row, which is deleted once no message refers
+to it. An older version would not know the new table, and would delete bodies that the copies still
+need.
 """
 DELETE_KEPT_MESSAGES: Final = Sql.write(
     f"DELETE FROM mqlite_finished WHERE {_SEQ_IN_LIST} AND queue_id + 0 = 0 RETURNING payload_id"
@@ -83,9 +91,12 @@ SELECT_RETRYABLE: Final = Sql.no_lock(f"""
      WHERE j.workflow = ?1 AND {_IS_IN_WORKFLOW}
        AND 0 < (SELECT m.dead_lettered_at FROM mqlite_messages AS m WHERE m.seq = j.seq) LIMIT 1
 """)
-"""Finds a job of the workflow that the user may still retry. The message of such a job is a dead
-letter: it has failed for good, but remains stored. A requeued dead letter counts too, because it
-may fail again."""
+"""Selects one job of the workflow `?1` that the user may still retry, if there is such a job.
+
+A failed job can be retried while its message is stored as a *dead letter*, a message that its queue
+has given up on. `dead_lettered_at` stays set when a dead letter is put back in its queue. So the
+query also finds a job that is being retried. This is intended, because the job may fail again.
+"""
 SELECT_ORPHANS: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_finished AS f
      WHERE queue_id = 0 AND (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = f.seq) IS NULL LIMIT ?
@@ -124,7 +135,7 @@ def delete_kept_messages(seqs: Sequence[int]) -> OperationSteps[None]:
 
 
 def find_jobs_needed_for_retry(job_ids: Collection[str]) -> OperationSteps[set[str]]:
-    """Returns the ids of the given finished jobs that must not be deleted yet.
+    """Takes the ids of finished jobs, and returns the ids of those that must not be deleted yet.
 
     Retrying a failed job restores the jobs that have kept messages. The restored jobs take the
     results of their predecessors as input. So both the jobs with kept messages and their
