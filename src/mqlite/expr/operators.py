@@ -1,9 +1,10 @@
-"""The run-time functions for `not`, the string operators, `in` on a set, and array and map
-literals.
+"""Implements some operators of expr-lang, the language in which message filters are written.
 
-Each takes the evaluation's `Budget`, and charges its cost to it. Semantics and error messages match
-the Go implementation of expr-lang. The other operators are in `arithmetic`, `comparisons` and
-`access`.
+This file has `not`, the string operators, `in` on a set, and array and map literals. Their results
+and error messages match the Go implementation of expr-lang. The language's `nil` is Python's None.
+
+Each function takes a `Budget`, which limits the work and memory that one evaluation may use. A
+function that does significant work charges that work to the budget.
 """
 
 from __future__ import annotations
@@ -31,8 +32,11 @@ def logical_not(budget: Budget, value: Value) -> bool:
 
 
 def in_set(items: Set[Value], budget: Budget, value: Value) -> bool:
-    """`value in items`, for the non-empty set of strings or of integers that the optimiser builds
-    from a list of literals. nil is looked up as "" or 0."""
+    """`value in items`, for an expression such as `x in [1, 2, 3]`.
+
+    The optimizer has turned the list of literals into the set `items`. The set is never empty, and
+    holds only strings or only integers. A nil value counts as "" or as 0, to match the items' type.
+    """
     item_type = type(next(iter(items)))
     if value is None:
         # `str()` is "", and `int()` is 0.

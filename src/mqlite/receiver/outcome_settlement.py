@@ -1,8 +1,20 @@
 """Translates between a handler's outcome and the database request that carries it out.
 
-Such a request *settles* a message: it ends the lease by completing, retrying, dead-lettering,
-deferring or releasing the message. Outcomes and requests share their class names, so the requests
-are written with their module here: `Abandon` is the outcome, and `settling.Abandon` the request.
+An *outcome* says what should happen to a message after its handler has run. The request *settles*
+the message: it ends the receiver's lease, which is its exclusive hold on the message.
+
+- `Complete`: the message is done.
+- `Abandon`: the delivery failed, so retry the message.
+- `Snooze`: deliver the message again later, without counting a failure.
+- `Reject`: make the message a dead letter, which is no longer delivered.
+- `Defer`: set the message aside until a receiver requests it by its sequence number.
+- `Release`: return the message to its queue.
+
+Outcomes and requests share their class names. In this file, `Abandon` is the outcome, and
+`settling.Abandon` is the request.
+
+`mq` may be a client of a *broker* (an mqlite server). A broker of an older version lacks some
+requests, so several functions here have a fallback.
 """
 
 from __future__ import annotations
@@ -96,10 +108,10 @@ def settle(
 def _snooze_defer_or_release_request(
     queue: str, lease: Lease, outcome: Outcome, attempt: AttemptReport
 ) -> Settlement[Any] | None:
-    """Returns the request for one of these three outcomes, with the attempt report; None for any
-    other outcome.
+    """Builds the request for a `Snooze`, `Defer` or `Release`, including the attempt report.
+    Returns None for any other outcome.
 
-    The request is built directly, because `mq.defer` and `mq.release` take no attempt report.
+    This function exists because `mq.defer` and `mq.release` take no attempt report.
     """
     seq_number, lock_token = lease
     common_fields: Any = {
@@ -125,8 +137,8 @@ def _snooze(mq: BaseMQ, queue: str, lease: Lease, delay: Duration) -> bool:
     try:
         return mq.abandon(queue, *lease, delay=delay, snooze=True)
     except Unsupported:
-        # An older broker has no snooze. It counts deliveries and not failures, so a plain abandon
-        # has the same effect there.
+        # An older broker has no snooze, so abandon the message. That broker does not count failures
+        # at all. It only counts deliveries.
         return mq.abandon(queue, *lease, delay=delay)
 
 
@@ -136,7 +148,7 @@ def _release(mq: BaseMQ, queue: str, lease: Lease, delay: Duration) -> bool:
     try:
         mq.release(queue, *lease, delay)
     except Unsupported:
-        # The broker is too old for this release. Snooze or abandon the message instead, so that its
-        # redelivery need not wait for the lease to end.
+        # The broker is too old to support this request. Snooze or abandon the message instead, so
+        # that its redelivery need not wait for the lease to end.
         return _snooze(mq, queue, lease, delay) if delay else mq.abandon(queue, *lease)
     return False

@@ -52,12 +52,13 @@ def start_child(options: ChildOptions, relay: LogRelay, *, worker_is_running: bo
     """Starts a child and waits until it is ready. Retries while the database is locked. Raises
     StartFailed.
 
-    The children write the supervisor's log records for it. `relay` holds these records until a
-    child is ready, and writes them to stderr if that takes too long.
+    Only the children have the application's logging configuration, so the supervisor passes its log
+    records to a child. `relay` holds these records until a child is ready. If that takes too long,
+    `relay` writes them to stderr.
 
-    `worker_is_running` is false at the first start, and true when a running worker restarts to read
-    new credentials. After such a restart, the child does not write the application's schedules to
-    the database, because a newer release may have updated them.
+    `worker_is_running` is false at the first start. It is true when a running worker replaces its
+    children to read new credentials. In that case the new child does not write the application's
+    schedules to the database, because a newer release of the application may have updated them.
     """
     while True:
         try:
@@ -131,7 +132,8 @@ class Supervisor:
         self._options = options
         self._process_count = process_count
         self._dispatchers: list[Dispatcher] = []
-        """One for each call of `run`. A dispatcher receives messages and stores their outcomes."""
+        """The dispatcher of each call of `run`. A dispatcher receives messages, and stores the
+        outcomes of their handlers."""
         self._messages_to_isolate: OrderedMessageSet = {}
         """The messages that have crashed a child, and therefore run in a process of their own."""
 
@@ -193,7 +195,8 @@ class Supervisor:
         assert first_child.ready_at is not None
         start_duration_ms = first_child.ready_at - first_child.started_at
         # If the database refuses the login, the password may have changed. The supervisor learns
-        # new credentials only from a newly started child, so allow time for a few starts.
+        # new credentials only from a newly started child. So before it gives up, it must allow
+        # enough time to start a few children.
         login_refusals = LoginRefusalTracker(LOGIN_RETRY_MS + 3 * start_duration_ms)
         return SharedByPools(
             messages_to_isolate=self._messages_to_isolate,

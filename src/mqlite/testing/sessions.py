@@ -11,8 +11,8 @@ In both cases this module *holds* the enqueue call in memory, and later *sends* 
 making the real call to mqlite:
 
 - Normally, a held call is sent when the transaction commits, and dropped when it rolls back.
-- If the test waits for its jobs before the commit, some calls are sent early. A rollback must then
-  delete the jobs that these calls created.
+- A test may also wait for its jobs to run before it commits. Calls in a rollback fixture, or on a
+  plain `Connection`, are then sent early. A later rollback deletes the jobs that they created.
 
 Two other kinds of call are held in the same way: signaling a job, and saving a job's progress.
 """
@@ -54,7 +54,7 @@ class HeldJobs:
     def should_hold(self, on: Any) -> bool:
         """Returns whether jobs for the transaction `on` must be held here. Raises InvalidArgument
         if mqlite can neither hold the jobs nor write them in that transaction."""
-        # An object with `enqueue_batch` is one of mqlite's own handles or transactions.
+        # Only mqlite's own objects have `enqueue_batch`. Calls on them never need to be held.
         if on is None or hasattr(on, "enqueue_batch"):
             return False
         in_memory = self._mq.opened.reopen_target is None  # mqlite's database has no path or URL
@@ -73,8 +73,9 @@ class HeldJobs:
     def hold_jobs(self, on: Any, new_jobs: list[OutJob]) -> list[Job]:
         """Holds a call that enqueues these jobs.
 
-        The caller needs the call's result or error now. So this method enqueues the jobs in a trial
-        transaction. The trial first runs the earlier held calls that could affect the result.
+        The caller expects the enqueued jobs, or an error, immediately. To get that result, this
+        method enqueues the jobs in a trial transaction, which it then rolls back. The trial first
+        runs the earlier held calls that could affect the result.
         """
         held = self._held_calls_of(_sync_session_or_connection(on))
         new_ids = {job.id for job in new_jobs}
@@ -205,7 +206,8 @@ class HeldJobs:
     def _listen(self, target: Any, name: str, listener: Callable[..., Any]) -> None:
         from sqlalchemy import event
 
-        # Run before other listeners, because a fixture's own listener may begin the next savepoint.
+        # `insert=True` runs this listener first. A fixture may have a listener that begins a new
+        # savepoint as soon as a savepoint ends, and this class must see the end before the begin.
         event.listen(target, name, listener, insert=True)
         self._listeners.append((target, name, listener))
 
@@ -242,7 +244,7 @@ class HeldJobs:
 
 
 def _sync_session_or_connection(on: Any) -> Any:
-    """The `Session` or `Connection` behind a scoped or async one."""
+    """Returns the plain `Session` or `Connection` that a scoped or async object wraps."""
     if hasattr(on, "session_factory"):
         on = on()
     return getattr(on, "sync_session", None) or getattr(on, "sync_connection", None) or on

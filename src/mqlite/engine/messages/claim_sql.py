@@ -1,12 +1,16 @@
 """The SQL that takes the next ready messages of a queue for a receiver; `receive.py` runs it.
 
-Taking messages is called a *claim*. A claim either leases them, which gives them the state
-'locked', or deletes them. A message is *ready* if it is active, has not expired, and does not wait
-behind another message of its FIFO group.
+Taking messages is called a *claim*. A claim normally *leases* the messages: it reserves them for
+the receiver until a deadline, and gives them the state 'locked'. In the mode receive-and-delete, a
+claim deletes the messages instead.
 
-Jobs in different queues can share a concurrency or rate limit, and then compete for the right to
-run. The messages of competing jobs have the flag `standby = 1`. Python code, not this SQL, decides
-which of those jobs runs. So if a claim would include a flagged message, the claim takes nothing.
+A message is *ready* if it is active, has not expired, and does not wait behind another message of
+its FIFO group. A FIFO group is a set of messages that are delivered one at a time, in order.
+
+Jobs in different queues can share a concurrency or rate limit. A job that competes with another
+queue's job under such a limit has the flag `standby = 1`. These statements cannot decide which job
+may run. So a claim takes nothing if it would include a flagged message. The caller then chooses
+between the competing jobs, and retries the claim.
 
 A claim takes messages in *claim order*: highest priority first, then by `sort_at` (a time that sets
 the message's position in the queue), and then by `seq` (the sequence number).
@@ -39,9 +43,12 @@ _PRIORITY_INDEX: Final = MessageData.__struct_fields__.index("priority")
 _SORT_AT_INDEX: Final = columns.MESSAGE_COLUMN_COUNT
 VISIBLE_AT_INDEX: Final = columns.MESSAGE_COLUMN_COUNT + 1
 MORE_READY_INDEX: Final = -1
-"""The last column of `LEASE_ONE`, `LEASE_BATCH` and `DELETE_BATCH`, which says whether more
-messages are ready. On SQLite, the column can be wrongly true in some rows (see `_MORE_READY`), so
-more messages are ready only if the column is true in every row."""
+"""The position of the column that says whether more messages are ready. `LEASE_ONE`, `LEASE_BATCH`
+and `DELETE_BATCH` return this column.
+
+More messages are ready only if the column is true in every row. SQLite computes the column while it
+takes the messages one by one, so an early row also counts the rest of the same batch.
+"""
 
 TOKEN_SUFFIX_CHARS: Final = 8
 """The length of a lock token's suffix.
@@ -73,8 +80,7 @@ _MORE_READY: Final = """
              WHERE other.queue_id = mqlite_messages.queue_id AND other.state = 'active'
                AND other.head = 1 AND other.seq <> mqlite_messages.seq)
 """
-"""For a RETURNING clause: whether the queue has another ready message. SQLite evaluates this row by
-row, so an early row also sees the messages that the same statement is about to take."""
+"""An expression for a RETURNING clause: whether the queue has another ready message."""
 
 _BATCH_TEMPLATE: Final = f"""(
     SELECT seq, size FROM (
@@ -110,16 +116,18 @@ _SIZE_THAT_ENDS_BATCH_AT_GROUP: Final = f"""
              ORDER BY next.seq LIMIT 1) IS NOT NULL
          THEN {2**40} ELSE {MESSAGE_SIZE_SQL} END
 """
-"""A message's size, for `DELETE_BATCH`. The column `line` is the message's FIFO group.
+"""The size that `DELETE_BATCH` counts for a message. The column `line` is the message's FIFO group.
 
 Suppose the claim order is A1, A2, B1, where A1 and A2 are in one FIFO group. Only A1 and B1 are
-ready, but a batch of A1 and B1 would skip A2, which becomes ready once A1 is deleted. So the batch
-must end after A1. To end the batch there, this expression gives a huge size to any message that has
-a successor in its group.
+ready. But a batch of A1 and B1 would deliver B1 ahead of A2, so the batch must end after A1.
+
+This expression therefore gives a huge size to any message that has a successor in its group. That
+message then reaches the byte limit, which ends the batch.
 """
 
-# Fragments for PostgreSQL. There, a batch claim locks its candidates in a table named `next`, and
-# collects the messages that it takes in a table named `fit`.
+# Fragments for PostgreSQL. A batch claim there defines two tables in a WITH clause. `next` locks
+# the candidates, which are the next ready messages. `fit` keeps the candidates that the claim
+# takes.
 
 _PG_READY_IN_ORDER: Final = """
     queue_id = $3 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $4)
@@ -129,9 +137,11 @@ _PG_READY_IN_ORDER: Final = """
          WHERE s.queue_id = $3 AND t.paused = 1)
     ORDER BY priority DESC, sort_at, seq
 """
-"""Like `_READY_IN_ORDER`, with the queue id in `$3` and the current time in `$4`. It also finds
-nothing if the queue or its topic is paused. Another process may have just paused the queue, so the
-settings that this process has cached are not enough."""
+"""Like `_READY_IN_ORDER`, with the queue id in `$3` and the current time in `$4`.
+
+This condition also matches nothing if the queue is paused, or subscribes to a paused topic. The SQL
+must check that, because this process's cache may not yet show a pause by another process.
+"""
 _PG_READY_IN_ORDER_FOR_DELETE: Final = _PG_READY_IN_ORDER.replace("$3", "$1").replace("$4", "$2")
 """The same, renumbered for `DELETE_BATCH`, which has no parameters for a deadline and a token."""
 
@@ -156,8 +166,9 @@ _PG_MORE_READY: Final = """
          ORDER BY priority DESC, sort_at, seq LIMIT {limit} + 1) AS ready)
     > (SELECT count(*) FROM fit)
 """
-"""Whether more messages were ready than this statement takes. The ORDER BY only makes the planner
-use the index."""
+"""Whether more messages were ready than this statement takes. It counts the ready messages, up to
+one more than the message limit, and compares that count with the number of rows in `fit`. The ORDER
+BY is there only to make the query planner use the index."""
 
 # The statements.
 

@@ -10,7 +10,8 @@ A dead letter can be a failed job. Other jobs, its *dependents*, may have been c
 that failure. A redrive does not restore the dependents, so its result lists their ids.
 
 The generators here yield work for the store (the database layer) to run; see `engine/steps.py`. A
-`TransactionPlan` yields whole transactions. `OperationSteps` yields the steps of one transaction.
+generator of the type `TransactionPlan` yields whole transactions. A generator of the type
+`OperationSteps` yields the steps of one transaction, such as SQL statements.
 """
 
 from __future__ import annotations
@@ -83,7 +84,7 @@ SELECT_CHOSEN_DEAD_JOBS: Final = Sql.no_lock("""
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'dead_lettered'
        AND enqueued_at < ? ORDER BY +seq LIMIT ?
 """)
-"""The unary plus in `+seq` keeps the planner from choosing a worse index."""
+"""The unary plus in `+seq` keeps the query planner from choosing an index just for the ORDER BY."""
 
 
 class DeadLetterScope(NamedTuple):
@@ -92,7 +93,8 @@ class DeadLetterScope(NamedTuple):
     last_seq: int
     """The highest sequence number among the dead letters when the request began, or 0."""
     enqueued_before_ms: int
-    """`MAX_MS` if the request has no age limit."""
+    """The request applies only to messages that were enqueued before this time. The value is
+    `MAX_MS` if the request has no age limit."""
     chosen_seqs: Sequence[int] | None = None
     """The sorted sequence numbers that the request names, or None for all dead letters."""
 
@@ -182,8 +184,9 @@ def _run_chunks(
     """Runs one chunk after another. `make_chunk(after_seq, size)` returns the transaction that
     handles one chunk.
 
-    If the work is canceled, this returns the count so far, with `complete=False`. An error after
-    some messages were handled has the same result, because raising would lose the count.
+    If the work is canceled, this function returns the count so far, with `complete=False`. It does
+    the same if an error occurs after some messages were handled. Raising the error would hide from
+    the caller that those messages have changed.
     """
     handled_count = 0
     after_seq = 0
@@ -214,7 +217,7 @@ def _run_chunks(
 
 
 def _merge_job_ids(earlier: Sequence[str], later: Sequence[str]) -> tuple[str, ...]:
-    """Joins the ids without repeating any, up to the most that a result may list."""
+    """Concatenates both lists, drops repeated ids, and keeps at most `MAX_JOBS_PER_PAGE` ids."""
     unique_ids = tuple(dict.fromkeys((*earlier, *later)))
     return unique_ids[:MAX_JOBS_PER_PAGE]
 
@@ -236,8 +239,8 @@ def redrive_chunk(
     yield CountMessageEvent("redriven", queue.id, len(letters))
     job_ids = {letter.ref.job_id for letter in letters if letter.ref.job_id}
     dependent_jobs = yield from dependents.mark_dependents_left_canceled(job_ids)
-    # Jobs can share a debounce key, which means that only the latest of them should run. The
-    # redrive has canceled each job that a later job supersedes, so do not count those jobs.
+    # Of the jobs that share a debounce key, only the latest should run. If a dead job has been
+    # superseded by such a later job, the redrive has canceled the dead job. Do not count it.
     redriven_count = len(letters) - len(superseded_job_ids)
     return ChunkResult(redriven_count, resume_after_seq, dependent_jobs.still_canceled)
 

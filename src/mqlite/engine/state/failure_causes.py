@@ -1,8 +1,16 @@
-"""Derives the cause of a message's latest failure, which determines its failure group.
+"""Works out why a message last failed, so that similar failures can be shown as one group.
 
-A *failure group* is the set of dead letters and retrying messages with the same queue, subject,
-error type and location in the code. Callers select `CAUSE_COLUMNS` with `JOIN_LATEST_FAILURE`, and
-pass each row to `cause_from_row`.
+Two kinds of message have a failure cause: a message that is being retried, and a *dead letter*,
+which is a message that the queue has given up delivering. Such messages form a *failure group* if
+they have the same queue, subject, error type and location in the code.
+
+The cause comes from one of two sources:
+
+- The latest entry in the message's failure history (the table `mqlite_failures`).
+- The reason and description that were stored when the message became a dead letter.
+
+To use this module, select `CAUSE_COLUMNS` from `mqlite_messages AS m` with `JOIN_LATEST_FAILURE`.
+Then pass each row to `cause_from_row`.
 """
 
 from __future__ import annotations
@@ -76,8 +84,12 @@ def cause_from_row(row: Row) -> FailureCause | None:
         if not message.failure_count:
             return None
         return _cause_from_latest_failure(message, failed_at_ms=message.failed_at or 0)
-    # The latest recorded failure explains a dead letter in two cases: the message ran out of
-    # deliveries, or that failure is the rejection that dead-lettered it and has an error type.
+    # The message is a dead letter. Use its failure history in two cases:
+    #
+    # - The message failed until it had no deliveries left.
+    # - A receiver rejected the message, and the history has an error type for that rejection.
+    #
+    # In every other case, use the dead letter's reason and description.
     used_up_deliveries = message.dead_letter_reason == REASON_MAX_DELIVERIES
     dead_by_rejection = message.was_rejection and message.failed_at == message.dead_lettered_at
     if used_up_deliveries or (dead_by_rejection and message.error_type):
@@ -86,8 +98,9 @@ def cause_from_row(row: Row) -> FailureCause | None:
 
 
 def _cause_from_latest_failure(message: _CauseRow, failed_at_ms: int) -> FailureCause:
-    """Builds the cause from the latest recorded failure. Where that lacks an error or its type, the
-    dead letter's description and reason are used instead."""
+    """Builds the cause from the latest entry in the failure history. If that entry has no error
+    text or no error type, this function fills the gap from the dead letter's description and
+    reason."""
     reason = message.dead_letter_reason or ""
     error = message.error or message.dead_letter_description or ""
     return FailureCause(
@@ -114,17 +127,20 @@ def _cause_from_dead_letter_reason(message: _CauseRow) -> FailureCause:
 
 
 def last_error_from_row(row: Row) -> tuple[str, int]:
-    """Returns the text and time of the latest failure in a row of `CAUSE_COLUMNS`, even if the
-    message was dead-lettered and requeued since."""
+    """Returns the error text and the time of the latest failure in a row of `CAUSE_COLUMNS`. Unlike
+    `cause_from_row`, this function ignores the message's current state."""
     message = _CauseRow(*row)
     return message.error or "", message.failed_at or 0
 
 
 @lru_cache(1024)
 def _derive_error_type(error: str) -> str:
-    """Derives an error type from an error's text, for failures whose worker reported none. It is
-    the exception name that starts the text, or else the first line with numbers and ids replaced by
-    "#"."""
+    """Derives an error type from an error's text, for a failure that has no recorded type.
+
+    If the text starts with an exception's name, that name is the type: "ValueError: bad date" gives
+    "ValueError". Otherwise the type is the first line, with numbers and ids masked so that similar
+    errors match: "order 42 not found" gives "order # not found".
+    """
     first_line = error.strip().partition("\n")[0]
     if match := _EXCEPTION_NAME.match(first_line):
         return match[1][:_MAX_TYPE_CHARS]

@@ -1,12 +1,12 @@
 """Executes the engine's operations on one SQLite connection.
 
-An operation is a generator that yields steps, such as SQL statements. The base class, `Driver`,
+An *operation* is a generator that yields *steps*, such as SQL statements. The base class, `Driver`,
 calls the handler method for each step's type, and sends the result back into the generator.
 `SqliteRunner` supplies the handlers that run SQL.
 
 Several operations can share a transaction. If one operation fails, only its own writes must be
-rolled back, which takes a savepoint. Many operations need no savepoint, so the caller opens it
-lazily, in the hook `before_write`.
+rolled back, which requires a savepoint. But an operation that only reads needs no savepoint. So the
+caller passes a callback, `before_write`, that opens the savepoint just before the first write.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ from mqlite.stores.name_cache import NameCache
 from mqlite.stores.sqlite.name_cache import SET_VERSION, SqliteNameCache
 
 MAX_INSERT_ROWS: Final = MAX_ROWS_PER_INSERT
-"""The most rows in one INSERT. One large statement is cheaper than many small ones, each of which
-releases the GIL. It also needs no savepoint, because it is atomic."""
+"""The most rows in one INSERT. Inserting many rows with one statement is faster, because Python
+releases and reacquires the GIL for every statement."""
 _NUMBERED_PARAMS_NEED_DICT: Final = (3, 12) <= sys.version_info < (3, 12, 4)
 """Whether this Python version mistakes `?1` for a named parameter, and warns unless the values are
 passed in a dict (CPython gh-117995). Ubuntu 24.04's Python has this bug."""
@@ -54,12 +54,11 @@ class SqliteRunner(Driver):
         effects: list[Effect] | None = None,
     ) -> None:
         self.before_write: Callable[[], None] | None = None
-        """Called once before the operation's first write, for example to open a savepoint. The call
-        is skipped if the operation writes with only one statement; see
-        `_execute_final_statement`."""
+        """A callback to run before the operation's first write, for example to open a savepoint.
+        The runner then sets this attribute to None, so that the callback runs only once."""
         self.wrote_without_savepoint = False
-        """Whether the operation has written without calling `before_write`, so that no savepoint
-        can undo the write."""
+        """Whether `_execute_final_statement` has written without calling `before_write`. No
+        savepoint can undo such a write."""
         self.execute = cursor.execute
         """Executes SQL on the runner's only cursor. Reusing that cursor also resets any statement
         that an interrupt left unfinished on it."""
@@ -88,11 +87,12 @@ class SqliteRunner(Driver):
         return self._execute_with_params(step.sql.text, step.params).rowcount
 
     def _execute_final_statement(self, step: FinalStatement) -> Any:
-        """Runs a statement that the operation has marked as its last.
+        """Runs a `FinalStatement`: a statement after which the operation runs no more SQL, unless
+        the statement changes no row.
 
-        If `before_write` is still set, the operation has not written yet. A single statement then
-        needs no savepoint, because SQLite undoes a failed statement by itself. So the hook is
-        removed while the statement runs.
+        If the operation has not written yet, this statement will be its only write. SQLite undoes a
+        failed statement automatically, so no savepoint is needed. This method then skips
+        `before_write`.
         """
         inner_step = step.step
         run_step = self._handlers[inner_step.__class__]
@@ -104,8 +104,8 @@ class SqliteRunner(Driver):
         rows = run_step(inner_step)
         self.wrote_without_savepoint = self._connection.total_changes != changes_before
         if not self.wrote_without_savepoint:
-            # If a `FinalStatement` changes no row, the operation is allowed to continue. Its later
-            # writes then need the hook.
+            # No row changed, so the operation may run more SQL. Put `before_write` back, because a
+            # later write needs a savepoint.
             self.before_write = hook
         return rows
 

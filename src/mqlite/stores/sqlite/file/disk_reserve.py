@@ -2,15 +2,17 @@
 
 A consumer writes to the database when it receives or completes a message, so it needs disk space.
 The *reserve* is a file next to the database that only occupies space. When a consumer finds the
-disk full, mqlite *releases* the reserve by deleting that file. mqlite then refuses to send new
-messages until the reserve is restored.
+disk full, mqlite *releases* the reserve by deleting that file. mqlite then refuses *sends* (writes
+that add new messages) until it has restored the reserve.
 
 The database also needs space for data that is already committed. A commit only appends to SQLite's
 write-ahead log (WAL). The database file grows later, when a checkpoint copies the WAL into the
 file. The space that the next checkpoint will need is called the *pending growth*.
 
-Three quarters of the reserve may be used for pending growth. For example, a reserve of 16 MiB can
-*absorb* 12 MiB of growth. If 20 MiB are pending, the remaining 8 MiB must be free on the disk.
+If a checkpoint lacks space, mqlite releases the reserve for the checkpoint too. So the reserve can
+*absorb* some pending growth: that growth needs no other free space. mqlite counts on three quarters
+of the reserve for this, and leaves the rest for consumers. For example, a reserve of 16 MiB absorbs
+12 MiB. If 20 MiB of growth are pending, the remaining 8 MiB must be free on the disk.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ RESERVE_BYTES: Final = 16 * 1024 * 1024
 """The size of the reserve, except on a very small disk."""
 
 _LOW_DISK_BYTES: Final = 4 * RESERVE_BYTES
-"""The disk counts as low when less than this is left for sends."""
+"""The disk counts as nearly full when less space than this is left for sends."""
 _NEVER_ALLOCATED_BYTES: Final = 256 * 1024
 """The reserve file leaves this much of the disk free, because allocating the last block fails."""
 _KEPT_FOR_DELETIONS_BYTES: Final = 512 * 1024
@@ -84,9 +86,9 @@ class DiskReserve:
         # The disk must hold the whole reserve, and the growth that the reserve cannot absorb.
         excess_growth = max(0, self._pending_growth_bytes - self.max_absorbable_growth_bytes)
         needed_on_disk = self._target_bytes + excess_growth + _NEVER_ALLOCATED_BYTES
-        # The operating system may also limit the size of each file (`ulimit -f`), and releasing the
-        # reserve does not help with that limit. So the database must be able to grow by all of the
-        # pending growth, plus the reserve's size for the consumers' writes.
+        # The operating system may also limit the size of each file (`ulimit -f`). Releasing the
+        # reserve does not help with that limit. So the limit must leave space for all of the
+        # pending growth. It must also leave consumers as much space as the reserve would give them.
         needed_below_size_limit = self._target_bytes + self._pending_growth_bytes
         return min(
             self._free_and_reserved_bytes() - needed_on_disk,
@@ -144,7 +146,8 @@ class DiskReserve:
 
     @property
     def needs_checkpoint(self) -> bool:
-        """Whether the disk is low, and the pending growth is more than the reserve can absorb."""
+        """Whether the caller should run a checkpoint before the next write. That is the case if the
+        disk is nearly full, and the pending growth is more than the reserve can absorb."""
         return self.is_disk_low and self._pending_growth_bytes > self.max_absorbable_growth_bytes
 
     def has_room_for_growth(self, growth_bytes: int, *, deleting: bool) -> bool:
@@ -158,12 +161,12 @@ class DiskReserve:
         kept_for_deletions = (
             0 if deleting else min(_KEPT_FOR_DELETIONS_BYTES, self._target_bytes // 2)
         )
-        # New data is written to both the WAL and the database file, so only half of the free space
-        # is available for growth.
+        # The growth must fit within three limits. First, new data is written to both the WAL and
+        # the database file, so only half of the free space is available for growth.
         room_if_written_twice = reserved_bytes + free_bytes // _COPIES_ON_DISK
-        # The space for deletions must remain free on the disk.
+        # Second, the space for deletions must remain free on the disk.
         room_on_disk = reserved_bytes + free_bytes - kept_for_deletions
-        # The space for deletions must also remain below the limit on file sizes.
+        # Third, the file size limit (`ulimit -f`) must still leave the space for deletions.
         room_below_size_limit = self._disk.bytes_below_size_limit() - kept_for_deletions
         return growth_bytes <= min(room_if_written_twice, room_on_disk, room_below_size_limit)
 
@@ -213,8 +216,9 @@ class DiskReserve:
         return self._free_and_reserved_bytes() < self._target_bytes
 
     def reserve_pending_growth(self) -> None:
-        """Extends the reserve file to cover the pending growth. Otherwise the WAL could use up the
-        space that the next checkpoint needs."""
+        """Extends a released or incomplete reserve file to the size of the pending growth, but not
+        beyond its full size. Otherwise the WAL could use up the space that the next checkpoint
+        needs."""
         with self._file_lock:
             wanted_bytes = min(self._pending_growth_bytes, self._target_bytes)
             if not self.creation_error and self._file.size_bytes() < wanted_bytes:

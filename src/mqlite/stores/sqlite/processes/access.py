@@ -2,18 +2,17 @@
 
 A process takes three locks:
 
-- It locks the file `<database>.lock`, in shared or exclusive mode as the caller requests. Earlier
-  versions of mqlite always lock that file exclusively. So this version cannot open, and migrate, a
-  database that an earlier version is using.
-- It locks its place in the *process registry*, which tracks the processes that have the database
-  open. The registry shows whether a process is the first to open the database, or the last to close
-  it.
+- It locks the *lock file*, `<database>.lock`, in shared or exclusive mode as the caller requests.
+  Earlier versions of mqlite always lock this file exclusively. That keeps this version from
+  migrating a database while an earlier version is using the database.
+- It takes a lock in the *process registry*, which tracks the processes that have the database open.
+  The registry shows whether a process is the first to open the database, or the last to close it.
 - It locks the database's inode, so that nobody opens the file under another name, such as a hard
   link.
 
-In addition, the *owner file* next to the database describes a process that has the database open.
-Error messages use that description. The file also shows when the database is open on another
-machine.
+One of the processes that have the database open also describes itself in the *owner file*, next to
+the database. Error messages use that description to say who is using the database. The owner file
+also shows when the database is open on another machine.
 """
 
 from __future__ import annotations
@@ -46,7 +45,8 @@ another locks a new file of the same name."""
 _LAST_PATH_XATTR: Final = "user.mqlite.name"
 """An extended attribute that records the path by which the file was last opened."""
 _EXCLUSIVE_HOLDER_WAIT_S: Final = 1.0
-"""How long to wait for an exclusive holder, which may be a short command or a dying process."""
+"""How long to wait while another process has locked the lock file exclusively. That process may be
+a short command, or may be about to exit."""
 _RETRY_PAUSE_S: Final = 0.02
 
 
@@ -65,9 +65,9 @@ class FileAccess:
         self._is_last: bool | None = None
         """Whether this is the last process to close the database, or None until closing starts."""
         self.is_only_process = False
-        """Whether no other process had the database open, according to the registry and the inode
-        lock. This process may then migrate the database and end all leases. Other processes wait
-        until it calls `registry.admit_others`."""
+        """Whether no other process had the database open when this process opened it. If so, this
+        process may migrate the database, and reclaim the messages that earlier processes had
+        leased. Other processes wait until this process calls `registry.admit_others`."""
         self.inode_lock: InodeLock | None = None
         """The lock on the database file itself, or None if the system has no such lock."""
         with ExitStack() as cleanup:
@@ -87,7 +87,7 @@ class FileAccess:
         _check_writable(database)
 
         self._lock_file = _acquire_lock_file(database, share=self._share)
-        cleanup.callback(lambda: self._lock_file.close())  # the file may be replaced later
+        cleanup.callback(lambda: self._lock_file.close())  # `_lock_file` may be reassigned later
 
         self.registry = ProcessRegistration(database, self._shared_state)
         cleanup.callback(self._unregister)
@@ -110,8 +110,8 @@ class FileAccess:
         _record_opened_path(database)
 
     def _check_same_file_as_other_processes(self, *, was_created: bool) -> None:
-        """Raises Unavailable if other processes still have an earlier file of this name open.
-        SQLite would apply that file's write-ahead log to the new one."""
+        """Raises Unavailable if the database file was replaced while other processes have it open.
+        SQLite would apply the old file's write-ahead log to the new file."""
         their_inode_number = self._shared_state.numbers[DATABASE_INODE]  # 0 if not recorded
         if their_inode_number not in (0, self._inode_number):
             if was_created:  # do not leave our empty file behind
@@ -144,8 +144,8 @@ class FileAccess:
                 old_lock_file = self._lock_file
                 self._lock_file = _acquire_lock_file(self._database, share=self._share)
                 old_lock_file.close()
-            # To test whether the owner is alive, another process may change ("challenge") the owner
-            # file. This process shows that it is alive by rewriting the file.
+            # Another process may change ("challenge") the owner file, to test whether the database
+            # is still in use. Rewriting the file shows that it is.
             owner_file.rewrite_if_missing_or_challenged(self._database, share=self._share)
             return self.registry.reregister_if_files_replaced(now_ms)
         return False
@@ -167,8 +167,9 @@ class FileAccess:
     def _unregister(self) -> None:
         if self._is_last:
             remove_companion(self._database, owner_file.OWNER_FILE_SUFFIX)
-        # After a failed open, `_is_last` is still None. If this process was the first to open the
-        # database, no other process has been admitted since, so it is also the last.
+        # If opening the database failed, `_is_last` is still None. The first process makes all
+        # others wait while it opens the database. So if the first process fails, it is also the
+        # last.
         is_last = self.registry.is_first_process if self._is_last is None else self._is_last
         self.registry.unregister(is_last_process=is_last)
 
@@ -228,9 +229,9 @@ def _raise_unless_worth_waiting(
     fails immediately if the process that holds the lock runs this version of mqlite.
     """
     wants_exclusive = not share
-    # Earlier versions never take a shared lock, and never join the process registry. So either fact
-    # shows that the holder runs this version. If our exclusive lock has failed but a shared lock
-    # succeeds, the holder must have a shared lock too.
+    # Find out which version the other process runs. Earlier versions never take a shared lock, and
+    # never join the process registry. So the other process runs this version if it has done either.
+    # To detect a shared lock, try to take a shared lock too.
     is_held_shared = wants_exclusive and lock_file.try_lock(shared=True)
     held_by_this_version = is_held_shared or _has_registered_process(database)
     must_fail_at_once = held_by_this_version and wants_exclusive
@@ -239,7 +240,7 @@ def _raise_unless_worth_waiting(
             error = _in_use_error(database, share=share)
         else:
             error = _older_version_error(database)
-        error.by_same_name = True  # the holder has opened this path, not another name of the file
+        error.by_same_name = True  # the other process has opened the file by the same path
         raise error
 
 
@@ -264,8 +265,8 @@ def _in_use_error(database: Path, *, share: bool) -> DatabaseLocked:
 
 def _older_version_error(database: Path) -> DatabaseLocked:
     owner = owner_file.read(database)
-    # The owner file may be left over from this version, and would then name the wrong process. Only
-    # this version writes the field `alone`, so trust the file only if that field is not set.
+    # Name the process only if an earlier version wrote the owner file. This version always sets the
+    # field `alone`. A file with that field is therefore a leftover, and names the wrong process.
     where = f", in {owner}" if owner and not owner.alone else ""
     return DatabaseLocked(
         f"an older version of mqlite has {database} open{where}: stop all of its processes before "

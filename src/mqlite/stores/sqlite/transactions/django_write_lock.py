@@ -2,17 +2,23 @@
 
 Django starts an `atomic` block with a plain BEGIN, which takes no lock. If the block reads and
 another connection then commits, SQLite refuses the block's writes. This would happen often, because
-mqlite's workers commit all the time. `WriteLockWrapper` prevents the failure in one of the two
-modes that `AtomicLock` describes.
+mqlite's workers commit all the time. `WriteLockWrapper` prevents the failure. It has two modes:
 
-One of these modes takes the lock even for a read. That causes a problem if two *aliases* (entries
-of Django's `DATABASES`) name the same file. For example, within one thread:
+- "first_query": take the write lock before the block's first statement, even if that is a read. No
+  other connection can then commit until the block ends.
+- "first_write": delay the BEGIN until the block's first write or `select_for_update`, and take the
+  lock then. Earlier reads run outside the transaction. They block no writer, but they can see other
+  connections' commits.
 
-1. A transaction on alias A reads, and so takes the lock.
-2. A statement on alias B needs the lock to write. A cannot finish while the thread waits for B.
+The mode "first_query" could make a thread wait for itself, if two *aliases* (entries of Django's
+`DATABASES`) name the same file:
 
-So B first makes A *give up* the lock: A's transaction is restarted without the lock. A restart is
-possible only if A has not written.
+1. The thread reads in a transaction on alias A, and so takes the lock.
+2. The thread writes on alias B, and waits for the lock. While it waits, it cannot end A's
+   transaction.
+
+So before B writes, B's wrapper makes A *give up* the lock: the wrapper ends A's transaction and
+begins it again without the lock. This restart is possible only if A has not written.
 """
 
 from __future__ import annotations
@@ -38,14 +44,7 @@ from mqlite.stores.sqlite.transactions.statement_kinds import (
 from mqlite.stores.transactions.orm import strip_tracing_proxies
 
 AtomicLock = Literal["first_query", "first_write"]
-"""When an `atomic` block takes the write lock.
-
-- "first_query": before the block's first statement. No other connection can then commit until the
-  block ends.
-- "first_write": before the block's first write or `select_for_update`. The BEGIN is delayed until
-  then. Earlier reads run outside the transaction, so they block no writer, but they can see other
-  connections' commits.
-"""
+"""When an `atomic` block takes the write lock. The module's docstring describes both modes."""
 
 _log: Final = get_logger("mqlite")
 
@@ -56,8 +55,8 @@ class AliasContext(NamedTuple):
     file: Path
     """This alias's database file."""
     is_queue_alias: bool
-    """Whether mqlite's queues use this alias. A transaction on this alias is more likely to write,
-    so it makes other aliases give up the lock even before a read."""
+    """Whether mqlite's queues use this alias. Other aliases give up the lock when this alias starts
+    to read, because a transaction on this alias is likely to write later."""
     list_thread_connections: Callable[[], Iterable[Any]]
     """Returns the current thread's Django connections."""
 
@@ -90,7 +89,8 @@ class WriteLockWrapper:
         self._savepoints_to_replay: list[str] = []
         """The savepoint statements that such a restart must run again."""
         self._schema_version_at_begin: object = None
-        """Reveals changes of the schema, which the count of changed rows misses."""
+        """SQLite's schema version at BEGIN. A different version shows that the transaction has
+        changed the schema, which `total_changes_at_begin` does not reveal."""
 
     def effective_mode(self, django_connection: Any) -> AtomicLock | None:
         """Returns `mode`, or None if the project has set Django's own `transaction_mode` option."""
@@ -107,7 +107,8 @@ class WriteLockWrapper:
         mode = self.effective_mode(django_connection)
 
         with django_connection.wrap_database_errors:
-            # Check SQLite's state. Django's own state differs while a BEGIN is delayed.
+            # Check whether SQLite is in a transaction. While a BEGIN is delayed, Django considers
+            # itself in a transaction although SQLite is not.
             in_transaction = raw_connection.in_transaction
             if not in_transaction:
                 self._reset_for_new_transaction(raw_connection, mode, sql)
@@ -116,8 +117,7 @@ class WriteLockWrapper:
                 if many and isinstance(parameters, Iterator):
                     parameters = _iter_and_buffer_reads(parameters, raw_connection)
 
-            # This statement needs the lock. If another alias in this thread holds the lock, waiting
-            # would not help, so make that alias give up the lock.
+            # If the statement needs the lock, no other alias of this thread may keep holding it.
             if self.alias_context and not self.took_lock and (is_for_update or _needs_lock(sql)):
                 self.make_other_aliases_give_up_lock()
 
@@ -194,7 +194,8 @@ class WriteLockWrapper:
             wrapper._give_up_lock_if_only_read(raw_connection)
 
     def _give_up_lock_if_only_read(self, raw_connection: sqlite3.Connection) -> None:
-        # A write on the raw connection bypasses this wrapper, so ask SQLite as well.
+        # The application can bypass this wrapper by using the `sqlite3` connection directly. So
+        # also check SQLite's own counters for signs of a write.
         rows_changed = raw_connection.total_changes != self.total_changes_at_begin
         schema_changed = _read_schema_version(raw_connection) != self._schema_version_at_begin
         if self._can_give_up_lock and not rows_changed and not schema_changed:
@@ -252,9 +253,12 @@ def _prepare_for_write(raw_connection: sqlite3.Connection, writing_cursor: objec
 def _iter_and_buffer_reads(
     parameter_rows: Iterator[Any], raw_connection: sqlite3.Connection
 ) -> Iterator[Any]:
-    """Yields the parameter rows of `executemany`. The iterator might read them from an unfinished
-    query, whose snapshot could make the write fail. So this function first fetches the rest of any
-    such query into memory."""
+    """Yields the parameter rows of `executemany`.
+
+    The application may produce these rows by iterating over a query. That unfinished query could
+    make the write fail, as `_prepare_for_write` explains. So before each row is written, this
+    function fetches the remaining rows of every unfinished query into memory.
+    """
     for row in parameter_rows:
         buffer_open_reads(raw_connection)
         yield row
