@@ -1,9 +1,15 @@
 """The retry rules that the sync and the async client share.
 
-`plan_attempts` is a generator that does no I/O: it tells the client when to send an HTTP request
-(an attempt) and when to sleep. Any call is retried if its request was not sent. If the request was
-sent but the response was lost, the call is retried only if that cannot make it take effect twice. A
-write that gives up after a lost response raises OutcomeUnknown.
+A *call* is one operation that the client asks the broker (the mqlite server) to run. Each HTTP
+request for the call is an *attempt*. An attempt can fail in two ways:
+
+- The request was not sent. The call has had no effect, so a retry is always safe.
+- The request was sent, but the response was *lost*. The call may have taken effect, so it is
+  retried only if repeating it is harmless. If the client gives up on a call that changes data, the
+  client raises OutcomeUnknown.
+
+`plan_attempts` applies these rules without doing any I/O. It is a generator that tells the client
+when to send a request and when to sleep.
 """
 
 from __future__ import annotations
@@ -33,7 +39,8 @@ T = TypeVar("T")
 MAX_CONNECT_ATTEMPTS: Final = 3
 """The maximum number of attempts while none of them has reached the broker."""
 MAX_ATTEMPTS_AFTER_LOSS: Final = 10
-"""The maximum number of attempts once a response was lost, counted from that attempt."""
+"""The maximum number of attempts after a response was lost. The attempt with the first lost
+response counts as the first."""
 FIRST_PAUSE_S: Final = 0.1
 """The seconds before the first retry. The pause doubles with each failure, up to
 `LONGEST_PAUSE_S`."""
@@ -45,7 +52,8 @@ class ClientTimeouts(NamedTuple):
     """A client's timeouts."""
 
     response_ms: int
-    """How long to wait for a response, in addition to a long poll's own wait."""
+    """How long to wait for a response. If a call asks the broker to wait, for example for a
+    message, that waiting time is added."""
     retry_ms: int
     """How long to keep retrying after a response was lost."""
     connect_ms: int
@@ -63,8 +71,8 @@ class Attempt(msgspec.Struct, frozen=True):
 
 
 class Sleep(NamedTuple):
-    """Tells the client to sleep, and to pass back None. If the client is closed meanwhile, it
-    immediately passes back a Closed error instead."""
+    """Tells the client to sleep, and then to pass back None. If the client is closed during the
+    sleep, the client wakes up and passes back a `Closed` exception instead."""
 
     seconds: float
 
@@ -82,8 +90,9 @@ def plan_attempts(
 ) -> CallSteps[T]:
     """Yields the attempts and pauses of one call, and returns the call's result.
 
-    `unknown_fields` are the optional request fields that this broker is too old to know. This
-    function leaves them out, and adds those that it discovers.
+    `unknown_fields` names the optional request fields that this broker is too old to know. This
+    function omits those fields from the request. If the broker rejects a further field, the
+    function adds that field to the set.
 
     Raises the broker's error, OutcomeUnknown or Closed. Raises Unavailable if the broker was not
     reached or a read got no response.
@@ -129,7 +138,7 @@ def plan_attempts(
         if closed_error is not None:
             if lost_response is None:
                 raise closed_error
-            # Closed would hide that the call may have taken effect.
+            # Do not raise `Closed`: the application must learn that the call may have taken effect.
             raise _give_up_error(call, lost_response, outcome, broker_description)
 
 
@@ -159,8 +168,8 @@ def _treat_error_as_lost(
         # broker had crashed without responding.
         return ResponseNotReceived("the broker has stopped")
     if earlier_loss is not None and call.rpc.safety is not RetrySafety.READ:
-        # Unavailable would tell the application that nothing was written, but the earlier attempt
-        # may have succeeded.
+        # Do not raise this `Unavailable`, which would tell the application that nothing was
+        # written. The earlier attempt, whose response was lost, may have succeeded.
         return earlier_loss
     return None
 
@@ -234,8 +243,8 @@ def client_closed_error() -> Closed:
 
 
 class AbortedByClose(Closed):
-    """Closing the client aborted a long poll or a lease renewal, which the broker may already have
-    run."""
+    """The client was closed during a call, and did not wait for the response. The broker may
+    already have run the call."""
 
 
 def was_call_aborted(error: BaseException) -> bool:
@@ -245,8 +254,12 @@ def was_call_aborted(error: BaseException) -> bool:
 
 
 def build_undo_attempt(undo_call: ClientCall[None]) -> Attempt:
-    """Returns the attempt that undoes an aborted receive, whose messages the caller will never see.
-    It is not retried and has a short timeout, because the interrupted caller waits for it."""
+    """Returns the attempt that undoes an aborted call to receive messages. The broker may have
+    reserved messages for that call, and the caller will never see them.
+
+    The attempt has a short timeout and is not retried, because the interrupted caller must wait
+    until the attempt ends.
+    """
     return Attempt(
         undo_call.rpc.path,
         undo_call.encode_request(waited_ms=0),

@@ -25,8 +25,8 @@ names and individual counts are forgotten. Otherwise a program that keeps creati
 queues would use ever more memory."""
 
 _EVICTION_BATCH: Final = 100
-"""How many deleted queues are evicted together, because each eviction scans the names of all
-queues."""
+"""How many deleted queues are evicted at a time. Each eviction must scan the names of all queues,
+so evicting one queue at a time would be slow."""
 
 _CountsByEvent = dict[str, int]
 """One queue's number of messages for each event."""
@@ -52,8 +52,8 @@ class _DeletedQueueCounts:
         self.total: Counter[str] = Counter()
         """The total for all deleted queues, including evicted ones."""
         self.names_by_id: dict[int, str] = {}
-        """The names of recently deleted queues. This process may learn of another process's event
-        only after the queue was deleted, and then needs the name to count the event."""
+        """The names of recently deleted queues, by id. An event can be reported after its queue was
+        deleted. This mapping then tells under which name to count the event."""
         self._evict_above = MAX_DELETED_QUEUES
         """Eviction starts when `counts_by_name` has more entries than this."""
 
@@ -66,11 +66,12 @@ class _DeletedQueueCounts:
     ) -> None:
         """Adds a deleted queue's counts. An empty `name` means that the name is unknown.
 
-        If too many deleted queues are kept, this method evicts the oldest. It spares a name that an
-        existing queue uses, because that queue's metrics include the old counts.
+        If too many deleted queues are kept, this method evicts the oldest. It never evicts a name
+        that an existing queue has reused, because the metrics of that queue would drop.
 
-        `counted_names` and `live_names` both map the ids of existing queues to their names. Either
-        mapping may be incomplete, so a name in either counts as in use.
+        The last two arguments tell which names existing queues have. `live_names` lists the queues
+        that existed when the metrics were last read. `counted_names` lists the queues that have
+        had events, and so can include newer queues.
         """
         self.total.update(counts)
         if not name:
@@ -85,8 +86,8 @@ class _DeletedQueueCounts:
             eviction_count = len(self.counts_by_name) - MAX_DELETED_QUEUES + _EVICTION_BATCH
             for oldest in list(islice(evictable, eviction_count)):
                 del self.counts_by_name[oldest]
-            # The spared names may keep the size above the limit. Raise the threshold in that case,
-            # or every further deletion would repeat the scan.
+            # Reused names were not evicted, so there may still be too many entries. Raise the
+            # threshold in that case, or every further deletion would repeat the scan.
             self._evict_above = max(MAX_DELETED_QUEUES, len(self.counts_by_name) + _EVICTION_BATCH)
 
 
@@ -105,12 +106,13 @@ class MessageEventCounter:
         both places."""
         self._counts_by_queue: dict[int, _CountsByEvent] = {}
         self._names_by_id: dict[int, str] = {}
-        """The names of the queues that have counts, by id. A queue whose name is unknown is in
-        `_unnamed_ids` instead."""
+        """The names of the queues in `_counts_by_queue`, as far as the names are known."""
         self._unnamed_ids: set[int] = set()
-        """The ids of queues that have counts but whose names are not known yet."""
+        """The queues in `_counts_by_queue` whose names were not cached at their first event.
+        `snapshot` fills in their names later."""
         self._live_names: Mapping[int, str] = {}
-        """The names of all live queues by id, as of the latest `snapshot`."""
+        """The names of all live queues, including queues without events. This is the argument of
+        the latest call to `snapshot`."""
         self._deleted = _DeletedQueueCounts()
         self._filter_failures: dict[FilterStage, int] = dict.fromkeys(FILTER_STAGES, 0)
 
@@ -118,15 +120,15 @@ class MessageEventCounter:
         """Adds one committed event to its queue's counts."""
         try:
             self._counts_by_queue[committed.queue_id][committed.event] += committed.count
-        except KeyError:  # no counter exists for this queue and event
-            self._count_without_counter(committed)
+        except KeyError:  # the queue's first event, or an event that is not counted by queue
+            self._count_filter_failure_or_first_event(committed)
 
     def record_queue_deleted(self, queue_id: int, name: str = "") -> None:
-        """Records that a queue was deleted. Its counts are kept, under its name if that is given or
-        known."""
+        """Records that a queue was deleted, and moves its counts to `_deleted`. The caller omits
+        `name` if it does not know the queue's name."""
         with self._lock:
             name = self._names_by_id.pop(queue_id, name)
-            if not name:  # this deletion may have been recorded before, with a name
+            if not name:  # an earlier call for the same queue may have supplied the name
                 name = self._deleted.names_by_id.get(queue_id, "")
             self._unnamed_ids.discard(queue_id)
             self._deleted.names_by_id[queue_id] = name
@@ -138,13 +140,16 @@ class MessageEventCounter:
                 self._deleted.add(name, counts, self._names_by_id, self._live_names)
 
     def snapshot(self, live_names: Mapping[int, str]) -> list[MessageEvents]:
-        """Returns the counts by queue name and event. `live_names` maps the ids of all live queues
-        to their names. Each of these queues gets every event, even with a count of zero."""
+        """Returns the current metrics: one count for each queue name and event.
+
+        `live_names` maps the ids of all live queues to their names. The result includes all of
+        these queues, with a count of zero for each event that has not happened.
+        """
         totals: dict[str, _CountsByEvent] = {}
         with self._lock:
             self._live_names = live_names
-            # Save the names that were unknown until now. A later call from another thread may pass
-            # an older `live_names` that lacks these queues, and needs their names too.
+            # Remember the names that were unknown until now. The next call may not supply them
+            # again: its thread may have read the list of queues before these queues were created.
             newly_named = self._unnamed_ids & live_names.keys()
             self._names_by_id |= {queue_id: live_names[queue_id] for queue_id in newly_named}
             self._unnamed_ids -= newly_named
@@ -164,8 +169,7 @@ class MessageEventCounter:
         ]
 
     def counts_by_queue_id(self) -> dict[int, Mapping[str, int]]:
-        """Returns the counts by queue id. The counts of all deleted queues are added up under 0,
-        which is no queue's id."""
+        """Returns the counts by queue id. The special id 0 has the total for all deleted queues."""
         with self._lock:
             return {0: self._deleted.total.copy(), **self._counts_by_queue}
 
@@ -175,11 +179,12 @@ class MessageEventCounter:
             return set(self._counts_by_queue)
 
     def filter_failures(self) -> list[FilterFailures]:
-        """Returns how many messages a subscription did not get because its filter (the expression
-        that selects its messages) had an error."""
+        """Returns how many messages were not delivered because a subscription's filter failed. A
+        filter is an expression that selects messages. The `stage` tells whether compiling or
+        evaluating the filter failed."""
         return [FilterFailures(stage=stage, count=n) for stage, n in self._filter_failures.items()]
 
-    def _count_without_counter(self, committed: CommittedEvent) -> None:
+    def _count_filter_failure_or_first_event(self, committed: CommittedEvent) -> None:
         """Counts a queue's first event, or the failure of a subscription's filter."""
         stage = FILTER_EVENTS.get(committed.event)
         if stage is not None:
@@ -188,8 +193,8 @@ class MessageEventCounter:
             self._count_first_event(committed)
 
     def _count_first_event(self, committed: CommittedEvent) -> None:
-        """Creates a queue's counters and counts the event. A deleted queue's event goes to the
-        counts that are kept by name."""
+        """Creates a queue's counters and counts the event. If the queue was already deleted, the
+        event is added to `_deleted` instead."""
         counts = dict.fromkeys(MESSAGE_EVENTS, 0)
         with self._lock:
             deleted_name = self._deleted.names_by_id.get(committed.queue_id)

@@ -1,8 +1,8 @@
 """Protects the main thread's transactions on a database server from signal handlers.
 
-A signal handler can raise an exception, such as KeyboardInterrupt, anywhere in the main thread. If
-that happens inside a database library, the library can lose track of its session with the server.
-Nothing can then roll the transaction back, and its locks stay held.
+A signal handler can raise an exception, such as KeyboardInterrupt, anywhere in the main thread.
+This is called an *interrupt* here. An interrupt inside a database library can leave the library's
+connection unusable. The transaction then cannot be rolled back, and its locks stay held.
 
 Signal handlers run only in the main thread. So another thread runs the transaction, and the main
 thread only waits.
@@ -40,10 +40,11 @@ _CANCEL_AFTER_S: Final = 0.1
 
 
 class ShieldedTransaction(HeldTransaction):
-    """An application's transaction, whose calls run in order on a thread of its own. A signal
-    handler can interrupt only the wait for a call.
+    """A transaction that an application has opened. Each method call is passed to the transaction's
+    own thread, which runs the calls in order. An interrupt can stop only the caller's wait.
 
-    Calling `release_resources` tells that thread to roll back whatever is uncommitted, and to end.
+    Calling `release_resources` *releases* the transaction: its thread rolls back whatever is
+    uncommitted, and ends.
     """
 
     _transaction: BackendTransaction
@@ -59,7 +60,9 @@ class ShieldedTransaction(HeldTransaction):
         """Whether a signal handler has raised during the wait for a call."""
         self._thread_ended = InterruptibleEvent()
         release_generator = self._release_when_closed()
-        # Run the generator up to its `yield`, so that `close` will run its `finally` block.
+        # `release_resources` must work even during an interrupt, so it is built from a generator
+        # (see `_release_when_closed`). Run the generator up to its `yield`, so that `close` will
+        # run the `finally` block.
         next(release_generator)
         self.release_resources = release_generator.close
 
@@ -121,11 +124,11 @@ class ShieldedTransaction(HeldTransaction):
             raise
 
     def _release_when_closed(self) -> Generator[None]:
-        """A generator that pauses at its `yield`, and tells the thread to end when it is closed.
+        """A generator whose `finally` block releases the transaction when the generator is closed.
 
-        `release_resources` is this generator's `close` method. An ordinary method would not be
-        safe, because an interrupt can stop it before its first line. `close` is a C function that
-        enters the `finally` block directly.
+        An ordinary method would not be safe, because an interrupt can stop a Python function before
+        its first line. The transaction would then stay open. A generator's `close` method is a C
+        function, which enters the `finally` block directly.
         """
         try:
             yield
@@ -133,10 +136,11 @@ class ShieldedTransaction(HeldTransaction):
             self._is_released = True
             self._calls.put(None)
             if self._was_interrupted and self._has_begun:
-                # The interrupted statement may still be running, so cancel it from a new thread. A
-                # second interrupt could stop `Thread.start` halfway, because that is Python code.
-                # So use `_thread.start_new_thread`, which is a single C call. The low-level thread
-                # cannot be interrupted, and starts a normal `Thread`.
+                # The interrupted statement may still be running, so cancel it from a new thread.
+                # `Thread.start` is Python code, which a second interrupt could stop halfway. So
+                # first start a helper thread with `_thread.start_new_thread`, which is a single C
+                # call. Interrupts do not reach the helper thread, so it can safely start a normal
+                # `Thread`.
                 _thread.start_new_thread(
                     run_in_new_thread, (self._cancel_statement_until_thread_ends,)
                 )

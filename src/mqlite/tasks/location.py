@@ -1,8 +1,11 @@
 """Decides which database or broker an `App` uses, and opens handles to it.
 
-A handle is an `MQ`, the object that `mqlite.open` or `mqlite.connect` returns. The user gives the
-app a location: a path, a URL, a handle, or a function that opens a handle. Without a location,
-environment variables decide.
+An app either opens a database itself, or connects to a *broker*: an mqlite server. In both cases it
+gets a *handle*, the `MQ` object that `mqlite.open` or `mqlite.connect` returns.
+
+The user gives the app a *location*: a path, a URL, a handle, or a function that opens a handle.
+Without a location, the app uses the environment variable MQLITE_ENDPOINT (a broker) or else
+MQLITE_DB (a database).
 """
 
 from __future__ import annotations
@@ -42,8 +45,8 @@ _BROKER_URL: Final = re.compile(r"(https?|mqlites?)://", re.IGNORECASE)
 
 
 class HandleFactory:
-    """Opens handles with an app's location and options. Raises InvalidArgument if one is
-    invalid."""
+    """Opens handles with an app's location and options. The constructor raises InvalidArgument if
+    the location or an option is invalid."""
 
     def __init__(
         self, location: AppLocation, token: str, schema: str, max_result_bytes: int | None
@@ -74,7 +77,8 @@ class HandleFactory:
                 DEFAULT_MAX_RESULT_BYTES,
                 MAX_CONFIGURABLE_RESULT_BYTES,
             )
-        # Without a location, these warnings wait until the environment is read.
+        # Warn about options that have no effect on this location. If there is no location, the
+        # warnings depend on the environment, so `_open_own_database` logs them later.
         if location is not None:
             for warning in self._option_warnings():
                 warn_at_user_code(warning)
@@ -114,8 +118,8 @@ class HandleFactory:
         return self._resolved_databases[key]
 
     def address_and_token(self) -> tuple[str, str | None] | None:
-        """Returns a broker's URL and its token, or a database's path or URL and None. Returns None
-        if the location is a handle or a function."""
+        """Returns `(url, token)` for a broker, and `(path_or_url, None)` for a database. Returns
+        None if the location is a handle or a function."""
         if self.location_is_function or self.user_handle is not None:
             return None
         if broker_url := self.broker_url():
@@ -138,8 +142,9 @@ class HandleFactory:
         return with_schema(normalize_server_url(database), self.schema)
 
     def _token_for(self, broker_url: str) -> str:
-        """Returns the app's token, or else MQLITE_TOKEN. That variable is used only for the broker
-        in MQLITE_ENDPOINT, so that it is never sent to another one."""
+        """Returns the token for this broker. The app's own token takes precedence over
+        MQLITE_TOKEN. MQLITE_TOKEN belongs to the broker in MQLITE_ENDPOINT, and is never sent to
+        another broker."""
         is_env_broker = is_same_endpoint(broker_url, _read_env("MQLITE_ENDPOINT"))
         return self._token or (_read_env("MQLITE_TOKEN") if is_env_broker else "")
 
@@ -185,15 +190,16 @@ class HandleFactory:
             if self._token and not cli_token:
                 return partial(mqlite.connect, cli_endpoint, token=self._token)
             return None
-        # Neither names a broker, so the worker opens a database. The app must open it if the app
-        # has options, or if relative paths refer to another directory than the current one.
+        # Neither the app nor the command names a broker, so the worker opens a database. The
+        # command does not know the app's options or base directory. So the app opens the database
+        # if it has options, or if its base directory is not the current directory.
         has_own_options = self.schema != DEFAULT_SCHEMA or self._token or self._max_result_bytes
         if has_own_options or self._base_directory != current_directory():
             return self._open_own_database
         return None
 
     def max_result_bytes(self) -> int:
-        """Returns the limit on results with which the app would open a database."""
+        """Returns the maximum size of a job's result, for a database that the app opens itself."""
         return int(size_limits(self._max_result_bytes)["max_result_bytes"])
 
     def _open_own_database(self) -> MQ:

@@ -1,8 +1,10 @@
 """Receives messages for a worker, and passes them on to their handlers.
 
-The receive requests go either to a database that this process has opened, or to a remote broker
-over HTTP. Receiving a message leases it to the worker, which is called *claiming* it. `Claimer`
-repeats these steps:
+Receiving a message *leases* it: no other worker gets the message for a limited time. Receiving is
+also called *claiming*. The worker sends its receive requests either to a *broker* (an mqlite
+server, over HTTP) or to a *local database* (a database that this process has opened).
+
+`Claimer` repeats these steps:
 
 1. Choose a queue that might have messages, and reserve its free *slots*. A slot is room for one
    handler call, which may be running or waiting to start.
@@ -41,14 +43,15 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 _POLL_HEAD_START_S: Final = 0.2
-"""How long a shutdown lets a receive request travel to the broker before interrupting it. See
-`Claimer._interrupt_poll` for the reason."""
+"""The time that a receive request gets to reach the broker, before a shutdown interrupts the
+request."""
 _MAX_LISTED_QUEUES: Final = 100
-"""A worker with more queues than this does not send the list of its queues to a broker."""
+"""A receive request can list all of the worker's queues. A request to a broker omits the list if
+there are more queues than this."""
 
 
 class _PendingReceive:
-    """A receive request whose slots are reserved. It is kept for retries until it succeeds."""
+    """The parameters and the retry state of one receive request, whose slots are reserved."""
 
     def __init__(self, reservation: SlotReservation, now: int, *, remote: bool) -> None:
         self.reservation = reservation
@@ -57,8 +60,8 @@ class _PendingReceive:
         self.partial_batch = lane.partial_batch
         """A batch that is not full yet, and to which this request adds messages."""
         self.attempt_id = secrets.token_hex(16) if remote else ""
-        """Identifies this request in each retry. If a response was lost, the broker then returns
-        the same messages again."""
+        """An id that stays the same when the request is retried. If a response was lost, the broker
+        recognizes the id and returns the same messages again."""
         self.failures = 0
         self.retry_at = 0
 
@@ -75,18 +78,21 @@ class _PendingReceive:
             self.max_messages = min(batch_size - len(self.partial_batch.claims), MAX_RECEIVE_BATCH)
             self.wait_ms = min(max(partial_batch_deadline(lane) - now, 0), lane.settings.wait_ms)
 
-        # A queue delivers a message only a limited number of times, and then makes it a dead
-        # letter. Suppose that a message on its last delivery waits here for a free handler, and
-        # this process dies. The message would become a dead letter although its handler never ran.
-        # So the request sets `max_last_deliveries`, the most messages in the response that may be
-        # on their last delivery. With two idle handlers, for example, the limit is at most 2.
+        # A queue delivers a message only a limited number of times. If the *last delivery* fails
+        # too, the message is set aside as a dead letter. A message on its last delivery should
+        # therefore not wait here for a free handler: if this process died meanwhile, that delivery
+        # would be wasted.
+        #
+        # `max_last_deliveries` limits how many such messages the response may contain. For example,
+        # with two idle handlers, the worker accepts at most two such messages.
         self.crash_kills_dispatcher = lane.group.executor.runs_in_dispatcher_process
         """Whether the handlers run in this process. A handler that crashes then also kills the
         dispatcher, the part of the worker that receives messages and renews their leases."""
         if batch_size:
             self.max_last_deliveries = self.max_messages  # a batch handler accepts any number
         elif self.crash_kills_dispatcher:
-            # One handler could crash this process before the next one has started.
+            # Accept at most one such message, because its handler could crash this process before
+            # the handler of a second message has started.
             self.max_last_deliveries = min(idle_handlers, 1)
         else:
             self.max_last_deliveries = idle_handlers
@@ -127,14 +133,14 @@ class Claimer:
         self._wait_for_queues = wait_for_queues
         queues = [*inflight.lanes]
         self._uses_long_polls = mq.remote and len(queues) == 1
-        """Whether the receive requests are *long polls*, which the broker holds until a message
-        arrives. With several queues they are not, because waiting on one queue would delay the
-        others."""
+        """Whether the receive requests are *long polls*: the broker delays its response until a
+        message arrives. A worker with several queues does not use long polls, because waiting on
+        one queue would delay the other queues."""
         too_many_to_list = mq.remote and len(queues) > _MAX_LISTED_QUEUES
         self._served_queues = queues if len(queues) > 1 and not too_many_to_list else []
-        """The list of the worker's queues to send with each request, or an empty list. Jobs in
-        several queues can share a concurrency limit. The list helps to decide which of these jobs
-        runs next."""
+        """The queue names to send with each request; empty if no list is sent. Jobs in several
+        queues can share a concurrency limit. The database uses the list to decide which of those
+        jobs runs next."""
         self._pending: _PendingReceive | None = None
         self._is_old_broker = False
         """Whether the broker runs an older version, which rejects some fields of `Receive`."""
@@ -162,13 +168,13 @@ class Claimer:
             new_daemon_thread(self._interrupt_poll, "mqlite closing").start()
 
     def _interrupt_poll(self) -> None:
-        """Interrupts the long poll by closing `claim_handle`, the client that sends the receive
-        requests. This runs in its own thread, because closing may wait for a connection attempt.
+        """Interrupts the long poll, by closing the client that sends the receive requests. This
+        method runs in its own thread, because closing can block while the client connects.
 
-        The broker may still lease messages for the interrupted poll, and nobody would handle them.
-        So `_recover_claimed` later retries the request to get these messages. The retry finds them
-        only if the poll has reached the broker first. This method therefore waits briefly before
-        it closes the client.
+        The broker may still lease messages for the interrupted poll, and no handler would get them.
+        To recover these messages, `_recover_claimed` later sends the same request again. The
+        recovery works only if the original poll reaches the broker first, so this method waits
+        briefly before it closes the client.
         """
         self._responded.wait(max(self._request_began_s + _POLL_HEAD_START_S - time.monotonic(), 0))
         self._hints.claim_handle.close()
@@ -181,8 +187,8 @@ class Claimer:
         request_finished = False
         if pending is not None and (self._stopped or pending.retry_at <= now):
             request_finished = self._receive_and_start(pending)
-        # The database wakes only one worker for a new message. If this worker was woken but has not
-        # acted on the wake-up, let another worker take the message.
+        # The database notifies only one worker of each new message. If this worker was notified but
+        # is too busy to receive the message, pass the notification on to another worker.
         self._hints.forward_unused_wakeups()
         if self._pending is not None:  # the request has failed, and waits for its retry
             return 0 if self._stopped else self._pending.retry_at
@@ -251,7 +257,8 @@ class Claimer:
         lane = pending.lane
         self._request_began_s = time.monotonic()
         if self._stopped:
-            # A request to a broker might have leased messages even though it failed.
+            # The worker is shutting down, and wants no new messages. But if an earlier try of this
+            # request failed, the broker may have leased messages that must be recovered.
             return self._recover_claimed(pending) if pending.failures and self._remote else []
         if self._remote:
             self._responded.clear()
@@ -271,13 +278,14 @@ class Claimer:
             lane.reporter.write_log(logging.WARNING, "receiving from %r again", lane.queue)
         self._hints.on_queue_found(lane)
 
-        # Decide whether to receive from this queue again, or to wait until `_hints` reports new
-        # messages. A response with as many messages as requested suggests that the queue has more.
-        # The exception is a request for a single message from a database that this process has
-        # opened. After such a request, `_hints` reports any remaining messages.
+        # Either mark the queue as ready for another request, or wait until `_hints` reports new
+        # messages. A full response suggests that the queue has more messages. If a local database
+        # was asked for only one message, there is no need to guess: `_hints` then reports whether
+        # messages remain.
         got_full_response = len(messages) == pending.max_messages
         more_are_likely = got_full_response and (self._remote or pending.max_messages > 1)
-        # If the request accepted no messages on their last delivery, the queue may have some.
+        # With a limit of 0, the request has skipped all messages that are on their last delivery.
+        # The queue may therefore have messages even if the response was empty.
         may_have_skipped_messages = pending.max_last_deliveries == 0
         if self._uses_long_polls or more_are_likely or may_have_skipped_messages:
             self._inflight.mark_queues_ready([lane.queue])
@@ -286,10 +294,10 @@ class Claimer:
         return messages
 
     def _send_request(self, pending: _PendingReceive) -> list[Message]:
-        """Sends the receive request. If an older broker rejects the newer fields, it is sent again
-        without them."""
-        # During an outage, ask for an immediate response. A long poll would delay the log line
-        # which says that the outage is over.
+        """Sends the receive request. If an older broker rejects the newer fields, this method sends
+        the request again without those fields."""
+        # After a failure, ask for an immediate response. The worker logs that it is receiving again
+        # when a response arrives, and a long poll would delay that log line.
         should_wait = self._uses_long_polls and not self._in_outage
         request = Receive(
             queue=pending.lane.queue,
@@ -301,7 +309,8 @@ class Claimer:
             request.report_due = True  # include when each message became due
             request.served_queues = self._served_queues
             request.strict_order = bool(self._served_queues) and self._inflight.strict_order
-            # `worker` promises that the leases will be renewed for as long as the handlers run.
+            # Setting `request.worker` tells the broker or database that this process will renew the
+            # leases for as long as the handlers run.
             request.worker = pending.lane.settings.auto_renew
             if pending.max_last_deliveries < pending.max_messages:
                 request.max_last_deliveries = pending.max_last_deliveries
@@ -316,8 +325,8 @@ class Claimer:
     def _schedule_retry_or_raise(self, pending: _PendingReceive, error: MqliteError) -> None:
         """Schedules a retry, or raises a permanent error.
 
-        With a database that this process has opened, the first retry is immediate. With a broker,
-        even the first retry is delayed, because the HTTP client has already retried the request.
+        With a local database, the first retry is immediate. With a broker, even the first retry is
+        delayed, because the HTTP client has already retried the request.
         """
         pending.failures += 1
         if self._stopped:

@@ -58,7 +58,7 @@ _MAX_REASON_CHARS: Final = 500
 _EXPIRED_CODE: Final = "STREAM_EXPIRED"
 """The error code for a stream that the server has already closed."""
 _SHUTDOWN_MESSAGE: Final = "Namespace store has shutdown"
-"""What sqld, libSQL's server program, responds while it shuts down."""
+"""The error message that sqld, libSQL's server program, sends while it shuts down."""
 _MAX_PARAMETER_BYTES: Final = 5_000_000
 """sqld's size limit for one parameter of a statement."""
 _INVALID_RESPONSE: Final = "invalid libSQL response; check the database URL"
@@ -108,9 +108,9 @@ class HranaClient:
     def post(self, base_url: str, body: bytes, deadline: float) -> Response:
         """Sends a request and returns the response.
 
-        A request that cannot have reached the server is retried until the deadline (monotonic
-        seconds), and then raises Unreachable. Raises ResponseLost if it was sent, but no
-        response came.
+        If the request cannot be sent, this method retries until the deadline (in monotonic
+        seconds), and then raises Unreachable. If the request was sent but no response came, the
+        method raises ResponseLost.
         """
         pause = _FIRST_PAUSE_S
         while True:
@@ -184,8 +184,9 @@ class Stream:
         self._client = client
         self._base_url = client.location.base_url
         self._redirect_declined = False
-        """Whether the server has asked to continue this stream at a URL that is not trusted with
-        the authentication token. The stream then keeps its old URL."""
+        """Whether this stream has ignored a redirect. A response can name a new URL for the rest of
+        the stream. If the authentication token must not be sent to that URL, the stream keeps its
+        old URL."""
         self._baton: str | None = None
         self.is_open = False
         """Whether the stream has started and has not been closed."""
@@ -200,8 +201,10 @@ class Stream:
     ) -> list[QueryResult]:
         """Runs the statements as one batch, and returns their results.
 
-        If one fails, the server runs `on_error_sql`, and this raises the error as `sqlite3` would.
-        Also raises Refused, and the errors of `HranaClient.post`. The deadline limits only retries.
+        If a statement fails, the server runs `on_error_sql`, and this method raises the error that
+        `sqlite3` would raise. The method also raises Refused if the server rejects the request, and
+        the errors of `HranaClient.post`. The deadline limits how long sending is retried, and does
+        not limit the wait for the response.
         """
         request = _encode_batch(queries, on_error_sql)
         outcome = self._send([request], deadline, close_stream=close_stream)[0]
@@ -233,12 +236,14 @@ class Stream:
     ) -> list[RequestOutcome]:
         """Sends one HTTP request, and keeps the response's baton for the next one.
 
-        The HTTP body holds a list of Hrana's own `requests`. Here that list has one batch, or is
-        empty if the call only closes the stream. Returns the outcome of each item.
+        In Hrana, one HTTP request carries a list of commands, which the protocol calls `requests`.
+        Here the list has one batch, or is empty if the caller only closes the stream. Returns the
+        outcome of each command.
         """
         if self.is_open and self._baton is None:
-            # The server has ended the stream. It would run a request without a baton outside our
-            # transaction, so refuse here. The status is a placeholder, since nothing is sent.
+            # Without a baton, the stream has ended and cannot be continued. The server would
+            # run a further request outside our transaction, so raise without sending the request.
+            # `Refused` requires an HTTP status, and 200 is only a placeholder.
             raise Refused(
                 status=200, message="it has ended the transaction", in_open_transaction=True
             )
@@ -306,7 +311,8 @@ def _error_for_status(response: Response, *, in_open_transaction: bool, hint: st
 
 
 def _plain_text(body: bytes) -> str:
-    """Returns sqld's one-line explanation of a protocol error, or "" for a proxy's error page."""
+    """Returns the body if it is one line of plain text, as sqld's protocol errors are. Returns ""
+    for any other body, such as a proxy's HTML error page."""
     text = body[:_MAX_REASON_CHARS].decode(errors="replace").strip()
     return text if text.isprintable() and not text.startswith(("<", "{", "[")) else ""
 

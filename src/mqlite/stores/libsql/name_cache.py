@@ -3,16 +3,22 @@
 Any process may change the catalog, and the caches of the other processes are then outdated. To
 detect that, the database holds a *catalog version*: a random string that every change replaces.
 
-A transaction sends its statements to the server in one or more requests. To avoid an extra round
-trip, the transaction puts one of two *version queries* at the start of a request:
+Asking the server for the version would cost an extra round trip. So a transaction adds a *version
+query* to a request that it sends anyway. There are two version queries:
 
-- If the transaction has already used the cache, `_CHECK_VERSIONS` makes the request fail when the
-  cache is outdated.
-- Otherwise `SELECT_VERSIONS` reads the current catalog version, so that the transaction can switch
-  to the right cache.
+- `SELECT_VERSIONS` reads the current version. A transaction sends this query if it has not used the
+  cache yet, and then switches to the cache of that version.
+- `_CHECK_VERSIONS` makes the whole request fail if the cache is outdated. A transaction sends this
+  query if it has already used the cache.
 
-Both queries also look at the number of the last migration, in case a newer mqlite has changed the
-schema.
+Both queries also cover the number of the last schema migration, to detect that a newer mqlite has
+changed the tables.
+
+Three classes make up the cache:
+
+- `VersionedCatalogCache` holds the *entries* (the cached queues and topics) of one version.
+- `LibsqlCatalogCache` belongs to the store, and points to the latest `VersionedCatalogCache`.
+- `TransactionCatalogCache` belongs to one transaction, and chooses its version query.
 """
 
 from __future__ import annotations
@@ -33,13 +39,17 @@ SELECT_VERSIONS: Final = Query(f"SELECT {CATALOG_VERSION_SQL}, {_LAST_MIGRATION}
 _CHECK_VERSIONS: Final = f"""
     SELECT json(CASE WHEN {CATALOG_VERSION_SQL} = ? AND {_LAST_MIGRATION} = ? THEN '0' ELSE 'outdated' END)
 """
-"""The parameters are the expected catalog version and migration number. If the database has other
-values, `json('outdated')` fails as malformed JSON. That error is intended: it stops the remaining
-statements of the request."""
+"""A query that fails on purpose if the cache is outdated, so that the server skips the remaining
+statements of the request.
+
+The parameters are the expected catalog version and migration number. If the database has other
+values, the query evaluates `json('outdated')`, which fails because the text is not valid JSON.
+"""
 
 
 class OutdatedCatalogCache(Exception):
-    """The operation has relied on an outdated cache. Nothing was written, and it must run again."""
+    """An operation has used an outdated cache. Nothing was written, and the store must run the
+    operation again."""
 
 
 class VersionedCatalogCache(CatalogCache):
@@ -111,7 +121,8 @@ class TransactionCatalogCache:
             shared.latest if use_shared_cache else VersionedCatalogCache(catalog_version=None)
         )
         self._relies_on_cache = False
-        """Whether the transaction has read or added an entry, and so depends on the version."""
+        """Whether the transaction has read an entry from `_cache` or added an entry. If so, the
+        version of `_cache` must match the database's catalog version."""
         self._version_query_succeeded = False
         """Whether either version query has succeeded in this transaction."""
         self._changed_catalog = False
@@ -129,8 +140,9 @@ class TransactionCatalogCache:
         return entry
 
     def remember(self, entry: Queue | Topic) -> None:
-        # With `read_only`, no transaction stays open on the server between requests. The catalog
-        # can then change at any time, so the entry may not belong to the cache's version.
+        # Do not cache what a read-only operation has read. Such an operation keeps no transaction
+        # open on the server, so the catalog can change between two of its requests. The entry could
+        # then be newer than the cache's version.
         if not self._read_only:
             self._cache.remember(entry)
             self._relies_on_cache = True
@@ -149,16 +161,18 @@ class TransactionCatalogCache:
 
     @property
     def needs_version_check(self) -> bool:
-        """Whether an entry was used, and the server has not confirmed the version yet."""
+        """Whether `_CHECK_VERSIONS` must be sent: the transaction has used the cache, and the
+        server has not confirmed the version yet."""
         return self._relies_on_cache and not self._version_query_succeeded
 
     def version_check_queries(
         self, *, begins_transaction: bool, ends_transaction: bool
     ) -> list[Query]:
-        """Returns the version query to put at the start of the next request, or an empty list. Pass
-        the result row to `record_version_check`.
+        """Returns a list with the version query for the start of the next request. The list is
+        empty if no query is needed. The caller must pass the query's result row to
+        `record_version_check`.
 
-        The arguments say whether that request begins the transaction, and whether it ends the
+        The arguments say whether the next request begins the transaction, and whether it ends the
         transaction.
         """
         # This object is reused if an operation commits and then begins a second transaction. The
@@ -170,16 +184,16 @@ class TransactionCatalogCache:
             return [Query(_CHECK_VERSIONS, versions, error_on_failure=OutdatedCatalogCache)]
         if self._version_query_succeeded:
             return []
-        # The transaction has not used the cache yet, but may still do so if it stays open. So read
-        # the current version now. `record_version_check` then switches to the cache of that
-        # version.
+        # The transaction has not used the cache yet. A write transaction that continues after this
+        # request may use the cache later, so read the current version now.
         is_continuing_write = not self._read_only and not ends_transaction
         return [SELECT_VERSIONS] if is_continuing_write else []
 
     def record_version_check(self, row: Row) -> None:
-        """Records the result of the query from `version_check_queries`. Raises SchemaMismatch."""
-        # If no entry was used, the query was `SELECT_VERSIONS`, and the row has the versions.
-        # Otherwise it was `_CHECK_VERSIONS`, whose success is all that matters.
+        """Records that the version query has succeeded. Raises SchemaMismatch if a newer mqlite has
+        migrated the database."""
+        # If the transaction has not used the cache, the query was `SELECT_VERSIONS`: switch to the
+        # cache of the version in `row`. The other query, `_CHECK_VERSIONS`, returns nothing useful.
         if not self._relies_on_cache:
             catalog_version, last_migration = row
             self._cache = self._shared.advance_to(catalog_version, last_migration)

@@ -1,16 +1,21 @@
 """Decides a job's position in its queue, once its concurrency or rate limit lets it run.
 
-While a limit holds a job back, receivers cannot get the job. When the limit lets the job run, the
-job *enters* the queue. The two obvious positions are both unfair:
+A job can have a limit, such as "at most 5 of these jobs run at a time". While the limit holds the
+job back, workers cannot receive the job. When the limit lets the job run, the job *enters* the
+queue and needs a position there. The two obvious choices are both unfair:
 
 - If jobs kept their original positions, a large backlog under one limit would delay all newer jobs.
 - If a job went to the end, it would wait twice: first for its limit, and then for the whole queue.
 
-So the job enters near the front, behind two *unlimited* jobs, which are jobs that have no limit.
-With `U` for an unlimited job and `E` for the entering job, the queue `U U U U` becomes `U U E U U`.
+As a compromise, the job enters near the front, behind the first two *unlimited* jobs (jobs that
+have no limit). In this example, `A` to `D` are unlimited jobs, and `X` enters:
 
-A position is a time in milliseconds, stored in the column `sort_at`. Among messages of equal
-priority, receivers get the lowest `sort_at` first. The sequence number (`seq`) breaks ties.
+    before: A B C D
+    after:  A B X C D
+
+Each job is stored as a message, whose column `sort_at` holds the position as a time in
+milliseconds. Among messages of equal priority, workers receive the lowest `sort_at` first. If two
+messages have the same `sort_at`, the lower sequence number (`seq`) comes first.
 """
 
 from __future__ import annotations
@@ -30,9 +35,9 @@ from mqlite.engine.steps import (
 )
 
 _UNLIMITED_JOBS_AHEAD: Final = 2
-"""How many jobs without a limit stay ahead of an entering job."""
+"""How many unlimited jobs stay ahead of an entering job."""
 _SEARCH_DEPTH: Final = 64
-"""How many messages at the front of a queue are searched for those jobs."""
+"""How many messages at the front of a queue are searched for unlimited jobs."""
 
 SELECT_QUEUE_FRONT: Final = Sql.no_lock(f"""
     SELECT seq, sort_at, (SELECT j.limit_key FROM mqlite_jobs AS j WHERE j.seq = m.seq)
@@ -43,8 +48,8 @@ SELECT_QUEUE_FRONT: Final = Sql.no_lock(f"""
 """Selects the first messages of the queue `?1` that have the priority `?2`. The third column names
 the job's limit, if the job has a limit.
 
-`head = 1` excludes a message that must wait for an earlier message of its FIFO group. `sort_at > 0`
-excludes messages that were never given a position.
+The messages of a FIFO group are delivered one at a time, and `head = 1` excludes those that still
+wait for their turn. `sort_at > 0` excludes messages that were never given a position.
 """
 MOVE_AHEAD: Final = Sql.write(
     "UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE seq IN (SELECT value FROM json_each(?))"
@@ -63,9 +68,9 @@ def choose_entry_positions(
 
     `entering_jobs` has the current `sort_at` of each job, grouped by queue and priority.
 
-    The result maps a position to the sequence numbers of the jobs that enter there. For example,
-    `{100: [7, 8]}` tells the caller to raise the `sort_at` of jobs 7 and 8 to 100. A job never
-    moves forward: if job 8 has `sort_at` 120, it keeps that value.
+    The result maps a minimum `sort_at` to the sequence numbers of the jobs that get this minimum.
+    For example, `{100: [7, 8]}` tells the caller to raise the `sort_at` of jobs 7 and 8 to at least
+    100. If job 8 already has a `sort_at` of 120, the caller leaves that value unchanged.
     """
     now: int = yield GET_TIME
     seqs_by_min_sort_at: defaultdict[int, list[int]] = defaultdict(list)
@@ -77,14 +82,14 @@ def choose_entry_positions(
         ]
         entry_sort_at = now  # the end of the queue, if it has too few unlimited jobs
         if len(unlimited_indexes) > _UNLIMITED_JOBS_AHEAD:
-            # Take the position of the first unlimited job that need not stay ahead.
+            # Enter at the position of the third unlimited job (`C` in the module's example).
             entry_index = unlimited_indexes[_UNLIMITED_JOBS_AHEAD]
             _, overtaken_sort_at, _ = front[entry_index]
             entry_sort_at = min(overtaken_sort_at, now)
-            # Jobs that were enqueued together have the same `sort_at`. Suppose that the queue is `U
-            # U U U`, all at position 100. The entering job is then placed at 100 too. If it has the
-            # lowest `seq`, it wins the tie and overtakes all four jobs. To prevent that, move the
-            # first two jobs to position 99.
+            # Jobs that were enqueued together have the same `sort_at`. Suppose that `A` to `D` are
+            # all at position 100, so that `X` enters at 100 too. If `X` has the lowest `seq`, it
+            # wins the tie and overtakes all four jobs. To keep `A` and `B` ahead of `X`, move them
+            # to position 99.
             tie_is_possible = min(sort_at_by_seq.values()) <= entry_sort_at
             if tie_is_possible:
                 seqs_to_move_ahead += [
