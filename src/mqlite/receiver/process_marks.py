@@ -1,8 +1,10 @@
-"""Identifies a worker's process by a mark, so that another process on the same machine can detect
-that it has ended.
+"""Lets a process detect that a worker's process on the same machine has ended.
 
-The host name and process id are not enough: containers may share a host name, and process ids are
-reused.
+The host name and process id are not enough for this: containers may share a host name, and process
+ids are reused. So each worker also has a *mark*, a string with two parts:
+
+- The *scope* identifies the machine or container in which the process id is valid.
+- The start time distinguishes the worker from a later process with the same id.
 """
 
 from __future__ import annotations
@@ -42,8 +44,8 @@ def has_process_ended(pid: int, mark: str) -> bool:
 
 
 def _scope() -> str:
-    """Returns a hash that is equal for processes that share process ids and a clock with this
-    one."""
+    """Returns this process's scope, as a hash. Two processes with the same scope see the same
+    process ids and the same start times."""
     facts = [socket.gethostname(), sys.platform]
     if sys.platform == "linux":
         if os.readlink("/proc/self") != str(os.getpid()):
@@ -58,7 +60,8 @@ def _scope() -> str:
 
 
 def _start_time(pid: int) -> str:
-    """Returns the process's start time in ticks since boot on Linux, and "" elsewhere.
+    """On Linux, returns when the process started, in clock ticks since boot. Returns "" on other
+    systems.
 
     The start time from psutil is not used, because it can change when the system clock is set.
     """
