@@ -1,8 +1,8 @@
 """The message objects that `receive` returns.
 
-A consumer holds each message under a lease, a temporary lock. To *settle* the message is to end
-that lease, for example with `complete` or `abandon`. The methods here do that through the handle
-that received the message.
+A receiver holds each message under a *lease*, a temporary lock. To *settle* the message is to end
+that lease, for example with `complete` or `abandon`. Each message remembers its *handle*, the `MQ`
+or `AsyncMQ` object that received it. The message's methods send their requests through that handle.
 """
 
 from __future__ import annotations
@@ -29,17 +29,19 @@ T = TypeVar("T")
 M = TypeVar("M", bound="BaseMessage")
 
 _LEASE_ARGUMENTS = 3
-"""The number of leading arguments that a message passes to a request function on the application's
-behalf: the queue name, the sequence number and the lock token."""
+"""How many arguments a message's method fills in for the caller: the queue name, the sequence
+number and the lock token."""
 
 
 class BaseMessage(MessageData):
-    """The base class of sync and async messages. A message's fields never change after it is
-    received, so `renew` returns the new deadline instead of storing it.
+    """The base class of sync and async messages.
 
-    The lease lasts at least until `lease_deadline`, which is 0 without a lease. That deadline is in
-    seconds, on the same scale as `mq.clock.elapsed() / 1000`. With the default clock, you can
-    compare it with `time.monotonic()`.
+    The lease lasts at least until `lease_deadline`, a time in seconds that you can compare with
+    `time.monotonic()`. If the handle has a custom clock, compare the deadline with
+    `mq.clock.elapsed() / 1000` instead. The deadline is 0 if there is no lease.
+
+    A message's fields never change after it is received. So `renew`, which extends the lease,
+    returns the new deadline instead of updating `lease_deadline`.
     """
 
     queue: str = ""
@@ -96,8 +98,11 @@ class Message(BaseMessage):
     report_progress = _sync_method(jobs.report_progress)
 
     def inputs(self, type: Any = None) -> list[Any]:
-        """Return the results of the jobs that this message's job comes `after`, in that order. Each
-        is decoded to `type` if that is given."""
+        """Return the results of the jobs that this job had to wait for.
+
+        Those jobs were given as `after` when this job was enqueued, and the results have the same
+        order. If `type` is given, each result is decoded to that type.
+        """
         return run_requests(self._runner, _inputs(self.job_id, type))
 
     @property

@@ -1,4 +1,8 @@
-"""Describes a handler's exception for the attempt's record: its type, location and traceback."""
+"""Describes the exception that made a message handler fail.
+
+mqlite stores the exception's type, location and traceback, so that users can see later why the
+handler failed.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +18,12 @@ from mqlite.types.activity import MAX_TRACEBACK_BYTES
 
 _HEAD_BYTES: Final = MAX_TRACEBACK_BYTES // 4
 """How much of the start of a truncated traceback is kept. The rest comes from its end."""
-_KEPT_CHARS_PER_LINE_END: Final = 500
-"""How many characters are kept at each end of an overlong line in a traceback."""
+_HALF_LINE_CHARS: Final = 500
+"""An overlong line in a traceback keeps this many characters of its start, and as many of its
+end."""
 _REEXPORTED_MODULES: Final = ("mqlite.errors", "mqlite.receiver.outcomes")
-"""The modules whose exceptions users know as `mqlite.Name`."""
+"""Users import the exceptions of these modules from `mqlite`, so they are shown as
+`mqlite.Name`."""
 _TRUNCATION_MARK: Final = "\n[... truncated ...]\n"
 _PACKAGE_FOLDERS: Final = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}")
 
@@ -33,20 +39,21 @@ class ExceptionDetails(NamedTuple):
 def describe_failure(result: HandlerResult, *, with_traceback: bool) -> ExceptionDetails | None:
     """Returns the details of a handler's failure, or None if there is nothing to describe.
 
-    An ordinary exception is described as it is. `result` may also be an `Outcome`, an exception
-    that handlers return or raise to say what should happen to the message. Only `Abandon` and
-    `Reject` are failures. If a handler raised one of these while handling another exception, that
-    other exception is described.
+    `result` is either an ordinary exception or an `Outcome`. An outcome is a special exception that
+    a handler returns or raises to say what should happen to the message.
 
-    The traceback has source lines, but no local variables.
+    - For an ordinary exception, this function describes that exception.
+    - The outcomes `Abandon` (retry later) and `Reject` (give up) report a failure. If the handler
+      raised the outcome because of another exception, this function describes the other exception.
+    - Other outcomes do not report a failure, so this function returns None.
     """
     error: BaseException = result
     if isinstance(result, Outcome):
-        # `InvalidPayload` is a `Reject` that mqlite raises itself, not the handler.
+        # `InvalidPayload` is a `Reject`, but it comes from mqlite and not from the handler.
         if not isinstance(result, Abandon | Reject) or isinstance(result, InvalidPayload):
             return None
-        # Follow two causes, because `mqlite.tasks` replaces an `Abandon` that a task raised with a
-        # new one. The original exception is then the cause of the cause.
+        # Go back up to two steps, because mqlite may have wrapped the handler's outcome. Example:
+        # a ValueError causes the handler's `Abandon`, which causes a second `Abandon` from mqlite.
         error = _cause_of(_cause_of(result))
         if not location_of(error):  # the application's code did not raise it
             return None
@@ -62,10 +69,12 @@ def describe_failure(result: HandlerResult, *, with_traceback: bool) -> Exceptio
 
 
 def _cause_of(error: BaseException) -> BaseException:
-    """Returns the exception that an outcome was raised from, or else the argument itself."""
+    """Returns the exception that caused the outcome `error`. Returns `error` itself if it has no
+    cause or is not an outcome."""
     if not isinstance(error, Outcome):
         return error
-    # Respect `raise ... from None`, unless it only hides another outcome.
+    # `raise ... from None` hides the previous exception. If that exception is an outcome too, use
+    # it anyway, because it may lead to the real cause.
     context_is_hidden = error.__suppress_context__ and not isinstance(error.__context__, Outcome)
     context = None if context_is_hidden else error.__context__
     return error.__cause__ or context or error
@@ -90,9 +99,11 @@ def _is_library(file: str) -> bool:
 
 
 def location_of(error: BaseException) -> str:
-    """Returns the innermost location in the application's own code.
+    """Returns where the application's code raised the error, as in "shop/tasks.py:12 in charge".
+    Returns "" if the traceback has no frames outside mqlite.
 
-    Library frames are skipped, because unrelated failures would otherwise share one location.
+    If a library raised the error, the location is the application's call to the library. Otherwise
+    unrelated failures would share one location inside the library.
     """
     frames = [
         (frame, line)
@@ -132,8 +143,8 @@ def _format_traceback(error: BaseException) -> str:
         return ""
     text = "".join(
         line
-        if len(line) <= 2 * _KEPT_CHARS_PER_LINE_END
-        else f"{line[:_KEPT_CHARS_PER_LINE_END]} ... {line[-_KEPT_CHARS_PER_LINE_END:]}"
+        if len(line) <= 2 * _HALF_LINE_CHARS
+        else f"{line[:_HALF_LINE_CHARS]} ... {line[-_HALF_LINE_CHARS:]}"
         for line in lines
     )
     data = text.encode(errors="replace")

@@ -1,8 +1,11 @@
-"""Requests that manage schedules, which send a message to a queue or topic at the times of a cron
-expression.
+"""Requests that manage schedules.
 
-The functions validate their arguments and build the requests. `requests/base.py` makes them methods
-of `MQ` and `AsyncMQ`. A generator function yields each request, and is sent that request's result.
+A *schedule* sends a message to a queue or topic at the times that a cron expression gives. Each
+such occasion is a *run*. In this module, `queue` is the name of that queue or topic.
+
+The functions validate their arguments and build the requests. Applications call the functions as
+methods of `MQ` and `AsyncMQ`, which execute the requests. A function that needs a request's result
+is a generator: it yields the request, and receives the result as the value of `yield`.
 """
 
 from __future__ import annotations
@@ -42,14 +45,15 @@ class CreateSchedule(Request[Schedule]):
 
 
 class OfSchedule(Request[T]):
-    """A request about one schedule. `queue` is needed only if several schedules have that name."""
+    """The base class of requests about one existing schedule. `queue` is needed only if several
+    queues have a schedule with this `name`."""
 
     queue: str = ""
     name: str = ""
 
 
 class UpdateSchedule(OfSchedule[Schedule]):
-    """Replaces a schedule. Without a `version`, it does so unconditionally."""
+    """Replaces a schedule. If `version` is given, it must match the schedule's current version."""
 
     schedule: ScheduleConfig = msgspec.field(default_factory=ScheduleConfig)
     version: Int64 | None = None
@@ -89,8 +93,8 @@ class ListSchedules(Request[list[Schedule]]):
 
 
 class PageSchedules(Request[list[Schedule]]):
-    """Lists the page of schedules that follows the schedule `after_name` of `after_queue`. If both
-    are empty, it lists the first page."""
+    """Lists one page of schedules. `after_queue` and `after_name` identify the last schedule of the
+    previous page, and are empty for the first page."""
 
     after_queue: str = ""
     after_name: str = ""
@@ -100,12 +104,19 @@ class PageSchedules(Request[list[Schedule]]):
 def create_schedule(
     name: str, *, queue: str, cron: str, **settings: Unpack[ScheduleSettings]
 ) -> Request[Schedule]:
-    """Send a message to a queue or topic at the times of a cron expression.
+    """Create a schedule, which sends a message to a queue or topic at the times that `cron` gives.
 
-    `settings` are the `timezone` ("UTC"), the message's `body` and fields, `misfire_policy` with
-    `misfire_grace`, and `overlap_policy`; see `ScheduleConfig`. Deleting the queue deletes its
-    schedules. Raises NotFound, GroupRequired, MessageTooLarge, and NameConflict if the queue has a
-    schedule with that name.
+    `settings` has the message's `body` and its other fields, as for `send`. It can also have these
+    options, which `ScheduleConfig` explains in full:
+
+    - `timezone`: the time zone of `cron`, by default "UTC".
+    - `misfire_policy` and `misfire_grace`: whether to make up for missed runs.
+    - `overlap_policy`: what a run does if the previous run's message is still unfinished.
+
+    Deleting the queue deletes its schedules.
+
+    Raises NameConflict if the queue already has a schedule with this name. Also raises NotFound,
+    GroupRequired or MessageTooLarge.
     """
     return CreateSchedule(queue=queue, schedule=build_schedule_config(name, cron, settings))
 
@@ -118,8 +129,13 @@ def update_schedule(
     version: int | None = None,
     **settings: Unpack[ScheduleSettings],
 ) -> Request[Schedule]:
-    """Replace a schedule; omitted settings return to their defaults, and its next run is computed
-    from now. Raises what `create_schedule` raises, and VersionConflict if `version` is outdated."""
+    """Replace a schedule. Omitted settings return to their defaults, and the next run is computed
+    from the current time.
+
+    To detect concurrent changes, pass the `version` of the schedule that you last read. The call
+    then raises VersionConflict if the schedule has changed since. It can also raise the errors of
+    `create_schedule`.
+    """
     if version is not None:
         checks.validate_integer(version, "version", 1, MAX_INT64)
     config = build_schedule_config(name, cron, settings)
@@ -132,28 +148,37 @@ def pause_schedule(name: str, *, queue: str = "") -> Request[None]:
 
 
 def resume_schedule(name: str, *, queue: str = "") -> Request[None]:
-    """Resume a schedule; its misfire policy applies to missed times. Raises NotFound."""
+    """Resume a paused schedule. Its `misfire_policy` decides whether it makes up for the runs that
+    it missed during the pause. Raises NotFound."""
     return ResumeSchedule(queue=queue, name=name)
 
 
 def delete_schedule(name: str, *, queue: str = "") -> Request[None]:
-    """Delete a schedule and its history; messages that it has sent stay. Raises NotFound."""
+    """Delete a schedule and its history of runs. The messages that it has already sent are not
+    deleted. Raises NotFound."""
     return DeleteSchedule(queue=queue, name=name)
 
 
 def run_schedule(name: str, *, queue: str = "", force: bool = False) -> Request[ScheduleRun]:
-    """Run a schedule now, even a paused one, without changing its regular times. The overlap policy
-    may skip or queue the run, unless `force` is true. Raises NotFound, NoSubscription,
-    GroupRequired."""
+    """Start an extra run now, even if the schedule is paused. The regular runs keep their times.
+
+    If the previous run's message is still unfinished, the schedule's `overlap_policy` may skip or
+    postpone the extra run. Pass `force=True` to ignore that policy.
+
+    Raises NotFound, NoSubscription or GroupRequired.
+    """
     return RunSchedule(queue=queue, name=name, force=checks.validate_bool(force, "force"))
 
 
 def schedule_runs(
     name: str, *, queue: str = "", before_ms: int = 0, limit: int = DEFAULT_LISTED_RUNS
 ) -> Request[list[ScheduleRun]]:
-    """List a schedule's latest runs, newest first. For the next page, pass the last
-    `scheduled_for_ms` as `before_ms`. Finished runs are kept for 30 days, or for the `retain_runs`
-    of `mqlite.open`. Raises NotFound."""
+    """List a schedule's latest runs, newest first.
+
+    To get the next page, take the last run of this page and pass its `scheduled_for_ms` as
+    `before_ms`. Finished runs are kept for 30 days by default; the `retain_runs` option of
+    `mqlite.open` changes that. Raises NotFound.
+    """
     return ScheduleRuns(
         queue=queue,
         name=name,
@@ -178,9 +203,14 @@ def next_runs(
 def list_schedules(
     *, after: Schedule | None = None, limit: int = 0
 ) -> RequestGenerator[list[Schedule]]:
-    """List the schedules, sorted by queue or topic and then by name, optionally starting `after` a
-    given one. With a `limit`, it returns one page, which also ends at 32 MiB; continue until a page
-    is empty."""
+    """List the schedules, sorted by queue or topic and then by name.
+
+    Without a `limit`, this returns all schedules. With a `limit`, it returns one page. To get the
+    next page, pass this page's last schedule as `after`.
+
+    A page holds at most 32 MiB, so a short page is not always the last. Continue until a page is
+    empty.
+    """
     page_size = (
         checks.validate_integer(limit, "limit", 0, MAX_SCHEDULES_PER_PAGE) or MAX_SCHEDULES_PER_PAGE
     )
@@ -191,7 +221,7 @@ def list_schedules(
             page: list[Schedule] = yield PageSchedules(
                 after_queue=queue, after_name=name, limit=page_size
             )
-        except Unsupported:  # an older broker can only list all schedules, so filter them here
+        except Unsupported:  # an older server has no paging, so fetch all and cut the page here
             page = yield ListSchedules()
             remaining = [each for each in page if (each.queue, each.name) > (queue, name)]
             return remaining[: limit or None]

@@ -1,6 +1,8 @@
-"""Decides whether and when a failed attempt of a task is retried.
+"""Decides whether and when to retry a job that has failed.
 
-The decision is an outcome: `Abandon` retries the job after a delay, and `Reject` fails it for good.
+A *task* is a function that workers run, and a *job* is one queued call of that function. Each try
+at running the job is an *attempt*. The decision about a failed attempt is an *outcome*: `Abandon`
+retries the job after a delay, and `Reject` fails the job permanently.
 """
 
 from __future__ import annotations
@@ -21,18 +23,19 @@ from mqlite.types.limits import MAX_ERROR_BYTES
 MAX_ATTEMPTS: Final = 1_000_000
 DEFAULT_RETRIES: Final = 9
 DEFAULT_BACKOFF: Final = "2s"
-"""The delay doubles each time, so nine retries span about 17 minutes, and at least 12 with
-jitter."""
+"""The delay before the first retry. The delay doubles for each further retry, so the default nine
+retries take about 17 minutes in total."""
 DEFAULT_MAX_BACKOFF_MS: Final = 3_600_000
 NO_ATTEMPTS_LEFT: Final = "no attempts are left"
 _JITTER: Final = 0.25
+"""Each delay varies randomly by up to this fraction, so that jobs do not all retry together."""
 _random: Final = random.SystemRandom()
 """The source of jitter. The `random` module's own generator is unsuitable: tasks may seed it, and
 forked processes would share its state."""
 
 
 def attempt_number_of(message: BaseMessage) -> int:
-    """Returns the number of this attempt, from 1. Only failed attempts count toward it."""
+    """Returns the number of the current attempt, which is one more than the number of failures."""
     return message.failure_count + 1
 
 
@@ -52,8 +55,12 @@ class RetryPolicy:
     """The retry options of one task."""
 
     def __init__(self, options: TaskDefaults, extra_attempts_after_crash: int = 0) -> None:
-        """`extra_attempts_after_crash` are granted only to a job whose worker has crashed. Raises
-        InvalidArgument."""
+        """Validates the task's options. Raises InvalidArgument.
+
+        `extra_attempts_after_crash` raises the limit on attempts when the worker has crashed. For
+        example, with `retries=0` and two extra attempts, a job that raises an exception is not
+        retried, but a job whose worker crashes gets up to three attempts.
+        """
         retries = options.get("retries", DEFAULT_RETRIES)
         self.max_attempts = 1 + checks.validate_integer(retries, "retries", 0, MAX_ATTEMPTS - 1)
         self.max_attempts_with_crashes = self.max_attempts + extra_attempts_after_crash
@@ -66,10 +73,11 @@ class RetryPolicy:
         self._max_delay_ms = max_backoff_ms or max(DEFAULT_MAX_BACKOFF_MS, self._first_delay_ms)
 
     def reject_if_no_attempts_left(self, message: BaseMessage) -> None:
-        """Raises Reject if the job has no attempt left.
+        """Raises Reject if the job has already used all its attempts.
 
-        Such a job can be delivered for two reasons. Either the worker of its last attempt was lost
-        before it could reject the job, or `retries` has been lowered since that attempt.
+        Normally a job is rejected as soon as its last attempt fails. But the queue delivers the job
+        again if the worker died before it could reject the job. A job can also run out of attempts
+        while it waits, if the application lowers `retries`.
         """
         if attempt_number_of(message) > self.max_attempts_with_crashes:
             raise Reject(
@@ -80,8 +88,11 @@ class RetryPolicy:
     def outcome_of_failure(
         self, message: BaseMessage, error: BaseException, *, counts_as_crash: bool = False
     ) -> Abandon | Reject:
-        """Returns the outcome of an attempt that raised, timed out or crashed. A crash is retried
-        regardless of `retry_on`. With `counts_as_crash`, any error is treated as a crash."""
+        """Returns the outcome of an attempt that raised an exception, timed out or crashed.
+
+        The task's `retry_on` option says which errors are retried, but does not apply to crashes.
+        If `counts_as_crash` is true, `error` is treated as a crash whatever its type.
+        """
         attempt = attempt_number_of(message)
         error_type, text = error_type_and_text(error)
         if counts_as_crash or isinstance(error, WorkerCrashed):
@@ -94,7 +105,7 @@ class RetryPolicy:
         return Reject(error_type, text)
 
     def outcome_of_requested_retry(self, message: BaseMessage, retry: Abandon) -> Abandon | Reject:
-        """Returns the outcome of an attempt that requested a retry with `Abandon`."""
+        """Returns the outcome of an attempt in which the task itself asked for a retry."""
         attempt = attempt_number_of(message)
         if attempt >= self.max_attempts:
             return Reject("MaxDeliveryCountExceeded", retry.error)

@@ -1,4 +1,10 @@
-"""Helpers for tests: a manual clock, and handlers that run on the test's own thread.
+"""Helpers for testing code that uses mqlite, without background workers and without waiting.
+
+- `open_memory` and `open_file` open a test database. They return a *handle*, the object whose
+  methods send and receive messages.
+- `open_app` connects an `App`, which is a collection of tasks, to a test database.
+- `drain` and `work` run message handlers and jobs on the test's own thread.
+- `later` moves the test database's clock forward.
 
 The pytest fixtures are in `mqlite.testing.fixtures`.
 """
@@ -43,14 +49,18 @@ __all__ = [
 
 
 def open_memory() -> Embedded:
-    """Open a database in memory. Its `clock` is a `ManualClock`, stopped at the current time."""
+    """Open a test database in memory. Its clock starts at the current time, and stands still until
+    the test advances it."""
     return open_queue(":memory:", clock=ManualClock(SystemClock().now()))
 
 
 def open_file(path: str | os.PathLike[str]) -> Embedded:
-    """Open a database in a file or at a PostgreSQL URL, for code that uses `mqlite.outbox`. The
-    outbox uses the system's time, so the returned handle's clock keeps running; `later` moves it
-    ahead."""
+    """Open a test database in an SQLite file or at a PostgreSQL URL.
+
+    Use this to test code that sends messages on its own database connection, with `mqlite.outbox`.
+    Such messages are stamped with the real time, so this database's clock does not stand still.
+    `later` can still move the clock forward.
+    """
     return open_queue(path, clock=_OffsetClock())
 
 
@@ -63,23 +73,27 @@ def open_app(
     hooks: bool = False,
     empty: bool = False,
 ) -> Generator[Embedded]:
-    """Connect the app to a test database during the block: a new one in memory, or that of `mq`.
+    """Connect the app to a test database for the duration of a `with` block.
 
-    No worker is needed. `work` runs the jobs that are due. So does `job.result()`, which also skips
-    over delays and retry pauses.
+    Pass the database's handle as `mq`, or omit it to get a new database in memory.
 
-    - `raise_errors`: make those calls raise a task's exception, or JobFailed if a job fails in
-      another way.
-    - `hooks`: run the start and stop hooks around the block. If a hook is async, the hooks instead
-      run around each call that runs jobs, on that call's event loop.
-    - `empty`: first delete the jobs, messages and schedules of the app's queues in `mq`.
+    Inside the block, jobs run only when the test asks for them. `work(app)` runs the jobs that are
+    due. `job.result()` also runs jobs, and skips over their delays and the pauses between retries.
+
+    - `raise_errors`: if a task raises an exception, `work` and `job.result()` raise it too. If a
+      job fails in another way, they raise JobFailed.
+    - `hooks`: run the app's start hooks before the block, and its stop hooks after the block. If
+      any hook is async, the hooks instead run before and after each call that runs jobs, so that
+      they use the same event loop as the jobs.
+    - `empty`: before the block, delete all jobs, messages and schedules from the app's queues.
     """
     with ExitStack() as stack:
         test_mq = mq or stack.enter_context(open_memory())
         if isinstance(test_mq.clock, _OffsetClock):  # the handle comes from `open_file`
             # Close the file when the block ends, so that the next test can use it.
             stack.callback(test_mq.opened.close_until_next_use)
-        # Raise the handle's limit on result sizes to the app's, and restore it when the block ends.
+        # The app may allow larger job results than the handle does. Use the larger limit until the
+        # block ends.
         builder = test_mq.core.send_builder
         stack.callback(setattr, builder, "max_result_bytes", builder.max_result_bytes)
         builder.max_result_bytes = max(builder.max_result_bytes, app._connection.max_result_bytes())
@@ -94,8 +108,8 @@ def open_app(
 def enqueued(task: Task[..., Any, Any]) -> list[dict[str, Any]]:
     """Return the arguments of each of the task's jobs, oldest first. Use it inside `open_app`.
 
-    Each job is a dict by parameter name, without default values. Both waiting jobs and jobs that
-    have run are included.
+    For example, one job that calls `add(1, 2)` gives `[{"a": 1, "b": 2}]`. A parameter's default
+    value is not filled in. The list includes both waiting jobs and jobs that have run.
     """
     if not isinstance(task, Task):
         raise InvalidArgument(f"enqueued takes a task, got {type(task).__name__}")
@@ -122,9 +136,11 @@ class _OffsetClock(ManualClock):
 
 
 def later(mq: Embedded | AsyncEmbedded | App, duration: Duration) -> None:
-    """Advance the clock and run what falls due: schedules, lease expiry and time to live.
+    """Move the test database's clock forward by `duration`.
 
-    `mq` is a test database, or an app inside `open_app`.
+    Schedules that become due send their messages. Leases (receivers' temporary locks on messages)
+    and messages expire if their time is up. `mq` is the handle of a test database, or an app inside
+    `open_app`.
     """
     handle = apps.require_inline_connection(mq).embedded if isinstance(mq, App) else mq
     clock = handle.clock
@@ -137,10 +153,12 @@ def later(mq: Embedded | AsyncEmbedded | App, duration: Duration) -> None:
 
 
 def drain(mq: Embedded, queue: str, handler: Handler, **options: Unpack[ReceiverOptions]) -> Counts:
-    """Handle every due message, one at a time, and settle it as `mq.receiver(queue,
-    **options).run(handler)` would; returns the counts.
+    """Call `handler` for each message that is due in `queue`, and return the counts of the
+    outcomes.
 
-    Without a retry delay, a failing message is handled again until it is dead-lettered.
+    Each message is treated as `mq.receiver(queue, **options).run(handler)` would treat it. If the
+    handler fails and there is no retry delay, the message is due again immediately. `drain` then
+    retries the message until the queue gives up and makes it a dead letter.
     """
     require_sync_handle(mq, suggested_method="drain_async")
     runner = InlineRunner(mq, _require_sync_handler(_make_queue_handler(queue, handler, options)))
@@ -162,13 +180,15 @@ async def drain_async(
 
 
 def work(mq: Embedded | App, workers: Workers | None = None) -> dict[str, Counts]:
-    """Run all handlers until nothing is due in any of their queues, and return the counts by queue.
+    """Run all handlers until no message is due in their queues. Return the counts of the outcomes
+    for each queue.
 
-    The handlers are those of `workers`, or by default those declared with `mq.worker`. Messages
-    that they send each other are handled too, and the schedules declared with `cron` are created.
-    Raises InvalidArgument if there are no handlers.
+    - If `mq` is a handle, this runs the handlers that were declared with `mq.worker`. Pass
+      `workers` to run its handlers instead. The declared cron schedules are created first. Raises
+      InvalidArgument if there are no handlers.
+    - If `mq` is an app inside `open_app`, this runs the app's jobs, both sync and async.
 
-    Given an app inside `open_app`, it runs that app's jobs, sync and async.
+    Messages that the handlers send to each other's queues are handled too.
     """
     if isinstance(mq, App):
         return apps.require_inline_connection(mq).work()

@@ -1,11 +1,12 @@
-"""Counts the jobs and messages of each task by state, for the task statistics that operators see.
+"""Counts how many messages each task has in each state, for the statistics that operators see.
 
-Every message has a subject. A *job* is a message whose state is also tracked in `mqlite_jobs`, even
-after the message is gone. Here, a *task* is a pair of a queue name and a subject, so plain messages
-belong to a task too.
+A *task* here is a queue name together with a message subject. A *job* is a message that also has a
+row in `mqlite_jobs`; that row remains after the message is deleted. Any other message is a *plain
+message*. The statistics count both kinds.
 
-An `OperationSteps` generator yields SQL to the store, which runs it and sends back the rows. A
-`TransactionPlan` generator yields whole transactions instead; see `engine/steps.py`.
+The tables can be large, so they are read in chunks, each in its own transaction. The generators
+here do not access the database themselves. They yield a statement or a whole transaction to their
+caller, which runs it and sends back the result.
 """
 
 from __future__ import annotations
@@ -25,8 +26,12 @@ ROWS_PER_CHUNK: Final = 20_000
 """How many jobs or messages one transaction counts."""
 
 StateCounts = dict[TaskKey, Counter[str]]
-"""A counter for each task, such as `{"queued": 5, "jobs queued": 3, "jobs": 3}`. This task has five
-queued messages, of which three are jobs, and it has three jobs in all."""
+"""A counter for each task. The counter has three kinds of key:
+
+- A state, such as "queued", counts both the jobs and the plain messages in that state.
+- "jobs" followed by a state, such as "jobs queued", counts only the jobs in that state.
+- "jobs" alone counts the jobs in all states.
+"""
 JOB_COUNT_KEY: Final = "jobs"
 """The counter's key for the number of jobs in all states."""
 
@@ -37,9 +42,11 @@ COUNT_JOBS: Final = Sql.no_lock("""
           FROM mqlite_jobs AS j WHERE j.seq > ? ORDER BY j.seq LIMIT ?) AS chunk
      GROUP BY queue_name, subject, state
 """)
-"""Counts the next chunk of jobs, as `_CountRow`s. A job's state is its `phase` column, unless that
-is "open"; then it is the state of its message. Parameters: the sequence number to start after, and
-the chunk size."""
+"""Counts the next chunk of jobs. Each result row has the fields of `_CountRow`.
+
+If a job's `phase` is "open", the job's state is the state of its message. Otherwise the `phase` is
+the job's state. The parameters are the sequence number to start after, and the chunk size.
+"""
 COUNT_MESSAGES: Final = Sql.no_lock(f"""
     SELECT max(seq), count(*), queue_id, subject, state FROM (
         SELECT m.seq, m.queue_id, substr(m.subject, 1, {MAX_TASK_CHARS}) AS subject,
@@ -51,7 +58,8 @@ COUNT_MESSAGES: Final = Sql.no_lock(f"""
 
 
 class _CountRow(NamedTuple):
-    """The number of a chunk's jobs or messages that have the same queue, task and state."""
+    """One group of a chunk: the jobs or messages that have the same queue, task and state. `total`
+    is the size of the group."""
 
     highest_seq: int
     total: int
@@ -59,11 +67,12 @@ class _CountRow(NamedTuple):
     """The queue's name in `COUNT_JOBS`, and its id in `COUNT_MESSAGES`."""
     task: str
     state: str | None
-    """None in `COUNT_MESSAGES` for the messages of jobs, which `COUNT_JOBS` has already counted."""
+    """`COUNT_MESSAGES` gives None for messages that are jobs, so that jobs are not counted
+    twice."""
 
 
 def count_by_task() -> TransactionPlan[tuple[StateCounts, int]]:
-    """Returns the counts, and how many jobs and messages it examined."""
+    """Returns the counts of all tasks, and the number of table rows that were examined."""
     queue_name_by_id = {queue.id: queue.name for queue in (yield all_queues())}
     counts: StateCounts = defaultdict(Counter)
     task_limit = DistinctTaskLimit()
@@ -73,8 +82,10 @@ def count_by_task() -> TransactionPlan[tuple[StateCounts, int]]:
         # The name is missing if the queue was deleted.
         if not queue_name or not row.state:
             return
-        # The number of counters is limited. Once it is reached, further tasks share a counter.
+        # Senders can invent any number of subjects. To bound memory, the tasks beyond a limit share
+        # one counter.
         counter = counts[task_limit.assign_key((queue_name, row.task))]
+        # Use the state names of jobs throughout. For example, "active" becomes "queued".
         job_state = JOB_STATE_BY_MESSAGE_STATE.get(row.state) or row.state
         counter[job_state] += row.total
         if of_jobs:
@@ -97,7 +108,7 @@ def count_by_task() -> TransactionPlan[tuple[StateCounts, int]]:
 
 
 def _jobs_only_key(state: str) -> str:
-    """Returns the counter's key for the jobs in this state, excluding messages without a job."""
+    """Returns the counter's key for only the jobs in this state, such as "jobs queued"."""
     return f"{JOB_COUNT_KEY} {state}"
 
 
@@ -113,8 +124,11 @@ def build_task_stats(
     window_ms: int,
     recent_by_task: Mapping[TaskKey, RecentTotals],
 ) -> list[TaskStats]:
-    """Returns the statistics of each task, sorted by queue and task. `recent_by_task` has the
-    attempts that ended in the last `window_ms`."""
+    """Returns the statistics of each task, sorted by queue and task.
+
+    `recent_by_task` sums up each task's attempts (runs of its handler) that ended in the last
+    `window_ms` milliseconds.
+    """
     stats = []
     for key in sorted({*counts, *recent_by_task}):
         queue, task = key

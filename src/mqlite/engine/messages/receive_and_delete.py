@@ -1,10 +1,12 @@
-"""Receives messages in receive-and-delete mode, which deletes them instead of leasing them.
+"""Receives messages in receive-and-delete mode.
 
-A *claim* is the transaction that takes messages from a queue for a receiver. This module keeps a
-copy of each deleted message in the claim's result. If the response never reaches the receiver,
-`restoring.py` uses the copies to insert the messages again.
+A receiver normally locks a message, and deletes it after handling it. In this mode, the *claim*
+(the transaction that takes messages from a queue for a receiver) deletes the messages immediately.
+The claim's result keeps a copy of each deleted message, so that mqlite can insert the messages
+again if they never reach the receiver.
 
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+The code here does not access the database itself. It yields *steps*, such as SQL statements, to its
+caller, which runs each step and sends back the result.
 """
 
 from __future__ import annotations
@@ -34,8 +36,8 @@ from mqlite.types.limits import ReserveMemory
 from mqlite.types.messages import MessageData
 
 _REF_COLUMNS: Final = slice(restoring.DELETED_MESSAGE_COLUMN_COUNT, MORE_READY_INDEX)
-"""The part of a `DELETE_BATCH` row that forms a `MessageRef`, which links the message to its FIFO
-group, its job and its separately stored body."""
+"""The columns of a `DELETE_BATCH` row that form a `MessageRef`. A `MessageRef` identifies the data
+to clean up after a message is deleted, such as a body that is stored in another table."""
 
 
 def delete_ready_messages(
@@ -46,17 +48,18 @@ def delete_ready_messages(
     now: int,
     reserve_memory: ReserveMemory | None,
 ) -> OperationSteps[None]:
-    """Deletes up to `limit` ready messages, and adds them to `claimed`, the result of the receive.
+    """Deletes up to `limit` ready messages, and adds them to `claimed`, the claim's result.
 
-    Deleting the first message of a FIFO group makes the next one ready. So this works in rounds
-    until the batch is full, and the batch can hold several messages of one group, in order.
+    A FIFO group is a set of messages that are delivered in order, so only its first message is
+    ready. Deleting that message makes the next one ready. This function therefore deletes in
+    several rounds, until the batch is full or no message is ready.
 
-    `reserve_memory`, if given, charges a number of bytes to the broker's memory budget.
+    If `reserve_memory` is given, this function calls it with a number of bytes before loading
+    messages. That lets a server limit the memory that its requests use.
     """
     bytes_left = max_bytes
     round_limit = limit
-    # Each round reserves memory before it reads its messages, but may then use less. The next round
-    # reserves only what it needs beyond that unused amount.
+    # A round may use less memory than it has reserved. The next round can use the remainder.
     unused_reserved_bytes = 0
     while round_limit and bytes_left > 0:
         parameters = (queue.id, now, round_limit, bytes_left)
@@ -83,8 +86,8 @@ def delete_ready_messages(
         used_bytes = sum([size_of(each.message) for each in deleted])
         bytes_left -= used_bytes
         unused_reserved_bytes -= used_bytes
-        # Asking for the whole batch in every round would be slow if each round gets few messages.
-        # So ask for at most twice as many messages as this round got. An empty round ends the loop.
+        # A large limit makes the statement slow, even if few messages are ready. So the next round
+        # asks for at most twice as many messages as this round got. An empty round ends the loop.
         round_limit = min(limit - len(claimed), 2 * len(rows))
     if claimed:
         yield from count_deliveries(claimed)
@@ -92,10 +95,11 @@ def delete_ready_messages(
 
 
 def _copy_attempts_and_arguments_to_jobs(messages: Sequence[MessageData]) -> ExecuteMany:
-    """Returns a step that copies each message's delivery count and body to the job's row.
+    """Returns a step that copies each message's delivery count and body to the row of its job.
 
-    A finished job shows these as its attempts and its arguments. `removal.end_jobs` normally reads
-    them from the message's row, but here that row is already deleted.
+    A job is a message with an extra row, which records the job's status and outlives the message.
+    That row shows the delivery count as the job's attempts, and the body as the job's arguments.
+    `removal.end_jobs` cannot copy these values here, because the message is already deleted.
     """
     # A job keeps only the start of a long body. One extra byte shows that the body was cut off.
     rows = [

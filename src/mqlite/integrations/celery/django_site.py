@@ -1,13 +1,14 @@
-"""Lets a Django project share its SQLite file with Celery's queues and results.
+"""Lets a Django project keep its own tables in the same SQLite file as Celery's queues and results.
 
-Sharing the file causes two problems, which this module solves:
+Only one connection at a time can write to the file: the connection that holds the *write lock*.
+Sharing the file therefore causes two problems, which this module solves:
 
 - SQLite refuses a transaction's write if another connection has committed since the transaction's
-  first read. Workers commit constantly, so the project's transactions would often fail. This module
-  therefore configures Django's connections to take the write lock early in a transaction.
+  first read. Celery's workers commit constantly, so the project's transactions would often fail.
+  This module therefore configures Django's connections to take the write lock early.
 - Sending a task also needs the write lock. If an `atomic` block holds the lock and sends a task on
-  a second connection, it deadlocks. `find_connection_with_write_lock` therefore returns the block's
-  own connection, so that the caller can send the task in the block's transaction.
+  a second connection, the block deadlocks. `find_connection_with_write_lock` returns the block's
+  own connection, so that the caller can send the task on that connection instead.
 """
 
 from __future__ import annotations
@@ -29,15 +30,16 @@ from mqlite.integrations.celery.directories import app_directory
 from mqlite.stores.relative_paths import using_base_directory
 
 _FILE_ATTRIBUTE: Final = "_mqlite_celery_file"
-"""The attribute of a configured Django connection that holds the resolved path of its file."""
+"""The name of an attribute that this module sets on each Django connection that it configures. The
+attribute holds the resolved path of the connection's file."""
 
 _celery_files: Final[set[str]] = set()
 """The resolved paths of the files that Celery has used in this process."""
 
 
 def register_celery_file(path: str) -> None:
-    """Registers a file that Celery uses, and configures this thread's open Django connections to
-    it. Later connections are configured when they connect."""
+    """Records that Celery uses this file, and configures this thread's open Django connections to
+    the file."""
     _celery_files.add(os.path.realpath(path))
     for connection in _open_connections():
         if connection.vendor == "sqlite":
@@ -63,14 +65,12 @@ def configure_if_shared(connection: Any) -> None:
 
 
 def _sqlite_files_of(app: Any, raw_connection: sqlite3.Connection) -> set[str]:
-    """Returns the paths of the SQLite files that a Celery app uses as its broker or result backend.
-
-    Celery loads an app's settings on first access, and loading them runs the app's hooks. This
-    function avoids causing that side effect in a database that mqlite does not use. So it returns
-    no paths if the settings are not loaded yet (`app.configured` is false) and the database of
-    `raw_connection` has no mqlite tables.
-    """
+    """Returns the paths of the SQLite files that hold a Celery app's queues and results. Returns an
+    empty set if it is too early to read the app's settings."""
     files: set[str] = set()
+    # The first access to `app.conf` loads the app's settings and runs its hooks. That side effect
+    # is acceptable only if mqlite's tables show that Celery may be using this database. If
+    # `app.configured` is true, the settings are already loaded, so there is no side effect.
     if app.configured or _has_mqlite_tables(raw_connection):
         for url in (app.conf.broker_read_url, app.conf.broker_write_url, app.conf.result_backend):
             if isinstance(url, str) and url.startswith("mqlite+sqlite:"):
@@ -92,20 +92,20 @@ def _configure_locking(connection: Any, file: str) -> None:
     from mqlite.stores.sqlite.transactions import connection_setup, django_setup, django_write_lock
 
     connections = sys.modules["django.db"].connections
-    # Record that Django's connections are configured for mqlite, even while none is open. Django's
-    # `connections` object plays the role of the "engine" here.
+    # Record that this process has connections that are configured for mqlite. The record must
+    # outlive each connection, so attach it to Django's global `connections` object. The function
+    # is named after SQLAlchemy's engines, but accepts that object too.
     mark_engine_configured(connections)
     setattr(connection, _FILE_ATTRIBUTE, file)
-    # An alias is an entry of Django's DATABASES setting. Several aliases can name the same file,
-    # and their connections must then share the file's write lock. `AliasContext` holds what a
-    # connection needs for that. `is_queue_alias` would give this alias priority for the lock.
+    # An alias is an entry in Django's DATABASES setting. Several aliases can name the same file,
+    # and then compete for its write lock. `AliasContext` lets this connection find its competitors.
     default_context = django_write_lock.AliasContext(
         file=Path(file),
-        is_queue_alias=False,
+        is_queue_alias=False,  # this connection gets no priority over the others
         list_thread_connections=partial(connections.all, initialized_only=True),
     )
-    # If the project has installed mqlite's Django app, that app may already have chosen how this
-    # connection locks. In that case, keep the app's choice instead of `default_context`.
+    # If mqlite is in the project's INSTALLED_APPS, the connection may already have lock settings.
+    # Keep those settings, and use `default_context` only as a fallback.
     lock_mode, alias_context = django_setup.current_lock_settings(connection, default_context)
     connection_setup.configure_app_locking(connection, lock_mode, alias_context)
 

@@ -1,8 +1,12 @@
-"""Turns a statement of the engine into the text that is sent to PostgreSQL.
+"""Prepares the engine's SQL statements for PostgreSQL.
 
-The *engine* is the queue logic that all databases share. It writes its SQL in SQLite's dialect, and
-declares which locks each statement needs. This module translates the SQL, adds the locking clauses,
-and puts the schema's name before each table name.
+The *engine* is the queue logic that all databases share. It writes each statement as an `Sql`
+object, which has the text in SQLite's dialect and declares the locks that the statement needs. This
+module translates the text, adds the locking clauses, and puts the schema's name before each table.
+
+There are two kinds of lock. A *row lock* comes from a clause such as `FOR UPDATE`. An *advisory
+lock* is a lock on a name that mqlite chooses, such as the name of a FIFO group. A *FIFO group* is a
+set of messages that are delivered in order.
 """
 
 from __future__ import annotations
@@ -19,10 +23,11 @@ from mqlite.stores.postgres.locking import key_locks
 ASYNC_COMMIT_CONDITION: Final = "set_config('synchronous_commit', 'off', true) = 'off'"
 """An always true condition whose side effect is that the commit does not wait for the disk."""
 _GROUP_LOCK_KEY: Final = "queue_id || E'\\n' || line"
-"""SQL for the name of the lock on a message's FIFO group (messages that are delivered in order).
-The column `line` holds the group's name, or NULL if the message is in no group."""
+"""An SQL expression for the name of the advisory lock on a message's FIFO group. The column `line`
+holds the group's name, or NULL if the message is in no group."""
 _TRY_LOCK_GROUP: Final = f"AND (line IS NULL OR {key_locks.try_engine_lock_sql(_GROUP_LOCK_KEY)})"
-"""SQL: tries to lock the message's FIFO group, and is false if that lock is taken."""
+"""An SQL condition that tries to lock the message's FIFO group. The condition is false if another
+transaction holds that lock."""
 _ROW_LOCK_CLAUSES: Final[dict[LockMode, str]] = {
     "for_update": " FOR UPDATE",
     "skip_locked": " FOR UPDATE SKIP LOCKED",
@@ -33,12 +38,11 @@ _TABLE_NAME: Final = re.compile(r"(?<![\w\".])(mqlite_\w+)")
 
 
 class RenderedStatement(NamedTuple):
-    """A statement's final text, and what the store must know about its locks to run it."""
+    """A statement's final text, and what the caller must know to run the statement."""
 
     sql: str
     advisory_key: LockKeySpec | None
-    """Describes the advisory locks (locks on names, such as a FIFO group's) that the store must
-    take before it runs the statement. None if there are no such locks."""
+    """The advisory locks that the caller must take before it runs the statement, or None."""
     is_exclusive: bool
     """Whether all other writing transactions must be locked out."""
     may_wait_for_row_lock: bool
@@ -48,13 +52,13 @@ class RenderedStatement(NamedTuple):
 
 
 def translate_with_locks(sql: Sql, *, async_lease_commit: bool = False) -> str:
-    """Returns the translated statement, with its clause for locking rows.
+    """Returns the statement in PostgreSQL's dialect, with its locking clauses.
 
-    With `async_lease_commit`, a statement that only changes leases makes its transaction commit
-    without waiting for the disk. That is safe, because if a crash loses a lease, the message is
-    simply delivered again.
+    A *lease* reserves a message for one receiver for a limited time. If `async_lease_commit` is
+    true and the statement changes only leases, its commit does not wait for the disk. A crash can
+    then lose a lease, but the message is simply delivered again.
     """
-    # Some translations become part of a stored function's source, so strip trailing spaces.
+    # Strip trailing spaces, because the text may be stored in the database as part of a function.
     translated = translation.translate_statement(sql.postgres or sql.text).rstrip(" ")
     if sql.lock_fifo_groups:
         # The statement locks each message's FIFO group, and skips the messages of locked groups.
@@ -78,9 +82,10 @@ def qualify_tables(schema: str, sql: str) -> str:
 
 @cache
 def render(schema: str, sql: Sql, async_lease_commit: bool = False) -> RenderedStatement:
-    """Returns the engine's statement as it runs in this schema."""
+    """Returns the statement, ready to run on the tables in `schema`."""
     translated = translate_with_locks(sql, async_lease_commit=async_lease_commit)
     text = qualify_tables(schema, translated)
+    # `never_locked_by_app` means that no application's transaction locks this statement's rows.
     never_waits = sql.lock_mode == "no_lock" or sql.never_locked_by_app or "SKIP LOCKED" in text
     return RenderedStatement(
         sql=text,
@@ -101,15 +106,21 @@ def render_insert(
     guard_query: str,
     is_single_row: bool,
 ) -> str:
-    """Returns an INSERT that takes the new rows as `columns.Columns`, and returns their keys.
+    """Returns an INSERT statement for one or more rows, which returns the keys of the new rows.
 
-    `guard_query` makes the INSERT conditional: if that query finds no row, nothing is inserted. The
-    query must have exactly one parameter, `$1`. Pass "" for an unconditional INSERT.
+    `insert_prefix` looks like "INSERT INTO t (a, b) VALUES", and `row_template` looks like "(?,
+    ?)". The resulting statement takes one parameter for each column. A parameter can be an array
+    that has the column's value for every row.
+
+    `guard_query` is a SELECT that makes the INSERT conditional: if the SELECT finds no row, nothing
+    is inserted. The SELECT must take one parameter, `$1`, which comes before the parameters for the
+    columns. Pass "" for an unconditional INSERT.
     """
     insert = columns.build_insert_sql(
         insert_prefix,
         row_template,
         column_types,
+        # PostgreSQL requires a name for the subquery, here `same`.
         guard_subquery=f"({guard_query} LIMIT 1) AS same" if guard_query else "",
         guard_parameter_count=1 if guard_query else 0,
         is_single_row=is_single_row,

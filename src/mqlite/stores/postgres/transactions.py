@@ -3,8 +3,12 @@
 The transaction keeps one pooled connection until it ends. Both queue operations and the
 application's own SQL run on that connection.
 
-A queue operation can have *effects* outside the database, such as waking a receiver. The
-transaction collects these effects, and publishes them only after the commit.
+Two kinds of work must wait until after the commit:
+
+- An *effect* is an action outside the database, such as waking a receiver. The transaction collects
+  the effects of its queue operations, and *publishes* (performs) them after the commit.
+- A *follow-up* is database work that an operation postpones, so that the transaction holds fewer
+  locks.
 """
 
 from __future__ import annotations
@@ -57,9 +61,9 @@ class PostgresTransaction(BackendTransaction):
         self._pool = pool
         self._connection = connection
         self._runner = runner
-        """Runs queue operations on the connection, and collects their effects. It also has a
-        private cache of queues and topics, which includes this transaction's uncommitted
-        changes."""
+        """Runs queue operations on the connection, and collects their effects. The runner has a
+        private cache of queues and topics, because other transactions must not see this
+        transaction's uncommitted changes."""
         self._cancel_lock = new_lock()
         """Keeps the connection from returning to the pool during `cancel`, which could otherwise
         cancel a statement of the connection's next user."""
@@ -112,13 +116,18 @@ class PostgresTransaction(BackendTransaction):
         return cursor
 
     def _commit(self, collect_effects: Operation[None] | None) -> Sequence[Effect]:
-        """Runs `collect_effects`, an optional final operation, and commits. Returns the effects to
-        publish."""
+        """Commits, and returns the effects to publish.
+
+        Some effects may be stored in the database instead of in memory. The operation
+        `collect_effects`, if given, reads those effects back before the commit.
+        """
         if self._connection.info.transaction_status == TransactionStatus.INERROR:
-            raise errors.InFailedSqlTransaction  # the server would roll back and report success
+            # An earlier statement has failed, so a COMMIT would roll back without raising an error.
+            raise errors.InFailedSqlTransaction
         if collect_effects is not None:
             self._runner.run(collect_effects)
-        # If a queue or topic has changed, a new version number marks the cached copies as stale.
+        # Other processes cache queues and topics too. If this transaction has changed any, bump
+        # a version number in the database, so that those processes drop their stale copies.
         self._runner.increment_version_if_changed()
         with classify_commit_errors(self._connection, repeatable=False):
             self._connection.commit()
@@ -137,12 +146,8 @@ class PostgresTransaction(BackendTransaction):
             self.store.publish_effects(effects)
 
     def _run_follow_ups(self) -> None:
-        """Runs the *follow-ups*: work that was postponed until after the commit, so that the
-        transaction would hold fewer locks.
-
-        Running the follow-ups now lets the application see their results as soon as its commit
-        returns. If they fail here, background maintenance runs them later.
-        """
+        """Runs the follow-ups now, so that the application sees their results as soon as its commit
+        returns. If they fail here, mqlite runs them later in the background."""
         with suppress(MqliteError):
             while True:
                 run_count = self.store.run(follow_up_runner.run_due(wait_for_lock=True))
@@ -155,7 +160,7 @@ class PostgresTransaction(BackendTransaction):
             self._connection.rollback()
 
     def _external_end_cause(self) -> str | None:
-        """Describes what has ended the transaction without our knowledge, such as a COMMIT that the
-        application has executed. Returns None if the transaction is still open."""
+        """Returns what has ended the transaction behind mqlite's back, or None if the transaction
+        is still open. For example, the application may have executed COMMIT as an SQL statement."""
         idle = self._connection.info.transaction_status == TransactionStatus.IDLE
         return "an SQL statement" if idle else None

@@ -1,15 +1,20 @@
-"""Polls the database for what other processes have done, in case a notification was lost.
+"""Polls the database for changes that other processes have made.
 
-A *waiter* is a thread or task of this process that waits on a *channel*. A channel is a number. For
-a receiver that waits for a message, the channel is the id of the queue. Other channels stand for
-events, such as the end of a job.
+Processes normally report their changes to each other with PostgreSQL's NOTIFY. A notification can
+be lost, so each process also polls.
+
+A *waiter* is a thread or asyncio task of this process that waits for a change. It waits on a
+*channel*, which is a number. A receiver that waits for a message uses the queue's id as its
+channel. Other channels stand for events, such as the end of a job.
+
+A *follow-up* is work that a transaction has stored in the database, to be done after its commit.
+*Maintenance* is mqlite's background work, which includes running the follow-ups.
 
 There are two kinds of poll. Each is a single statement, which keeps the load on the server low.
 
-- A *quick poll* finds the queues that have a message for a waiter. It also finds *follow-ups*: work
-  that a transaction has stored in the database, to be done after its commit.
-- A *full poll* runs about once a second, and includes the quick poll. It also checks whether
-  queues or topics have changed, and when maintenance work is next due.
+- A *quick poll* finds the queues that have a message for a waiter, and checks for follow-ups.
+- A *full poll* runs about once a second, and includes the quick poll. It also checks whether queues
+  or topics have changed, and when maintenance is next due.
 """
 
 from __future__ import annotations
@@ -52,7 +57,8 @@ _FULL_POLL: Final = f"""{_QUICK_POLL},
 
 
 class Poller:
-    """Runs the polls, and passes their results on to the parts of the store that need them."""
+    """Runs the polls and acts on the results: wakes waiters, drops stale cached queues and topics,
+    and schedules maintenance."""
 
     def __init__(
         self,
@@ -99,8 +105,8 @@ class Poller:
         self._last_full_poll_at = monotonic()
         non_queue_channels, catalog_version, *due_columns = full_poll_columns
         self._name_cache.advance_to(catalog_version)  # drops cached queues and topics if stale
-        # The poll cannot see whether an event has happened. So wake the waiters of every event, and
-        # let them check. The waiters of a deleted queue must wake up too.
+        # Each of these channels stands for an event or a deleted queue. The poll cannot see whether
+        # an event has happened, so wake all these waiters and let them check for themselves.
         for channel in non_queue_channels:
             self._waiters.wake_channel(channel)
         for due in due_times.due_work_from_row(due_columns, self._clock.now()):

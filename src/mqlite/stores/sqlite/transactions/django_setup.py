@@ -31,9 +31,12 @@ def install_lock_wrapper(
 ) -> None:
     """Installs the wrapper on a connection, or updates the settings of the installed wrapper.
 
-    A call without `alias_context` comes from `mqlite.configure`, so its `mode` is the project's
-    explicit choice. A call with `alias_context` comes from mqlite's automatic setup, and does not
-    change a mode that the project has chosen explicitly.
+    There are two kinds of caller:
+
+    - The project itself, through `mqlite.configure`, passes no `alias_context`. Its `mode` is an
+      explicit choice, and always applies.
+    - mqlite's automatic setup passes an `alias_context`. Its `mode` applies only if the project has
+      made no explicit choice.
     """
     mode_is_explicit = alias_context is None
     wrapper = find_lock_wrapper(django_connection)
@@ -54,7 +57,7 @@ def install_lock_wrapper(
         django_connection._start_transaction_under_autocommit = lambda: None
         django_connection.ops.compiler = partial(_get_compiler_class, django_connection.ops)
     else:
-        # Let Django send its own BEGIN again, in case an earlier call took the branch above.
+        # An earlier call may have suppressed Django's own BEGIN. Undo that.
         vars(django_connection).pop("_start_transaction_under_autocommit", None)
 
 
@@ -72,7 +75,8 @@ def holds_write_lock(django_connection: Any) -> bool:
     raw_connection = django_connection.connection
     if wrapper is None or not raw_connection.in_transaction:
         return False
-    # Django's own option `transaction_mode` chooses the kind of BEGIN, such as IMMEDIATE.
+    # Django's option `transaction_mode` chooses the kind of BEGIN. Every kind but DEFERRED takes
+    # the write lock immediately.
     django_mode = getattr(django_connection, "transaction_mode", None)
     if django_mode:
         begin_took_lock = django_mode != "DEFERRED"
@@ -95,9 +99,11 @@ def has_transaction_without_writes(django_connection: Any) -> bool:
 
 
 def release_locks_of_other_aliases(django_connection: Any) -> None:
-    """Makes this thread's other aliases give up the write lock, if they hold it but have not
-    written. Call this before a write that bypasses Django's cursors, because the wrapper does not
-    see such a write."""
+    """Makes this thread's other aliases give up the write lock, if they have not written yet.
+
+    The wrapper normally does this before each write. But the wrapper sees only statements that go
+    through Django's cursors, so call this function before any other write.
+    """
     if wrapper := find_lock_wrapper(django_connection):
         wrapper.make_other_aliases_give_up_lock()
 
@@ -105,8 +111,11 @@ def release_locks_of_other_aliases(django_connection: Any) -> None:
 def _create_buffered_cursor(
     django_connection: Any, create_cursor: Any, name: str | None = None
 ) -> BufferedCursor:
-    """Replaces Django's `create_cursor`. It returns a cursor whose unread rows the wrapper can load
-    into memory, to finish an open query before a write."""
+    """Replaces Django's `create_cursor`.
+
+    The wrapper must finish any open query before a write. A `BufferedCursor` allows that, because
+    it can load the query's unread rows into memory.
+    """
     return BufferedCursor(create_cursor(name), strip_tracing_proxies(django_connection.connection))
 
 
