@@ -1,11 +1,15 @@
 """The routes and handlers of mqlite's own HTTP API, `/mqlite.v1.<Service>/<Method>`.
 
-An `Rpc` describes one method of the API. `dispatch_async` validates and runs most requests, just as
-it does for local calls. This module adds what a remote call needs: decoding and encoding, checks
-that depend on the client's credential, long polls, and the fields of the request log.
+An `Rpc` describes one method of the API. Most requests are validated and run by `dispatch_async`,
+which also serves calls within a process. This module adds what a remote call needs: decoding and
+encoding, permission checks, logging, and *long polls*. A long poll is a request that waits, for
+example until a message arrives.
 
-Sends, receives and settlements (requests that end a lease, such as Complete) also have a *fast
-path*, which uses callbacks instead of an asyncio task.
+A receive *claims* messages: the client gets a temporary lock on each, called a *lease*. A
+*settlement* is a request that ends a lease, such as Complete.
+
+Sends, receives and settlements are the most frequent requests, so they also have a *fast path*. The
+fast path uses callbacks, which saves the cost of an asyncio task.
 """
 
 from __future__ import annotations
@@ -58,8 +62,8 @@ async def _run_request(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msg
     """Runs a request and returns its response struct. Raises the operation's errors, and
     `BudgetFull` if the broker has no memory to spare for the response."""
     call.log_fields = request_log_fields(request)
-    # The Celery integration keeps data in mqlite. Some writes to that data need the permission
-    # `manage`.
+    # Celery keeps its control commands and task results in mqlite. A client without the permission
+    # `manage` may change them only in limited ways.
     celery_access.check_write_permission(request, call.permissions)
     match request:
         case Receive():
@@ -68,13 +72,14 @@ async def _run_request(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msg
             watch_result = await _poll(call, request)
             call.log_success_at_debug = not watch_result
             if isinstance(watch_result, Job):
-                _hide_arguments_unless_listener(watch_result, call)
+                _hide_arguments_unless_permitted(watch_result, call)
             return rpc.build_response(watch_result)
         case Send(results=True):  # The client asks for a separate result for each message.
             return await _send_with_separate_results(call.core, request)
         case Heartbeat():
             return await _record_heartbeat(call, request)
         case SetValue() if celery_access.is_producer_write_to_shared_key(request, call.permissions):
+            # Whether this client may overwrite the Celery value depends on what is stored now.
             return rpc.build_response(await celery_access.set_for_producer(call.core, request))
         case Status():
             return await call.monitoring.status()
@@ -88,20 +93,21 @@ async def _run_request(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msg
     if isinstance(request, Peek | ReceiveDeferred):
         call.log_fields += ("msgs", len(result))
     elif isinstance(request, CreateKey | RevokeKey):
-        # Log the id only now that it is validated, because an invalid id might be a token.
+        # Log the access key's id only after it has been validated. A client might have sent the
+        # secret token in place of the id by mistake.
         call.log_fields = ("key", request.id)
     if isinstance(result, MoveResult):
         call.log_fields += ("n", result.count)
     if isinstance(result, Job):
-        _hide_arguments_unless_listener(result, call)
+        _hide_arguments_unless_permitted(result, call)
     if isinstance(result, ClaimedMessages):  # The result of `ReceiveDeferred`.
         return responses.ClaimedDeferred(result, result.truncated)
     return rpc.build_response(result)
 
 
-def _hide_arguments_unless_listener(job: Job, call: ServerCall) -> None:
-    """Removes a job's arguments unless the client has the permission `listen`. A client that can
-    only send may look up other producers' jobs, but must not read their messages."""
+def _hide_arguments_unless_permitted(job: Job, call: ServerCall) -> None:
+    """Removes a job's arguments unless the client has `listen`, the permission to read messages. A
+    client that can only send may look up any job, but must not see the job's arguments."""
     if "listen" not in call.permissions:
         job.arguments, job.arguments_cut = "", False
 
@@ -113,8 +119,8 @@ def _poll(call: ServerCall, request: Receive | WatchRequest[Any]) -> Awaitable[A
 
 
 async def _record_heartbeat(call: ServerCall, request: Heartbeat) -> HeartbeatReply:
-    """Records a worker's heartbeat. The id of the worker's access key comes from the credential,
-    not from the request, so that a worker cannot report another one."""
+    """Records a worker's heartbeat, with the id of the worker's access key. The id comes from
+    authentication instead of the request body, so that a worker cannot forge it."""
     operation = workers.heartbeat(
         request.worker,
         request.sent_at_ms,
@@ -128,13 +134,13 @@ async def _record_heartbeat(call: ServerCall, request: Heartbeat) -> HeartbeatRe
 
 
 async def _send_with_separate_results(core: OpenDatabase, request: Send) -> responses.Sent:
-    """Sends messages, and returns a result for each. A deduplication conflict is reported in its
-    message's result, even if there is only one message."""
+    """Sends messages, and returns a result for each. If a message's id was already used for
+    different content, the message's result reports the `DedupConflict`."""
     try:
         sent: SequenceNumbers = await dispatch_async(core, request)
     except DedupConflict as dedup_error:
-        # A send of a single message raises its conflict. Report it the way a batch does: with the
-        # sequence number 0, and the error under the message's index.
+        # `dispatch_async` raises the conflict only if the request has a single message. Build what
+        # it returns for a batch: the sequence number 0, and the error under the message's index.
         sent = SequenceNumbers([0])
         sent.conflicts = {0: dedup_error}
     results = [responses.SentMessageResult(seq) for seq in sent]
@@ -158,10 +164,10 @@ async def _run_receive(call: ServerCall, request: Receive) -> responses.Claimed:
     waited_ms = 0
     if claimed and is_long_poll:
         waited_ms = clock.elapsed() - began_ms
-        # The client estimates that a lease ends `waited_ms + lease_ms` after it sent the request.
-        # `check_leases_after_commit` sets each message's `lease_ms` to the time left, and drops
-        # messages whose lease has expired. Measuring `waited_ms` first ensures that the estimate is
-        # never later than the real end.
+        # The client counts a lease from the moment that it sent the request, and adds `waited_ms`
+        # to allow for the wait. So `lease_ms` must be the time that is left after the wait. The
+        # next call updates each message's `lease_ms`, and drops messages whose lease has expired.
+        # It must come after `waited_ms` is measured, or the client would overestimate the lease.
         claimed.check_leases_after_commit(clock.now())
     call.log_fields += ("msgs", len(claimed))
     call.log_success_at_debug = not claimed
@@ -238,7 +244,7 @@ async def _run_and_encode(rpc: Rpc, call: ServerCall, request: Request[Any]) -> 
 
 
 def _decode_request(rpc: Rpc, body: bytes | bytearray) -> Request[Any]:
-    """Decodes the body. A request class without fields is instantiated instead."""
+    """Decodes the request from the body. If the method takes no fields, the body is ignored."""
     return decode(rpc.request_decoder, body) if rpc.takes_fields else rpc.request_type()
 
 

@@ -26,7 +26,8 @@ from mqlite.stores.store import Store
 from mqlite.stores.waiters import ThreadWaiter
 
 _NO_QUEUE: Final = 0
-"""The queue id for the waiter that watches for canceled jobs, which belongs to no queue."""
+"""A placeholder queue id. The waiter for canceled jobs uses it, because that waiter is not tied to
+a queue."""
 
 
 class _CallbackEvent:
@@ -55,8 +56,8 @@ class StoreWakeups:
         self._cancellation_waiter: ThreadWaiter | None = None
 
     def receives_commit_notifications(self) -> bool:
-        """Whether the store is notified when another process commits. Otherwise the store polls,
-        because it cannot start a thread that listens for commits."""
+        """Whether the store is notified when another process commits. This is false if the store
+        cannot start a thread to listen for commits, and has to poll instead."""
         return self._store.waiters.poll_other_processes is None
 
     def take_woken_queues(self) -> list[str]:
@@ -76,8 +77,11 @@ class StoreWakeups:
             self._store.waiters.unregister(waiter)  # The store then wakes the next waiter.
 
     def before_claim(self, queue: str) -> None:
-        """Call this before claiming messages from the queue. Replaces the queue's waiter, if any,
-        so that a message that arrives right after the claim causes a new wake-up."""
+        """Call this before claiming messages from the queue.
+
+        A waiter is woken only once. So this method replaces the queue's waiter, to get a new
+        wake-up if a message arrives right after the claim.
+        """
         waiter = self._waiter_by_queue.get(queue)
         if waiter is not None:
             self._replace_waiter(queue, waiter.queue_id)
@@ -105,8 +109,9 @@ class StoreWakeups:
         for state in states:
             self.after_claim(state.name, state.id)
             if state.next_delivery:  # the queue has a claimable message
-                # Record an unused wake-up. If the worker does not claim the message,
-                # `pass_on_wakeups` then wakes another receiver.
+                # The store may have woken no other receiver for this message. So treat the message
+                # as a wake-up that this worker has collected. If the worker does not claim the
+                # message, `pass_on_wakeups` then wakes another receiver.
                 waiter = self._waiter_by_queue[state.name]
                 self._unused_wakeups[state.name] = waiter
                 waiter.woken = True  # `unregister` passes on only a woken waiter's wake-up.
@@ -128,7 +133,8 @@ class StoreWakeups:
         return was_woken
 
     def stop_watching_queues(self) -> None:
-        """Stops the wake-ups for new messages. Those for canceled jobs continue until `close`."""
+        """Stops the wake-ups for new messages. Wake-ups for canceled jobs continue until
+        `close`."""
         for waiter in [*self._waiter_by_queue.values()]:
             self._store.waiters.unregister(waiter)
 
@@ -138,8 +144,8 @@ class StoreWakeups:
             self._store.waiters.unregister(self._cancellation_waiter)
 
     def _replace_waiter(self, queue: str, queue_id: int) -> None:
-        """Unregisters the queue's old waiter, and registers a new waiter. The new waiter goes to
-        the end of the store's list, so the receivers of this process are woken in turn."""
+        """Replaces the queue's waiter. The store wakes waiters in the order of their registration,
+        so the other receivers of this process get their turn before this worker does."""
         waiters = self._store.waiters
         self._unused_wakeups.pop(queue, None)
         old_waiter = self._waiter_by_queue.get(queue)

@@ -18,8 +18,8 @@ from mqlite.durations import MAX_MS
 from mqlite.runtime.locks import new_lock
 
 UNKNOWN_DUE_TIME: Final = 0
-"""Means that only a query can find the due time. The value is a time in the past, so the work
-counts as due, and a pass runs."""
+"""Means that the due time must be read from the database. The value is a time in the past, so a
+pass runs immediately and reads the real due time."""
 NEVER: Final = MAX_MS
 """There is no work of this kind."""
 
@@ -27,27 +27,33 @@ NEVER: Final = MAX_MS
 class MaintenanceDueTimes:
     """The next due time of each kind of work, in epoch milliseconds. Thread-safe.
 
-    A due time is unknown while its pass runs, and after the pass has failed. A commit during the
-    pass is not missed: either the pass sees its rows, or `record_due_time` records it.
+    While a pass runs, the due time of its kind is unknown. Two sources then report due times to
+    `record_due_time`: the pass itself, and any transaction that commits new work meanwhile. When
+    the pass ends, the earliest reported time becomes the due time. So new work is not missed, even
+    if it was committed after the pass had read the database.
     """
 
     def __init__(self) -> None:
         self.on_due_time_moved_earlier: Callable[[], None] = lambda: None
         self._lock = new_lock()
         self._due_times: dict[str, int] = {}
-        """The due time of each kind whose last pass has succeeded."""
+        """The known due times. A kind has no entry before its first pass, during a pass, and after
+        a failed pass."""
         self._earliest_recorded: dict[str, int] = {}
-        """The earliest time recorded for each kind since its pass last started."""
+        """For each kind, the earliest time that `record_due_time` has received since the start of
+        the latest pass. This dict collects the times while `_due_times` has no entry."""
 
     def earliest(self, kind: str) -> int:
         """Returns when work of `kind` is next due, `NEVER`, or `UNKNOWN_DUE_TIME`."""
         return self._due_times.get(kind, UNKNOWN_DUE_TIME)
 
     def record_due_time(self, kind: str, at: int) -> None:
-        """Records that work of `kind` becomes due at `at`. Call it only after the commit."""
+        """Records that work of `kind` becomes due at the time `at`. Call this only after the work
+        has been committed, so that a pass can find the work."""
         if at >= self._earliest_recorded.get(kind, NEVER):
-            # An equal or earlier time is already recorded. This check needs no lock: if a pass
-            # clears that record concurrently, the pass's own query will see the caller's commit.
+            # An equal or earlier time is already recorded, so there is nothing to do. The check
+            # needs no lock. A pass might start right now and clear the recorded time, but the pass
+            # then finds the caller's work in the database.
             return
         with self._lock:
             if at < self._earliest_recorded.get(kind, NEVER):
@@ -60,14 +66,15 @@ class MaintenanceDueTimes:
             self.on_due_time_moved_earlier()
 
     def invalidate(self, now: int) -> None:
-        """Makes all work due now. Use it if a commit may have gone unrecorded."""
+        """Makes every kind of work due now. Call this if a transaction may have added work without
+        a call of `record_due_time`."""
         for kind in self._due_times.copy():
             self.record_due_time(kind, now)
 
     @contextmanager
     def refreshing(self, kind: str) -> Iterator[None]:
-        """Wraps a pass, which must report its earliest remaining work to `record_due_time`. If the
-        pass raises, the due time stays unknown."""
+        """Surrounds one pass. The code in the `with` block must report the due time of any
+        remaining work to `record_due_time`. If the block raises, the due time stays unknown."""
         with self._lock:
             self._due_times.pop(kind, None)
             self._earliest_recorded.pop(kind, None)

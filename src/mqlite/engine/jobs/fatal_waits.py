@@ -4,8 +4,9 @@ A job can pause to wait for a signal, or for its child jobs. A wait for child jo
 *gather*. Each wait is a row of `mqlite_checkpoints`, whose `kind` is 'wait' for a signal and
 'gather' for child jobs.
 
-A wait is marked `fatal` if its timeout or a failed child made the job fail. A retried job reads the
-same row, so without a reset it would fail again immediately.
+A wait is marked `fatal` if it made the job fail: either the wait timed out, or a child failed. A
+retried job runs its code from the start, and reads the stored outcome of each wait. Without a
+reset, the job would therefore fail again immediately.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -39,12 +40,14 @@ SELECT_FAILED_CHILDREN: Final = Sql.no_lock("""
       FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE d.job_id = ?1 AND d.place >= ?2 AND d.place < ?3 AND a.phase || '' = 'failed'
 """)
-"""Selects the failed children of one gather. Parameters: the parent's job id, and the start and end
-of the gather's range of `place` values.
+"""Selects the failed children of one gather.
 
-A row of `mqlite_dependencies` links the parent (`job_id`) to each child (`after_id`). `place`
-numbers these rows, and each gather has its own range of numbers. The `|| ''` keeps the planner from
-choosing a worse index.
+A row of `mqlite_dependencies` links a parent (`job_id`) to one child (`after_id`). A parent can
+have several gathers, so the column `place` tells their rows apart: the children of one gather have
+consecutive numbers. The query reads the rows of the parent `?1` with `?2 <= place < ?3`.
+
+Appending `|| ''` to `phase` keeps the database from using an index on that column, which would be
+slower here.
 """
 
 
@@ -67,15 +70,19 @@ def reset_fatal_waits(job_ids: Collection[str]) -> OperationSteps[dict[int, dict
 def _undo_fatal_timeouts(job_ids_json: str) -> OperationSteps[None]:
     """Forgets the timeout that made each of these jobs fail while it waited for a signal.
 
-    A wait's row counts how often the wait has timed out. With a count of 3, the job's code caught
-    two timeouts and failed on the third. So this function deletes the row, and saves it again with
-    a count of 2. A row with a count of 1 is only deleted.
+    A job can catch a timeout, and wait for the same signal again. The wait's row counts the
+    timeouts. When the job reruns, the counted timeouts are raised again without waiting, so that
+    the job's code takes the same path as before.
+
+    Only the last timeout was fatal, so this function lowers the count by one. With a count of 3,
+    for example, the retried job gets two timeouts immediately, and then really waits. If no timeout
+    remains, the row is deleted.
     """
     deleted_waits = yield Statement(DELETE_FATAL_TIMEOUTS, (job_ids_json,))
-    for job_id, name, saved_at, stored_count in deleted_waits:
-        if not stored_count:
+    for job_id, name, saved_at, count_json in deleted_waits:
+        if not count_json:
             continue
-        handled_timeouts = _parse_timeout_count(stored_count) - 1
+        handled_timeouts = _parse_timeout_count(count_json) - 1
         if handled_timeouts > 0:
             fatal = 0
             value = b"%d" % handled_timeouts
@@ -84,8 +91,8 @@ def _undo_fatal_timeouts(job_ids_json: str) -> OperationSteps[None]:
             )
 
 
-def _parse_timeout_count(stored_count: bytes) -> int:
+def _parse_timeout_count(count_json: bytes) -> int:
     """Returns the number of timeouts in the `value` column of a wait. A JSON value that is not an
     integer means one timeout."""
-    count = json.loads(stored_count)
+    count = json.loads(count_json)
     return count if isinstance(count, int) else 1

@@ -49,7 +49,8 @@ INSERT_WAIT: Final = Sql.write("""
      WHERE mqlite_checkpoints.state = 'timed_out'
     RETURNING id
 """)
-"""Starts a wait, or restarts one that has timed out. Returns no row for any other existing wait."""
+"""Starts a wait, and returns its id. If the job already has a wait of this name and kind, that wait
+is restarted only if it has timed out. Otherwise nothing changes, and no row is returned."""
 SELECT_WAIT: Final = Sql.no_lock(f"""
     SELECT c.id, c.due_at, CASE WHEN c.state <> 'waiting' OR {waits.WAIT_IS_OVER_SQL} THEN 1 ELSE 0 END
       FROM mqlite_checkpoints AS c WHERE c.job_id = ? AND c.name = ? AND c.kind = ?
@@ -70,9 +71,9 @@ PARK_MESSAGE: Final = Sql.write("""
 The statement clears the time to live. It also lowers the delivery count, so that parking does not
 use up one of the job's attempts.
 
-`enqueued_at` moves to `?2` too. If the job fails later, its message is kept as a *dead letter*,
-and dead letters are deleted by age. With the old time, the dead letter of a job that had waited
-for weeks could be deleted immediately.
+The statement also sets `enqueued_at` to the due time. The message of a failed job is kept only
+until it reaches a certain age, counted from `enqueued_at`. Without the update, a job that waited
+for weeks and then failed could lose its message immediately.
 """
 CLEAR_TTL: Final = Sql.write("UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE seq = ?")
 
@@ -132,8 +133,9 @@ def _park(
     yield MARK_SAFE_TO_RETRY
     queue = yield from settle.resolve_settlement_queue(queue_name, seq, token)
     now: int = yield GET_TIME
-    # A client may send this request twice. So this function ends by storing a *receipt*: a digest
-    # of the request. `lock_leased_row` returns None if it finds that receipt.
+    # A client may send this request twice. To recognize the repetition, this function ends by
+    # storing a *receipt*, which holds a digest of the request. If the receipt already exists,
+    # `lock_leased_row` returns None.
     request_digest = receipts.digest(queue.id, seq, token, "parked", kind, name)
     message_row = yield from settle.lock_leased_row(queue, seq, token, now, request_digest)
     if message_row is None:  # this is a repetition, so the job is parked already
@@ -176,13 +178,13 @@ def _park_job_and_message(
         job_phase = "blocked"
         message_state = "deferred"
     limit_key_by_seq = dict((yield Statement(PARK_JOB, (wait_id, job_phase, seq))))
-    # A job with a concurrency or rate limit occupies a *slot* of that limit. Vacate the slot before
-    # `PARK_MESSAGE` lowers the delivery count. With the lower count, this run would look as if it
-    # had never started, and would not count toward the rate limit.
+    # A running job occupies a *slot* of its concurrency or rate limit, if it has such a limit. Free
+    # the slot before `PARK_MESSAGE` lowers the delivery count. With the lower count, the job would
+    # seem never to have started, and this run would not count toward the rate limit.
     yield from job_limits.vacate_slots(limit_key_by_seq)
     yield ExecuteMany(PARK_MESSAGE, [(message_state, due_at or now, seq)])
-    # With debouncing, a newer job replaces an older job that has the same key. Cancel this job if
-    # it was replaced in that way.
+    # If the job is *debounced*, a newer job with the same key replaces it. If such a newer job was
+    # enqueued while this job was running, cancel this job now.
     yield from superseded.cancel_if_superseded([seq])
     yield CountMessageEvent("released", queue.id)
     if due_at:

@@ -4,14 +4,18 @@ A *claim* is the transaction that takes a batch of messages for a receiver. The 
 disconnect or be interrupted before it gets the batch. One of three operations then undoes the
 claim:
 
-- `undo_leasing` releases the leases of a normal receive.
-- `undo_deletion` inserts the messages of a receive-and-delete again.
-- `undo_attempt` undoes either kind of receive, if the client sent an *attempt id*.
+- `undo_leasing` is for a normal receive, which *leases* (temporarily locks) the messages. The
+  operation releases the leases.
+- `undo_deletion` is for a *receive-and-delete*, which deletes the messages as it takes them. The
+  operation inserts the messages again.
+- `undo_attempt` is for either kind of receive, if the client sent an *attempt id*.
 
-An attempt id makes a receive safe to retry. The engine records the batch under that id, as a
-`ReceiveAttempt`. If the client sends the id again, the engine *replays* the batch: it returns the
-same messages again, and sets `repeated` in the record. Two responses then carry the batch, and
-either may have reached the receiver. So a replayed batch is not undone automatically.
+An attempt id makes a receive safe to retry. The claim records its batch under that id, as a
+`ReceiveAttempt`. If the client sends the id again, the batch is *replayed*: the client gets the
+same messages again.
+
+A replayed batch is not undone automatically. Even if one response was lost, the other response may
+have reached the receiver, which could be processing the messages.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -135,8 +139,9 @@ def undo_attempt(queue_id: int, attempt_id: str, batch_id: bytes) -> OperationSt
 def cancel_receive(queue_name: str, attempt_id: str, *, repeated: bool) -> OperationSteps[int]:
     """Undoes a receive on behalf of a client that knows only its attempt id.
 
-    With `repeated`, the batch is undone even if it was replayed. That is safe only if no other
-    receiver uses the attempt id, because the client then knows that neither response was used.
+    With `repeated`, the batch is undone even if it was replayed. A client may ask for this only if
+    no other receiver uses the same attempt id. Otherwise the other receiver might have got the
+    replayed batch, and be processing the messages.
 
     Returns the number of messages affected. Raises InvalidArgument.
     """

@@ -1,11 +1,14 @@
 """Stores queues in a remote libSQL database, which any number of processes can share.
 
-Each piece of database work, such as sending a message, is an *operation*. A thread of a pool runs
-the operation in one transaction, with a `LibsqlRunner`, and retries it after a transient error. A
-`Watcher` polls the server to learn what other processes have done.
+Each piece of database work, such as sending a message, is an *operation*. Operations run in thread
+pools, each in a transaction, and are retried after a transient error.
 
-The *catalog* is the set of all queues and topics. The store keeps a cache of the catalog in its
-attribute `name_cache`.
+*Maintenance* is background work, such as ending expired leases. (A lease is a receiver's temporary
+lock on a message.) A `Watcher` polls the server to learn when maintenance is due, and what other
+processes have done.
+
+The *catalog* is the set of all queues and topics. The store caches the catalog, so that looking up
+a queue by name needs no request to the server.
 """
 
 from __future__ import annotations
@@ -56,26 +59,26 @@ _SETTLEMENT_THREADS: Final = 2
 finished work does not wait behind sends."""
 _READER_THREADS: Final = 4
 _BATCH_WAIT_FRACTION: Final = 0.1
-"""The thread pool saves round trips by running operations in batches. It waits for more operations
-to join a batch for this fraction of the last round-trip time."""
+"""The thread pool saves round trips to the server by running operations in batches. Before it
+starts a batch, it waits briefly for more operations. The wait is this fraction of the last
+round-trip time."""
 _MAX_BATCH_WAIT_S: Final = 0.005
 _MIN_PASS_INTERVAL_MS: Final = 60_000
-"""A maintenance pass is a periodic task, such as expiring leases. This store schedules each pass no
-more often than this interval. Work with a known due time is not delayed: the `Watcher` polls for
-due work, and the pass then runs immediately."""
+"""The shortest interval between the periodic runs (*passes*) of one maintenance task. The long
+interval does not delay work that has a due time: when the `Watcher` finds due work, the pass runs
+immediately."""
 _END_LEASES_TIMEOUT_S: Final = 1.0
-"""When the store closes, it ends its leases (its temporary locks on received messages) in chunks.
-This is the timeout for one chunk."""
+"""When the store closes, it ends its leases in chunks. This is the timeout for one chunk."""
 _SELECT_SIZE: Final = Query(
     "SELECT page_count * page_size FROM pragma_page_count(), pragma_page_size()"
 )
 
 
 class LibsqlStore(RemoteStore):
-    """The `Store` on a libSQL server. Each operation is a transaction of its own; the server runs
-    one at a time."""
+    """A store whose database is on a libSQL server."""
 
-    supports_visit = True  # a short-lived process may open the store without running maintenance
+    # A *visit* is a brief use of the store by a short-lived process, which skips maintenance.
+    supports_visit = True
     location: LibsqlLocation
     name_cache: LibsqlCatalogCache  # the catalog cache
 
@@ -137,9 +140,10 @@ class LibsqlStore(RemoteStore):
         return applied
 
     def _sync_clock(self, deadline: float) -> None:
-        """Measures the server's time, if it is not known or this machine's clock has jumped."""
-        # Passing a `clock` to the constructor turns off both automatic maintenance and the use of
-        # the server's clock, so one flag covers both.
+        """Measures how far the server's clock differs from this machine's. The measurement is
+        repeated only after this machine's clock has jumped."""
+        # `_auto_maintenance` is false if the constructor was given a `clock`. The store then uses
+        # the given clock instead of the server's.
         uses_server_clock = self._auto_maintenance
         if uses_server_clock and self._server_clock.needs_measurement:
             self._server_clock.measure_offset(self.server, deadline)
@@ -150,12 +154,12 @@ class LibsqlStore(RemoteStore):
 
     def run_overdue_maintenance(self) -> None:
         super().run_overdue_maintenance()
-        # A process that only sends messages never calls this method, and can poll rarely. Any other
-        # process depends on timely maintenance, so make the watcher poll more often.
+        # This method is called before a request that depends on maintenance, such as a receive.
+        # From now on the watcher must poll more often, so that maintenance runs on time.
         self._watcher.use_short_refresh_interval()
 
     def _pool_for(self, ticket: Ticket) -> OperationPool:
-        """Returns the thread pool for a ticket, which is an operation that waits to be run."""
+        """Chooses the read pool or the write pool. A `Ticket` holds a submitted operation."""
         is_read = ticket.operation is not None and ticket.operation.read_only
         return self._read_pool if is_read else self._thread_pool
 
@@ -189,8 +193,9 @@ class LibsqlStore(RemoteStore):
         Two errors make the operation start again:
 
         - The catalog cache was outdated. The next try does not use the cache.
-        - The operation exceeded a size limit of the server. The next try has a smaller `row_limit`,
-          which is the most rows to lease or read at a time; 0 means no limit.
+        - The operation exceeded a size limit of the server. The next try has a smaller `row_limit`.
+
+        `row_limit` is the maximum number of rows to lease or read at a time; 0 means no limit.
         """
         runner = LibsqlRunner(
             self.server,
@@ -224,8 +229,8 @@ class LibsqlStore(RemoteStore):
                 )
             raise
         self.publish_effects(runner.take_effects())
-        # A lease can expire during a slow commit. A result that contains leases therefore has a
-        # method that drops or reports the expired leases.
+        # A lease can expire during a slow commit, and the caller must not take it for valid.
+        # Results that contain leases have this method, which removes or reports the expired leases.
         check_leases = getattr(result, "check_leases_after_commit", None)
         return result if check_leases is None else check_leases(self.clock.now())
 

@@ -1,8 +1,11 @@
 """Builds the statement that inserts a message, and any job that it has, in one round trip.
 
-The statement runs outside a transaction. Its values come from this process's cached settings of the
-queue, which may be out of date. So the statement writes only if the catalog version is still the
-one that was cached. That version is a counter that every change of a queue or topic increments.
+To save the round trips for BEGIN and COMMIT, the statement runs in autocommit mode. Its values are
+computed from the queue's settings, which this process has cached and which may be out of date.
+
+The *catalog version* detects outdated settings. It is a counter in the database that increases
+whenever a queue or topic changes. The statement writes only if the version has not changed since
+the settings were cached.
 """
 
 from __future__ import annotations
@@ -38,8 +41,9 @@ _TEXT_PARAMETERS: Final = {
     *MESSAGE_TEXT_FIELDS,
 }
 _SET_SHORT_LOCK_TIMEOUT: Final = "set_config('lock_timeout', '50', true) = '50ms'"
-"""An always true condition whose side effect is to set the lock timeout to 50 ms. That limits the
-wait if another open transaction has inserted a job with the same id."""
+"""A condition that is always true. Its purpose is its side effect: it sets the lock timeout to 50
+ms. The insert could otherwise wait a long time, if another open transaction has inserted a job with
+the same id."""
 
 
 def build_parameters(
@@ -71,8 +75,11 @@ _INSERT_JOB: Final = f"""
                    '', 0, 0, 0, seq, 0, 0, enqueued_at, {_PLACEHOLDERS["job_retain_ms"]}, {_PLACEHOLDERS["job_call_id"]}
               FROM message WHERE job_id <> ''"""
 """Inserts the job of the new `message`, if it has one. The empty strings and zeros mean that the
-job has no unique key, no concurrency or rate limit, and no job to wait for. A job that stands alone
-has its own `seq` as its `workflow`."""
+job has no unique key, no concurrency or rate limit, and no job to wait for.
+
+Jobs that depend on each other share a number in the column `workflow`. This job depends on no other
+job, so it uses its own sequence number, `seq`.
+"""
 
 
 @cache
@@ -85,8 +92,10 @@ def build_sql(version_check: str, *, separate_payload: bool) -> str:
     2. `message`: the message.
     3. `job`: the message's job, if it has one.
 
-    The statement returns the new sequence number. It writes and returns nothing if the job's id is
-    taken, or if the query `version_check` finds no row because the catalog version is not `$1`.
+    `version_check` is a query that returns a row only if the catalog version equals `$1`.
+
+    The statement returns the message's sequence number. It writes nothing and returns no row if the
+    catalog version has changed, or if the job's id is already taken.
     """
     # The first INSERT selects from this clause, which has one row if the send may go ahead.
     from_checks = f"""
@@ -108,7 +117,8 @@ def build_sql(version_check: str, *, separate_payload: bool) -> str:
         payload_cte = ""
         message_source = from_checks
     message_values = ", ".join(value_by_column[name] for name in _MESSAGE_COLUMNS)
-    # `head` is 1, because no earlier message of a FIFO group blocks this one.
+    # `head = 1` means that the message does not have to wait for an earlier message. Only messages
+    # in a FIFO group ever have to wait.
     return f"""
         WITH {payload_cte} message AS (
             INSERT INTO mqlite_messages ({_MESSAGE_COLUMN_LIST}, job_id, head)

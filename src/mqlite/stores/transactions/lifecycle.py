@@ -63,9 +63,9 @@ class HeldTransaction(ABC):
     release_resources: Callable[[], None]
     """Releases the transaction's lock or connection unconditionally.
 
-    This is an attribute instead of a method, so that Ctrl-C cannot prevent the release. Python can
-    raise KeyboardInterrupt on entering any function written in Python, even in a `finally` block.
-    It does not do so on entering a function written in C, so a backend can store one here.
+    This is an attribute instead of a method, so that a backend can assign a function written in C.
+    Ctrl-C cannot prevent such a function from running. In contrast, a function written in Python
+    can get a KeyboardInterrupt before its first line, even if it is called from a `finally` block.
     """
 
     @property
@@ -87,8 +87,11 @@ class HeldTransaction(ABC):
 
     @abstractmethod
     def execute(self, sql: str, parameters: Parameters = ()) -> Any:
-        """Runs the caller's SQL; the cursor lives until the transaction ends. Raises the database
-        library's errors, and InvalidArgument for a statement that would end the transaction."""
+        """Runs the caller's SQL, and returns a cursor that is valid until the transaction ends.
+
+        Raises InvalidArgument for a statement that would end the transaction, such as COMMIT.
+        Errors of the database library propagate.
+        """
 
     @abstractmethod
     def executemany(self, sql: str, rows: Iterable[Parameters]) -> Any:
@@ -114,9 +117,12 @@ class BackendTransaction(HeldTransaction):
         self.store = store
         self._meter = meter
         self._savepoints = SavepointTracker()
-        """Detects savepoints in the caller's SQL. If the caller rolls back to a savepoint, the
-        effects collected since that savepoint must be discarded. So from the first savepoint on,
-        effects are stored in a database table, where a rollback removes them automatically."""
+        """Detects savepoints in the caller's SQL.
+
+        Effects are normally collected in memory. But a rollback to a savepoint must discard the
+        effects that were collected after the savepoint. So once the caller has created a savepoint,
+        effects are stored in a database table, where a rollback removes them automatically.
+        """
         self._began_at = perf_counter()
 
     def run(self, operation: Operation[T]) -> T:

@@ -1,8 +1,11 @@
 """Lists a subscription's deliveries, and the failures of one delivery, for the `/v1` API.
 
 Each subscription of a topic has its own *backing queue*. Publishing a message to the topic puts a
-copy into these queues, and each copy is a *delivery*. Each failed attempt to process a delivery is
-recorded as a *failure*.
+copy into these queues, and each copy is a *delivery*. Deliveries have increasing sequence numbers
+(`seq`).
+
+A receiver *leases* (temporarily locks) a delivery to process it. Each failed attempt is recorded as
+a *failure*. After too many failures, the delivery is set aside as a *dead letter*.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -35,7 +38,7 @@ SELECT_LISTED: Final = Sql.no_lock(f"""
 class DeliveryListEntry(NamedTuple):
     message: MessageData
     token: str
-    """The lock token, or "" if the delivery is not leased."""
+    """The token that identifies the lease, or "" if the delivery is not leased."""
     dead_lettered_at: int
     """When the delivery became a dead letter, or 0 if it is not one."""
 
@@ -50,29 +53,30 @@ def list_deliveries(
     limit: int,
     reserve_memory: ReserveMemory | None = None,
 ) -> OperationSteps[tuple[list[DeliveryListEntry], bool]]:
-    """Returns a page of deliveries, newest first, and whether more follow. A page ends at 32 MiB.
+    """Returns a page of deliveries, newest first, and whether more follow.
+
+    The page has at most `limit` deliveries, and fewer if their size would exceed 32 MiB.
 
     - `dead`: lists dead letters, instead of waiting and leased deliveries.
     - `before`: only deliveries with a lower sequence number are listed.
-    - `reserve_memory`: gets the size of the page in bytes, and raises if memory is short.
+    - `reserve_memory`: is called with the page's size in bytes before the page is read. It can
+      raise an error to refuse the page.
 
     Raises NotFound, and any error from `reserve_memory`.
     """
     queue = yield from require_backing_queue(topic, subscription)
     states = ("dead_lettered",) if dead else (*WAITING_STATES, "locked")
-    # An index range is a part of a database index that holds messages in certain states.
-    # `find_seqs` takes the names of the ranges to search, each with an extra SQL parameter. These
-    # ranges need no parameter, so each name maps to "".
-    sources = dict.fromkeys(state_ranges.index_ranges(states), "")
+    # Search only the parts of the index that hold messages in these states. `find_seqs` takes the
+    # names of the parts as the keys of a dict. The values are unused here.
+    index_parts = dict.fromkeys(state_ranges.index_ranges(states), "")
     # Ask for one more than `limit`, to learn whether another page follows.
-    seqs = yield from find_seqs(queue, sources, before - 1, limit + 1, newest_first=True)
-    rows, covered_count = yield from read_page(SELECT_LISTED, seqs[:limit], reserve_memory)
+    seqs = yield from find_seqs(queue, index_parts, before - 1, limit + 1, newest_first=True)
+    rows, seqs_in_page_count = yield from read_page(SELECT_LISTED, seqs[:limit], reserve_memory)
     entries = []
     for row in rows:
         token, dead_lettered_at = row[columns.MESSAGE_COLUMN_COUNT :]
         entries.append(DeliveryListEntry(columns.message_from_row(row), token, dead_lettered_at))
-    # `covered_count` is how many of the sequence numbers fit into the page.
-    has_more = covered_count < len(seqs)
+    has_more = seqs_in_page_count < len(seqs)
     return entries, has_more
 
 
@@ -80,8 +84,8 @@ def list_deliveries(
 def list_failures(
     topic: str, subscription: str, message_id: str, before: int, limit: int
 ) -> OperationSteps[tuple[int, list[Failure]]]:
-    """Returns the id of the subscription's queue, and the delivery's failures with ids below
-    `before`, newest first. Raises NotFound."""
+    """Returns the backing queue's id, and up to `limit` failures of one delivery, newest first.
+    Only failures with an id below `before` are listed. Raises NotFound."""
     queue = yield from require_backing_queue(topic, subscription)
     delivery = yield from require_delivery(queue, message_id)
     failures = yield from failure_history.read_failures(delivery.seq, before, limit)

@@ -12,6 +12,9 @@ whether anything holds the job back:
 The message of a blocked or limited job has the state "deferred", which hides it from workers. The
 message becomes "active" when the job may run.
 
+A job is blocked or limited only once it is *due*, which means that its scheduled time has come.
+Until then the job is "open", even if it depends on other jobs, and its message is "scheduled".
+
 A transaction must lock a job's message before it changes the phase. The generators here yield SQL
 for the store to run; see `engine/steps.py`.
 """
@@ -32,10 +35,9 @@ from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 
 JOB_PHASE_SQL: Final = """(
     SELECT j.phase FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq AND j.forget_at = 0)"""
-"""SQL for the phase of a message's job, or NULL if the message has no unfinished job. Only
-unfinished jobs have `forget_at = 0`.
+"""SQL for the phase of a message's job, or NULL if the message has no unfinished job.
 
-A message that outlives its job therefore counts as a plain message.
+`forget_at` is the time at which a finished job will be deleted. It is 0 for an unfinished job.
 """
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 SET_PHASE_WHEN_DUE: Final = Sql.write(f"""
@@ -80,8 +82,10 @@ RESTART_AGE: Final = Sql.write(f"""
            expires_at = CASE WHEN ttl_ms > 0 THEN max(visible_at, ?) + ttl_ms ELSE 0 END
      WHERE {_SEQ_IN_LIST} RETURNING expires_at
 """)
-"""Treats messages as if they were enqueued now, so that the time a job spent blocked does not
-count. This resets each message's age, position in the queue (`sort_at`) and time to live.
+"""Treats messages as if they were enqueued now, so that a job does not expire because of the time
+that it spent blocked. The statement resets each message's age, its position in the queue
+(`sort_at`) and its expiry time.
+
 Parameters: the current time (three times), and the sequence numbers."""
 
 
@@ -102,8 +106,11 @@ def set_phases_of_due_jobs(seqs: Sequence[int]) -> OperationSteps[list[int]]:
 
 
 def reset_for_retry(is_due_now_by_seq: Mapping[int, bool], error: str) -> OperationSteps[None]:
-    """Prepares jobs for another attempt after a failure, and frees their slots. A job with a limit
-    needs a new slot, and asks for it right away if its retry is due now."""
+    """Prepares jobs for another attempt after a failure, and frees their slots.
+
+    A job with a limit then needs a new slot. If its retry is due now, the job competes for a slot
+    immediately. Otherwise it does so when the retry becomes due.
+    """
     rows = yield Statement(RESET_AFTER_FAILURE, (error, json.dumps([*is_due_now_by_seq])))
     yield from job_limits.vacate_slots(dict(rows))
     yield from set_phases_of_due_jobs(
@@ -122,14 +129,14 @@ def reset_after_release(seqs: Sequence[int]) -> OperationSteps[None]:
 
 
 def reset_after_delayed_release(seq: int) -> OperationSteps[None]:
-    """Resets a job that was released with a delay, and frees its slot."""
+    """Clears the progress of a job that a worker has released to run later, and frees its slot."""
     rows = yield Statement(CLEAR_PROGRESS_OF_ONE, (seq,))
     yield from job_limits.vacate_slots(dict(rows))
 
 
 def reopen_failed_jobs(queue: Queue, seq_by_job_id: Mapping[str, int]) -> OperationSteps[None]:
-    """Makes failed jobs unfinished again, after their messages were moved from the dead letters
-    into `queue`."""
+    """Makes failed jobs unfinished again, so that they can be retried. The caller has already moved
+    their messages into `queue`."""
     if not seq_by_job_id:
         return
     yield ExecuteMany(
@@ -138,12 +145,12 @@ def reopen_failed_jobs(queue: Queue, seq_by_job_id: Mapping[str, int]) -> Operat
     if queue.is_strict_fifo:
         yield from job_limits.check_no_limited_jobs(queue)
     yield from set_phases_of_due_jobs([*seq_by_job_id.values()])
-    # A failure handler is a job that runs only if one of its predecessors fails. A reopened job has
-    # no outcome yet, so its failure handlers must wait for it again.
+    # A *failure handler* is a job that waits for other jobs, and runs only if one of them fails. A
+    # reopened job no longer counts as failed, so its failure handlers must wait for it again.
     handlers = yield from job_dependents.lock_dependents(
         seq_by_job_id.keys(), job_dependents.FAILURE_HANDLERS
     )
-    # Add the reopened jobs to each handler's `waiting_for`, by subtracting a negative number.
+    # Each handler now waits for more jobs. The numbers are negative, so `waiting_for` increases.
     yield from job_dependents.subtract_from_waiting_for(
         {handler.ref.seq: -len(handler.predecessor_ids) for handler in handlers}
     )
@@ -164,9 +171,10 @@ def make_unblocked_jobs_claimable(phase_by_seq: Mapping[int, str]) -> OperationS
     """Unblocks jobs that no longer wait for other jobs or for a signal. `phase_by_seq` has each
     job's current phase.
 
-    The age of every job's message starts again from now. A "blocked" job is already due, so its
-    message becomes active, unless the job needs a slot first. A job in any other phase is scheduled
-    for later, and stays scheduled.
+    Every job's message is treated as newly enqueued. What else happens depends on the phase:
+
+    - A "blocked" job is already due. Its message becomes active, unless the job needs a slot.
+    - Any other job was not blocked, because it is not due yet. Its message stays scheduled.
     """
     now: int = yield GET_TIME
     rows = yield Statement(RESTART_AGE, (now, now, now, json.dumps([*phase_by_seq])))
