@@ -4,8 +4,11 @@ An `OpenDatabase` owns a *store*, the backend for one kind of database. The stor
 each of which is one transaction. The `OpenDatabase` also owns the helpers that send messages,
 receive messages and collect metrics through the store.
 
-The broker has an `OpenDatabase`, and so does each object from `mqlite.open` or `mqlite.open_async`.
-`dispatch.py` chooses the method or helper for each request.
+A message is either *sent* to a queue or *published* to a topic. A topic passes the message on to
+its subscriptions, each of which may have a filter.
+
+Each object from `mqlite.open` or `mqlite.open_async` has an `OpenDatabase`. So does the broker,
+mqlite's HTTP server.
 """
 
 from __future__ import annotations
@@ -69,19 +72,21 @@ class OpenDatabase:
         self.publish_buffer = BackgroundPublisher(
             store, settings.max_message_bytes, settings.buffer_limits
         )
-        """The buffer for `publish(wait=False)`, which a background thread writes."""
+        """Holds the messages from `publish(wait=False)` until a background thread has written them
+        to the database."""
         self.claimer = MessageClaimer(store)
         self.observer = Observer(store)
         """Reports the status and the metrics."""
         self.recent_counts = CountCache(self.clock, self.run_plan)
-        """The cache for counts that scan many rows."""
+        """Caches message counts that are slow to compute, because they scan many rows."""
         self._stats_sampling_started = False
         self._stop_callbacks: set[Callable[[], object]] = set()
-        """One function for each `run_plan` in progress, which `close` calls to stop it."""
+        """`close` calls these functions to stop the `run_plan` calls that are in progress."""
         if settings.is_short_lived and store.supports_visit:
-            # A short-lived process, such as a CLI command, should write only what it was asked to.
-            # So it runs no maintenance, and the messages that it has received stay locked (leased)
-            # after it closes. `supports_visit` says whether the store can work this way.
+            # A short-lived process, such as a CLI command, only "visits" the database. It leaves
+            # background maintenance, such as expiring old messages, to other processes. The
+            # messages that it has received stay locked after it closes, so that a later command can
+            # complete them.
             store.keeps_leases_on_close = True
             store.install_maintenance_passes(())
         else:
@@ -132,12 +137,17 @@ class OpenDatabase:
     def try_submit_send(
         self, request: Send, result_sink: ResultSink, is_only_request: bool
     ) -> bool:
-        """Starts a send without the cost of an asyncio task, if it is one message to a cached
-        queue. Otherwise returns False without side effects, and the caller must use `send_async`.
+        """A fast path for async sends, which avoids the cost of creating an asyncio task.
 
-        `result_sink` gets the outcome, as a future would. `is_only_request` means that the caller
-        expects no other request in this iteration of the event loop, so there is nothing to batch
-        with.
+        The fast path works only for a single message, and only if the store has already looked up
+        the queue and cached it. Otherwise this method does nothing and returns False, and the
+        caller must use `send_async`.
+
+        `result_sink` is like a future: it gets the send's result or exception.
+
+        Sends normally wait briefly to share a transaction with other sends. `is_only_request` skips
+        that wait. It means that the caller expects no other request in this iteration of the event
+        loop.
         """
         store = self.store
         if (
@@ -158,8 +168,12 @@ class OpenDatabase:
     def submit_publish(
         self, topic: catalog.Topic, message: Publication, result_sink: ResultSink, *, wait: bool
     ) -> None:
-        """Starts publishing to a topic that has no filters, without the cost of an asyncio task.
-        Unless `wait` is set, `result_sink` gets the result before the commit."""
+        """Starts publishing a message, without the cost of creating an asyncio task. The topic's
+        subscriptions must have no filters.
+
+        With `wait`, `result_sink` gets the result after the commit. Without `wait`, it gets the
+        result once the message is in `publish_buffer`.
+        """
         loop = asyncio.get_running_loop()
         if wait:
             request = Publish(topic=topic.name, messages=[message])
@@ -168,8 +182,8 @@ class OpenDatabase:
             self.publish_buffer.enqueue_from_loop(loop, topic, message, result_sink)
 
     def send(self, request: SendOrPublish) -> Any:
-        """Sends, schedules or publishes messages. Returns their sequence numbers, or for a publish
-        one `Published` for each message."""
+        """Sends, schedules or publishes messages. A publish returns one `Published` for each
+        message. The other requests return the messages' sequence numbers."""
         name = target_name(request)
         target = self.store.name_cache.get_by_name(name) or self.store.run(catalog.look_up(name))
         # For a topic, the routes say which of its subscriptions accept each message.
@@ -183,7 +197,8 @@ class OpenDatabase:
         if isinstance(request, Publish) and not (request.wait or self.publish_buffer.exiting):
             return self._publish_buffered(request, target, routes)
         operation = self.send_builder.build_operation(request, request.messages, routes)
-        # Let the store run this send in one transaction with those of other threads, if it can.
+        # Some stores can save commits by merging the sends of several threads into one transaction.
+        # `merge_spec` tells the store how to merge this send.
         if self.store.merges_operations and len(request.messages) == 1 and target is not None:
             operation.merge_spec = self.send_batcher.build_merge_spec(request, routes)
         try:
@@ -208,9 +223,9 @@ class OpenDatabase:
             catalog.look_up(name)
         )
         if isinstance(target, catalog.Topic):
-            # The filters of a topic's subscriptions may run in other threads. After a fork, the
-            # child process lacks those threads and would hang. `check_usable` raises in such a
-            # child instead.
+            # `compute_routes_async` may wait for helper threads that evaluate the filters. A forked
+            # child process lacks those threads, and would wait forever. So call `check_usable`,
+            # which raises an error in a forked child.
             self.store.check_usable()
         routes = await self.send_builder.compute_routes_async(request, target)
         if isinstance(request, Publish) and not (request.wait or self.publish_buffer.exiting):
@@ -224,8 +239,9 @@ class OpenDatabase:
             raise error_with_message_ids(error, request.messages) from error.__cause__
 
     def run_plan(self, plan: TransactionPlan[T]) -> T:
-        """Runs a plan: a generator that yields transactions, pauses and blocking calls. Closing the
-        database makes the plan stop early with a partial result."""
+        """Runs a *plan*, which is work that takes several transactions. A plan is a generator that
+        yields operations, pauses and blocking calls. If the database is closed meanwhile, the plan
+        stops early with a partial result."""
         stop = StopRequest(InterruptibleEvent())
         with self._stopped_by_close(stop.request):
             return run_plan(plan, self.store.run, self.clock, stop)
@@ -271,8 +287,9 @@ class OpenDatabase:
             self._stop_callbacks.discard(stop_plan)
 
     def close(self) -> None:
-        """Refuses new work, wakes long polls, waits for work in progress and releases the database.
-        If the call is interrupted, closing continues in another thread."""
+        """Refuses new work, wakes the callers that are waiting for messages, lets the work in
+        progress finish, and releases the database. If Ctrl-C interrupts this call, closing
+        continues in another thread."""
         run_uninterrupted(self._close)
 
     def _close(self) -> None:

@@ -1,11 +1,14 @@
-"""Turns requests that settle a message (complete, abandon, reject and so on) or renew its lease
-into `Operation` objects, which a store runs as transactions.
+"""Turns a receiver's requests into `Operation` objects, which the database runs as transactions.
 
-A worker can attach a report on the job's run, with details such as its duration, in a request's
-field `attempt` or `attempts`.
+A receiver holds a *lease*, a temporary lock, on each message that it is working on. The lease's
+*lock token* proves who holds it. Most requests here *settle* a message: they end the lease with an
+outcome, such as complete, abandon or reject. Others renew the lease or save a job's progress.
 
-Some runs neither succeed nor fail, for example because the job snoozes itself. Such an *uncounted
-run* is recorded in the job's timeline, but does not count towards the job's limit on attempts.
+A worker can attach a *report* on the job's run, with details such as its duration. The report is in
+the request's field `attempt`, or in `attempts` for a batch.
+
+Some runs neither succeed nor fail, for example because the job snoozes (asks to be run later). Such
+an *uncounted run* is recorded in the job's history, but does not use up one of its attempts.
 """
 
 from __future__ import annotations
@@ -49,9 +52,9 @@ def encode_result_or_empty(result: Any, max_bytes: int = DEFAULT_MAX_RESULT_BYTE
 
 
 def _fail_fast_for_worker(operation: Operation[Any], lock_token: str) -> None:
-    """Keeps a worker's operation from waiting for a transaction that has locked the message. The
-    operation fails instead, because the worker has other messages to settle. The lock token shows
-    whether the caller is a worker."""
+    """If the lock token belongs to a worker, makes the operation fail instead of waiting when
+    another transaction has locked the message's row. Waiting would delay the worker's other
+    messages."""
     operation.fail_fast_if_locked = is_worker_token(lock_token)
 
 
@@ -155,7 +158,8 @@ def _release_batch(request: settling.ReleaseBatch) -> Operation[Any]:
 
 def _renew(request: settling.Renew) -> Operation[Any]:
     operation = renew.renew(request.queue, request.seq_number, request.lock_token, request.durable)
-    # A report on a renewal describes a run that was interrupted while the worker kept the lease.
+    # A renewal has a report only if the job's run was interrupted and the worker is keeping the
+    # message's lease.
     return _record_uncounted_run(operation, request, outcome="interrupted")
 
 

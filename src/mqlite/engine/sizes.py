@@ -1,8 +1,10 @@
 """Measures messages, in Python and in SQL, and checks their size limits.
 
-Sizes serve two purposes. Writes are refused if a message is too large, and reads are split so that
-each response stays small enough. Reads check no limit on a single message, because an earlier
-version may have stored one that exceeds today's limits.
+Sizes serve two purposes:
+
+- A write is refused if a message is too large.
+- A read is split so that each response stays small enough. A read never refuses a message for its
+  size, because an earlier version of mqlite may have stored one that exceeds today's limits.
 """
 
 from __future__ import annotations
@@ -62,8 +64,9 @@ def size_of(message: OutMessage | MessageData) -> int:
 def metadata_length(message: OutMessage) -> int:
     """Returns the number of characters in a message's text fields and properties.
 
-    Sends use this as a cheap estimate of the size. In JSON, a character takes at most six bytes,
-    and each property adds six more.
+    Counting characters is cheaper than encoding them, so sends use this count to estimate the size.
+    The encoded size is at most six bytes for each character, plus six bytes of JSON punctuation for
+    each property.
     """
     length = len(
         message.message_id
@@ -85,9 +88,12 @@ def size_with_dead_letter_text(message: MessageData) -> int:
 
 
 def _properties_bytes(properties: dict[str, str]) -> int:
-    """Returns the size of the properties as JSON. If their characters alone exceed the limit, it
-    returns that count without encoding them. Many properties may refer to one large string, so
-    encoding them could exhaust memory."""
+    """Returns the size of the properties as JSON.
+
+    Encoding huge properties could exhaust memory, for example if many of them share one large
+    string. So if the number of characters already exceeds `MAX_PROPERTIES_BYTES`, this function
+    skips the encoding and returns that number.
+    """
     characters = sum(map(len, properties)) + sum(map(len, properties.values()))
     if characters > MAX_PROPERTIES_BYTES:
         return characters
@@ -143,7 +149,8 @@ def count_rows_fitting_response(rows: Sequence[Row], max_bytes: int = 0) -> tupl
 
 def split_into_read_batches(messages: Iterable[tuple[int, int]]) -> list[list[int]]:
     """Splits messages, given as pairs of sequence number and size, into batches of sequence
-    numbers. Each batch has at most `MAX_READ_BATCH_BYTES`, or else a single message."""
+    numbers. The messages of a batch total at most `MAX_READ_BATCH_BYTES`. A message that is larger
+    than that gets a batch of its own."""
     batches: list[list[int]] = []
     bytes_left = -1  # so that the first message starts a batch
     for seq, size in messages:

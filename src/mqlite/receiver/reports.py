@@ -1,5 +1,9 @@
 """Reports what happens in a receiver, and counts its messages by outcome.
 
+A receiver takes messages from a queue, and calls the application's handler for each message. It
+holds a *lease*, a temporary lock, on the message until it *settles* the message by storing the
+outcome.
+
 Failures go to the application's `on_error` callback if there is one. Everything else goes to the
 logger "mqlite.receiver".
 """
@@ -29,8 +33,11 @@ _OWN_FILTERS: Final = [sanitize, expand_job_attributes]
 
 
 def _sole_default_log_handler() -> LineHandler | None:
-    """Returns the log handler that mqlite installed, provided that the application has not
-    customized logging. Returns None if anything else would see or change a record of `log`."""
+    """Returns mqlite's default log handler, or None if the application has customized logging.
+
+    The caller uses this handler to write lines directly, which is faster than going through
+    `logging`. That is correct only if no other handler, filter or formatter would see the lines.
+    """
     root_handlers = logging.root.handlers
     log_handler = root_handlers[0] if len(root_handlers) == 1 else None
     if type(log_handler) is not LineHandler:
@@ -42,8 +49,8 @@ def _sole_default_log_handler() -> LineHandler | None:
         and log.filters == _OWN_FILTERS
         and log_handler.formatter is log_handler.own_formatter
         and logging.getLogRecordFactory() is logging.LogRecord
-        # Error trackers replace `callHandlers` to see every record. A replacement is defined
-        # outside the `logging` module, so it has other globals.
+        # Error trackers such as Sentry replace `callHandlers` to see every record. Only the
+        # original function has the `logging` module as its globals.
         and getattr(logging.Logger.callHandlers, "__globals__", None) is vars(logging)
     )
     return log_handler if is_default_setup else None
@@ -70,7 +77,8 @@ class Counts(msgspec.Struct, frozen=True):
 
 
 class Reporter:
-    """Reports the events of one queue, from any thread. `on_error` gets one call at a time."""
+    """Reports the events of one queue. Any thread can use a reporter, but the reporter never calls
+    `on_error` from two threads at once."""
 
     def __init__(self, queue: str, on_error: OnError | None) -> None:
         self._queue = queue

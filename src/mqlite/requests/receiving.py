@@ -3,8 +3,10 @@
 To *claim* a message is to receive it. In peek-lock mode, a claim locks the message for a limited
 time, and that lock is called a *lease*. In receive-and-delete mode, a claim deletes the message.
 
-The functions validate their arguments and build the requests. `requests/base.py` makes them methods
-of `MQ` and `AsyncMQ`. A generator function yields each request, and is sent that request's result.
+The classes here describe the requests and their results. The functions validate a user's arguments
+and build a request. Users call these functions as methods of `MQ` and `AsyncMQ`, which also run the
+request. A function that needs to see the result is a generator: it yields the request, and is sent
+the result.
 """
 
 from __future__ import annotations
@@ -33,20 +35,24 @@ class Receive(Request[Received]):
     max_messages: Int64 = 0
     wait_time_ms: Int64 = 0
     receive_mode: Int64 = 0
-    """`RECEIVE_AND_DELETE`; any other number means `PEEK_LOCK`."""
+    """Either `PEEK_LOCK` or `RECEIVE_AND_DELETE`. An unknown number is treated as `PEEK_LOCK`."""
     receive_attempt_id: str = ""
-    """Identifies this receive, so that the client can retry or undo it."""
+    """An id that the client chooses, so that it can later retry or undo this request."""
     report_due: bool = False
     """Whether each message includes `visible_at_ms`, the time at which it became due. Workers use
-    that to measure how long it waited."""
+    this time to measure how long the message waited in the queue."""
     worker: bool = False
     """Whether the client will renew the leases for as long as it works on the messages."""
     max_last_deliveries: Int64 | None = None
-    """A queue limits how often a message is delivered. This is how many messages of the batch may
-    be on their last allowed delivery."""
+    """How many of the claimed messages may be on the last delivery that their queue allows.
+
+    A worker may claim more messages than it can start at once. If the worker then crashes, a
+    message on its last delivery fails for good without having been handled. To prevent that, the
+    worker claims only as many such messages as it can start immediately.
+    """
     served_queues: list[str] = []
     """All queues that the worker receives from. When jobs in several queues share a concurrency
-    limit, the engine uses this and `strict_order` to decide which job runs next."""
+    limit, mqlite uses this list and `strict_order` to decide which job runs next."""
     strict_order: bool = False
     """Whether the worker always tries the `served_queues` in their order."""
 
@@ -55,22 +61,26 @@ class Readiness(msgspec.Struct, omit_defaults=True):
     """The result of `WaitForMessages`."""
 
     ready: dict[str, str] = {}
-    """Maps each queue that has a claimable message to an opaque marker. The marker identifies the
-    queue's next delivery, so that a client can tell when the next delivery has changed."""
+    """Maps each queue that has a claimable message to a *marker*: an opaque string that identifies
+    the queue's next delivery. The marker changes when another delivery becomes the next one."""
     missing: list[str] = []
-    """The queues that do not exist."""
+    """The requested queues that do not exist."""
     single_attempt: list[str] = []
-    """The queues that never deliver a message twice."""
+    """The requested queues that allow only one delivery of each message."""
 
 
 class WaitForMessages(WatchRequest[Readiness]):
-    """Waits until the `Readiness` differs from the one that the client received last."""
+    """Waits until one of `queues` has a message to claim, or turns out not to exist.
+
+    A client that repeats this request passes what it learned from the previous response, in `known`
+    and `missing`. Otherwise the same message or missing queue would end every wait immediately.
+    """
 
     queues: list[str] = []
     known: dict[str, str] = {}
-    """The last `Readiness.ready`. The wait ends when a queue has a different next delivery."""
+    """The markers from the previous response's `ready`."""
     missing: list[str] = []
-    """The last `Readiness.missing`. The wait ends when another queue turns out not to exist."""
+    """The queues that the previous response reported as missing."""
 
 
 class CancelReceive(Request[None]):
@@ -79,9 +89,9 @@ class CancelReceive(Request[None]):
     queue: str = ""
     receive_attempt_id: str = ""
     repeated: bool = False
-    """Whether to undo the receive even if it was retried with the same attempt id. By default, such
-    a receive is not undone, because the client that retried may be working on the messages. Set
-    this only if no other client uses the attempt id."""
+    """Whether to undo the receive even if it was retried with the same `receive_attempt_id`. By
+    default, a retried receive is not undone, because the client that retried may be working on the
+    messages. Set this flag only if no other client uses the id."""
 
 
 class ReceiveDeferred(Request[Received]):

@@ -1,9 +1,13 @@
 """Decides when a worker's supervisor tells a child process to exit, and when it kills the child.
 
-The children run the handlers. A child normally goes through the states STARTING, READY, RETIRED and
-EXITING. It is KILLED if it is still alive at the time that was scheduled for its kill.
+The supervisor is the worker's main process. It sends jobs to its children over sockets. A child
+runs each job by calling a *handler*, which is a function of the application.
 
-This module reads no clock and touches no process. The caller passes in the time and what it has
+A child normally goes through the states STARTING, READY, RETIRED and EXITING. When the supervisor
+wants to be rid of a child, it also sets a deadline, `kill_at`. A child that is still alive at that
+deadline is KILLED.
+
+This module reads no clock and touches no process. The supervisor passes in the time and what it has
 observed, and carries out the result of `next_action`.
 """
 
@@ -15,14 +19,14 @@ from typing import Final, Literal
 from mqlite.receiver.backoff import NEVER
 
 UNRESPONSIVE_MS: Final = 10_000
-"""How long a child in the state STALLED may stay silent before it is killed. A child that is
-running a handler is exempt."""
+"""How long the supervisor waits for a sign of life from a child that has failed to start a job in
+time. After that it kills the child, unless the child is running a handler."""
 DISCONNECTED_GRACE_MS: Final = 3000
-"""How long a child may live after closing its socket. A dying process closes it shortly before its
-exit status is available."""
+"""How long a child may live after its socket has closed. Such a child is usually dying already, and
+this delay lets the supervisor learn the child's own exit status."""
 EXIT_GRACE_MS: Final = 10_000
-"""How long an exiting child has for its stop hooks, exit handlers, and threads that jobs left
-running."""
+"""How long a child may take to exit. In this time it runs the application's cleanup code, and waits
+for any threads that jobs left running."""
 
 
 class ChildState(StrEnum):
@@ -62,7 +66,8 @@ class ChildLifecycle:
         self.state = _STARTING
         self.started_at = now
         self.last_heard_at = now
-        """When the child last sent something, or stalled if that was later."""
+        """When the child last sent something. `record_stall` also sets this time, so that a stalled
+        child gets the whole of `UNRESPONSIVE_MS` to respond."""
         self.ready_at: int | None = None
         """When the child reported that it is ready; None until then."""
         self.connected = True
@@ -72,14 +77,16 @@ class ChildLifecycle:
         self.kill_reason = ""
         """The reason for that kill, for the log and for error messages."""
         self.jobs_may_have_caused_kill = False
-        """Whether the child is killed for something that any of its running jobs may have
-        caused."""
+        """Whether the reason for the kill may be a job's fault, as with too much memory use. The
+        supervisor needs this to decide whether the killed jobs count as failed."""
         self.exceeded_memory_limit = False
         """Whether a kill was scheduled because the running jobs use too much memory."""
         self.has_overdue_handler = False
-        """Whether a handler was asked to stop, and still runs after its grace period."""
+        """Whether the child has an *overdue* handler. A handler that is asked to stop, for example
+        after a timeout, gets a grace period. It is overdue if it still runs after that."""
         self.overdue_handler_affected_others = False
-        """Whether an overdue handler has blocked or endangered other jobs in this child."""
+        """Whether an overdue handler has blocked other jobs in this child, or has put them at risk
+        of being killed together with the child."""
 
     @property
     def available(self) -> bool:
@@ -129,7 +136,8 @@ class ChildLifecycle:
         return self._transition("retire")
 
     def schedule_kill(self, at: int, reason: str) -> None:
-        """Retires the child, and schedules its kill for `at` unless an earlier one is scheduled."""
+        """Retires the child, and schedules its kill for the time `at`. If a kill is already
+        scheduled for an earlier time, that earlier time stays."""
         self.retire()
         if at < self.kill_at:
             self.kill_at, self.kill_reason = at, reason
@@ -138,12 +146,13 @@ class ChildLifecycle:
         self.schedule_kill(at=0, reason=reason)
 
     def note_overdue(self, is_overdue: bool, *, may_cancel_kill: bool) -> None:
-        """Records whether the child has a handler that was asked to stop, and is past its grace
-        period.
+        """Records whether the child has an overdue handler now.
 
-        The caller schedules a kill when a handler becomes overdue. If the handler stops after all,
-        this method cancels the kill, so that the child's other jobs can finish. `may_cancel_kill`
-        is False while the supervisor is killing all busy children.
+        The only way to force a handler to stop is to kill its child process. So the supervisor
+        schedules a kill when a handler becomes overdue. If the handler then stops by itself, this
+        method cancels the kill, so that the child's other jobs can finish.
+
+        The supervisor passes `may_cancel_kill=False` when it is killing all busy children anyway.
         """
         stopped_after_all = self.has_overdue_handler and not is_overdue
         if stopped_after_all and may_cancel_kill and not self.is_exiting_or_killed:
@@ -153,11 +162,15 @@ class ChildLifecycle:
     def schedule_kill_if_over_memory(
         self, now: int, used_bytes: int, bytes_in_new_child: int, limit_bytes: int, grace_ms: int
     ) -> None:
-        """Schedules a kill if the running jobs alone need more memory than the limit.
+        """Schedules a kill if the running jobs need more memory than `limit_bytes`.
 
-        `used_bytes` is what the child uses now, which includes what earlier jobs left behind.
-        `bytes_in_new_child` estimates what the running jobs would use in a fresh process. The jobs
-        get `grace_ms` to finish, or no time at all if that estimate is at least twice the limit.
+        The running jobs should not be killed for memory that earlier jobs left behind. So the
+        decision uses `bytes_in_new_child`, an estimate of what the running jobs would use in a
+        fresh process. `used_bytes`, the child's actual use, appears only in the reason for the
+        kill.
+
+        The jobs get `grace_ms` to finish. If the estimate is at least twice the limit, the kill is
+        immediate.
         """
         if bytes_in_new_child > limit_bytes:
             self.jobs_may_have_caused_kill = self.exceeded_memory_limit = True

@@ -76,8 +76,8 @@ class SharedDatabase:
     def __init__(self, address: DatabaseAddress, options: Mapping[str, Any]) -> None:
         self.address = address
         self.random_process_tag = secrets.token_hex(4)
-        """A random part for the name of the queue on which this process receives Celery's remote
-        control commands. It makes that name unique."""
+        """Each process has its own queue for Celery's remote control commands. This random text
+        makes the name of that queue unique."""
         self._options = options
         self._mq: MQ | None = None
         self._open_lock = new_lock()
@@ -100,8 +100,8 @@ class SharedDatabase:
         return mqlite.open(self.address.location, **self._options)
 
     def django_connection_holding_lock(self) -> Any:
-        """Returns this thread's Django connection if the database is a SQLite file and the
-        connection's transaction holds its write lock; otherwise None."""
+        """Returns this thread's Django connection if that connection holds the write lock of our
+        SQLite file. Otherwise returns None."""
         if self.address.kind != "sqlite":
             return None
         return django_site.find_connection_with_write_lock(self.address.location)
@@ -109,8 +109,9 @@ class SharedDatabase:
     def app_transaction_connection(self) -> Any:
         """Returns the connection whose transaction a send must join, or None.
 
-        Inside a `transaction` block, that is the block's connection. Otherwise it is a Django
-        connection that holds SQLite's write lock, since a separate write would wait for that lock.
+        Inside a `transaction` block, this method returns the block's connection. Outside such a
+        block, it returns this thread's Django connection if that connection holds SQLite's write
+        lock. A send on any other connection would wait for a lock that its own thread holds.
         """
         connection = _transaction_connection.get()
         return self.django_connection_holding_lock() if connection is None else connection
@@ -168,7 +169,8 @@ def close_databases() -> None:
 
 
 def _forget_inherited_databases() -> None:
-    """In a new fork, runs the `on_fork` callbacks, one of which clears `_databases`."""
+    """Clears `_databases` if this process is a newly forked child. The call below detects the fork,
+    and runs the callback that the end of this module registers with `on_fork`."""
     forks.reset_if_forked_and_get_pid()
 
 

@@ -1,20 +1,22 @@
 """The store that runs mqlite's operations on a SQLite file, or in memory.
 
-An *operation* is the work of one transaction, such as a send. The store passes operations that
-write to the `Writer`, and runs the others on a read-only connection.
+An *operation* is the work of one transaction, such as sending a message. SQLite allows only one
+writer at a time. So all operations that write go through one object, the *writer*, which has its
+own connection and can have its own thread. Other operations run on read-only connections.
 
 The store also schedules two kinds of recurring work:
 
-- *Maintenance* is a list of tasks, called *passes*. One pass ends expired leases, for example.
+- *Maintenance* is a list of periodic tasks, called *passes*. For example, one pass ends expired
+  *leases*, the temporary locks that receivers hold on messages.
 - *Upkeep* is the care of the database's files. An example is a checkpoint, which copies SQLite's
   write-ahead log (WAL) into the main file.
 
-A new store has no background threads. They start with `start`, or with the first async call. Until
-then, the recurring work runs *inline*: an application's thread does the work that is due, and then
-runs its own operation.
+A new store has no background threads. The threads start with `start`, or with the first async call.
+Before that, the recurring work runs *inline*: an application's thread first does the work that is
+due, and then runs its own operation.
 
-Tests give the store a `clock`, to control time. `_auto_maintenance` is then false, and maintenance
-runs only when `maintain` is called.
+The inherited flag `_auto_maintenance` is true except in tests that control time with their own
+`clock`. In those tests, maintenance runs only when `maintain` is called.
 """
 
 from __future__ import annotations
@@ -161,8 +163,11 @@ class SqliteStore(Store):
         timeout: float = DEFAULT_LOCK_TIMEOUT_S,
         on_abandoned: Callable[[T], object] | None = None,
     ) -> T:
-        """Runs and commits an operation. If the caller is interrupted but the operation commits
-        anyway, `on_abandoned` gets the result."""
+        """Runs and commits an operation, and returns its result.
+
+        An exception such as KeyboardInterrupt can end this call although the operation still
+        commits. `on_abandoned` is then called with the result that the caller has missed.
+        """
         self.check_usable()
         now = monotonic()
         if now >= self._upkeep.due_at:
@@ -171,7 +176,8 @@ class SqliteStore(Store):
         if operation.read_only:
             with MeasuredBlock(self._storage_meter, operation):
                 return (self._reader or self._writer).run(operation, deadline)
-        # Record the metrics without `MeasuredBlock`, which would make a send 5% slower.
+        # `MeasuredBlock` records an operation's metrics, but would make a send 5% slower. So record
+        # the metrics of a write by hand.
         started = perf_counter()
         try:
             result = self._writer.run(operation, deadline, on_abandoned)
@@ -200,11 +206,13 @@ class SqliteStore(Store):
     def submit(
         self, operation: Operation[Any], waiter: ResultSink, *, is_only_request: bool = False
     ) -> None:
-        """Like `run_async`, but returns at once, and sets the outcome on `waiter` as on a future.
+        """Starts an operation from an event loop, and does not wait for it. `waiter` is like a
+        future: it gets the operation's result or exception.
 
-        `is_only_request` means that no other request is expected in this iteration of the event
-        loop. The writer thread saves time by committing several operations together, but a lone
-        operation gains nothing from that. So the store tries to run it on the calling thread.
+        The operation normally goes to the writer thread, which saves time by committing several
+        operations together. `is_only_request` means that the caller expects no other operation in
+        this iteration of the event loop. The writer thread would then save nothing, so the store
+        first tries to run the operation on the calling thread.
         """
         self.check_usable()
         if not self._threads_started:
@@ -265,14 +273,15 @@ class SqliteStore(Store):
             # Maintenance runs inline until the background threads start.
             self._maintenance.mark_enabled_in_metrics()
             self._upkeep.set_inline(enabled=True)
-            # If commits do not wait for the disk, callers also write on their own threads until
-            # then. A process that only sends messages therefore needs no writer thread.
+            # While there are no background threads, let each caller write on its own thread,
+            # provided that commits do not wait for the disk. A process that only sends messages
+            # then never needs a writer thread.
             self._writer.bypasses_writer_thread = self._writer.commits_are_fast
             self._committer.wal.on_size_check_due = self._check_wal_size
 
     def start(self, *, prefer_for_maintenance: bool = False) -> None:
-        """Runs overdue maintenance, and starts the background threads if this process may have
-        threads. With `prefer_for_maintenance`, other processes leave maintenance to this one."""
+        """Runs overdue maintenance, and starts the background threads. With
+        `prefer_for_maintenance`, other processes leave maintenance to this process."""
         self._coordinator.is_server |= prefer_for_maintenance
         if not self._threads_started:
             self.check_usable()
@@ -282,8 +291,9 @@ class SqliteStore(Store):
     def _catch_up_and_start_threads(self) -> None:
         if self._auto_maintenance:
             self._run_maintenance_inline()
-        # The master process of a server such as Gunicorn forks later, so it must not start threads.
-        # Instead, any call that waits for messages also runs the overdue maintenance.
+        # The master process of a web server such as Gunicorn forks later. Forking is unsafe while
+        # threads are running, so start no threads in such a process. Instead, make every call that
+        # waits for messages run the overdue maintenance.
         if forks.is_prefork_master():
             self._register_as_lease_holder()
             self.waiters.poll_other_processes = self.run_overdue_maintenance
@@ -305,7 +315,8 @@ class SqliteStore(Store):
                 self._maintenance.other_process_has_priority = (
                     self._coordinator.other_process_is_server
                 )
-                # Sends are refused while the reserved disk space is used up, so restore it soon.
+                # After a full disk has used up the reserved disk space, the store refuses sends.
+                # Try to reserve the space again right away, so that sends can resume.
                 if self.reserve.refuses_sends:
                     self._maintenance.request_pass(_RESTORE_RESERVE_PASS)
                 self._maintenance.start()
@@ -321,8 +332,8 @@ class SqliteStore(Store):
         self._committer.runner.lease_holder_id = self._coordinator.register_lease_holder()
 
     def run_overdue_maintenance(self) -> None:
-        """Runs due maintenance inline, unless this or another process has background threads for
-        it."""
+        """Runs due maintenance on the calling thread. Does nothing if any process has background
+        threads that run the maintenance."""
         if (
             self._auto_maintenance
             and not self._threads_started
@@ -377,8 +388,8 @@ class SqliteStore(Store):
         )
 
     def _check_usable_and_in_place(self) -> None:
-        """Raises if the store accepts no work, or its file is gone. This runs before each operation
-        on an application's own connection."""
+        """Raises if the store accepts no work, or if its file was moved or deleted. Every operation
+        in a transaction from `join_transaction` makes this check first."""
         self.check_usable()
         if monotonic() >= self._upkeep.due_at:
             self.file_monitor.inspect_files()
@@ -391,8 +402,9 @@ class SqliteStore(Store):
         return self._coordinator.shared_state.attached
 
     def postpone_expiry(self, until: int) -> int:
-        """Keeps workers' leases from expiring before the time `until`, and returns the time at
-        which the postponement ends. Pass 0 to read that time without changing it."""
+        """Keeps workers' leases from expiring before the time `until`. Returns the time at which
+        the postponement ends. With an `until` of 0, the call changes nothing and only returns that
+        time."""
         return self._coordinator.expiry_postponement.postpone_until(until)
 
     def check_database_in_place(self) -> None:

@@ -46,7 +46,8 @@ class ProcessCoordinator:
         self.shared_state = SharedMemoryState()
         self.is_server = False
         """Whether this process is a *server*: a process that runs maintenance on behalf of the
-        others. A broker is a server, and the main process of `mqlite worker` can be a server."""
+        others. Examples are the broker (mqlite's HTTP server) and the main process of `mqlite
+        worker`."""
         self.access: FileAccess | None = None
         """The locks on the database. It stays None for a database in memory."""
         self._database = database = database or Path()
@@ -103,23 +104,26 @@ class ProcessCoordinator:
                 self.listen()
 
     def register_lease_holder(self) -> str:
-        """Records that this process may lease (temporarily lock) messages. If this process dies,
-        the other processes can then end its leases. Returns the id that this process must put into
-        its lease tokens."""
+        """Records that this process is a *lease holder*: a process that may lease messages, that
+        is, lock them temporarily. If a lease holder dies, the other processes end its leases early.
+        Returns the id with which this process must mark its leases."""
         return "" if self.access is None else self.access.registry.register_as_lease_holder()
 
     def find_dead_lease_holders(self, *, read_slot_files: bool) -> Iterable[str]:
-        """Yields the id of each lease holder that has died. With `read_slot_files`, it reads every
-        process's registration file instead of trusting shared memory."""
+        """Yields the id of each lease holder that has died.
+
+        Each lease holder is recorded both in shared memory and in a file for its slot. With
+        `read_slot_files`, the search reads all those files instead of relying on shared memory.
+        """
         if self.access is None:
             return ()
         return self.access.registry.iter_dead_lease_holders(read_slot_files=read_slot_files)
 
     def let_leases_outlive_process(self) -> None:
-        """Keeps other processes from ending this one's leases after it has closed the database. One
-        CLI command can then receive a message, and a later one complete it.
+        """Keeps other processes from ending this process's leases after it has closed the database.
+        One CLI command can then receive a message, and a later command can complete the message.
 
-        Does nothing if this process was the only one when it opened the database.
+        Does nothing if no other process had the database open when this process opened it.
         """
         if self.access is not None and not self.access.is_only_process:
             self.access.registry.let_leases_outlive_process()
@@ -149,9 +153,12 @@ class ProcessCoordinator:
     def wake_other_processes(self, effects: Sequence[Effect]) -> None:
         """Wakes the processes that are waiting for a change that a commit has made.
 
-        `effects` describes the commit's changes. A waiting process listens on a *channel*, such as
-        a queue's id, or on a *bucket*, which stands for one kind of maintenance work. The wake-ups
-        for new messages are sent by the store's `Waiters`, and not by this method.
+        `effects` describes the commit's changes. A wake-up is addressed to one of two things:
+
+        - A *channel* is a number that stands for a queue, or for an event such as the end of a job.
+        - A *bucket* stands for one kind of maintenance work.
+
+        This method does not announce new messages, because the store's `Waiters` object does that.
         """
         for effect in effects:
             if isinstance(effect, WorkDue):
