@@ -1,19 +1,22 @@
-"""Keeps one pool's child processes running: starts them, checks their health, and reaps them.
+"""Starts a worker's child processes, checks their health, and replaces them when they exit.
 
-A worker consists of a *supervisor* process, which receives jobs, and child processes, which run
-them. The children are grouped in *pools*; `--processes` sets the number of pools. A pool normally
-runs all jobs in a single *main* child. For a job that might crash its process, the pool adds an
-*isolated* child, which runs one job at a time. To replace a child, the monitor *retires* it: the
-child gets no new jobs, and exits after its current jobs.
+A worker consists of a *supervisor* process and its child processes. The supervisor's *dispatcher*
+receives jobs from the queues, and the children run the jobs. The children are grouped in *pools*,
+and each pool has one `Monitor`.
 
-The supervisor and a child exchange *frames* over a socket. The child sends a `Hello` frame once it
-is ready; until then, `child.hello` is None. The pool then sends the child *batches*. A batch is the
-input of one handler call, which is usually a single job. Each batch stays in `child.assignments`
-until the child has reported the result.
+A pool normally runs all jobs in a single *main* child. For a job that might crash its process, the
+pool adds an *isolated* child, which runs one job at a time. To replace a child, the monitor
+*retires* the child: the child gets no new jobs, and exits after its current jobs.
 
-The supervisor's *dispatcher* receives the jobs from the queues. Two of its threads call into this
-module. The *loop thread* reads the children's reports as they arrive. The *watchdog thread* checks
-the children periodically.
+The supervisor talks to each child over a socket. A child is *ready* once it has loaded the
+application and sent `Hello`. Until then, `child.hello` is None. The pool sends jobs to a ready
+child in *batches*, one batch for each handler call. `child.assignments` holds the batches that the
+child has not finished yet.
+
+Two threads of the supervisor call the monitor:
+
+- The *loop thread* reads the children's reports as they arrive.
+- The *watchdog thread* checks the children periodically.
 """
 
 from __future__ import annotations
@@ -33,12 +36,12 @@ from mqlite.supervisor.start_backoff import ChildStartBackoff
 _BUSY_CHECK_INTERVAL_MS: Final = 25
 """The interval between checks while any work is pending, or a child cannot take work."""
 _RECENTLY_BUSY_CHECK_INTERVAL_MS: Final = 100
-"""The interval between checks shortly after a job has ended. Another job often follows. Because
-the next check is already near, sending that job does not have to wake the watchdog thread."""
+"""The interval between checks shortly after a job has ended, when another job is likely to follow.
+`Monitor.send` has to wake the watchdog thread only if the next check is further away than this."""
 _IDLE_CHECK_INTERVAL_MS: Final = 1000
 _REFUSED_LOGIN_RESTART_MS: Final = 3000
-"""While the database refuses the supervisor's login, the main child is replaced after it has been
-ready for this long. A new child reads the credentials again, and they may have changed."""
+"""If the database refuses the supervisor's login, a main child that has been ready for this long is
+replaced. The new child reads the credentials again, and passes them to the supervisor."""
 _MAX_ISOLATED_CHILDREN: Final = 4
 """The limit for one pool, not counting retired children."""
 _MAX_IDLE_ISOLATED_CHILDREN: Final = 2
@@ -46,8 +49,7 @@ _MAX_IDLE_ISOLATED_CHILDREN: Final = 2
 
 
 class ChildConfigurationChanged(Exception):
-    """A new child has different handlers, options or database than the first child. The message
-    says which."""
+    """A new child differs from the first child in its queues, options or database."""
 
 
 class Monitor:
@@ -68,11 +70,11 @@ class Monitor:
         """Whether the pool has shut down. All children are then retired, and none is started."""
         self._pool = pool
         self._log_relay = pool.shared.log_relay
-        """Passes the supervisor's log records to a child, because only the children have the
-        application's logging setup. The relay *holds* each record until a child has written it."""
+        """Sends the supervisor's log records to a child, which writes them. Only the children have
+        the application's logging setup. The relay *holds* each record until a child confirms it."""
         self._selector = pool.shared.selector
-        """The loop thread waits on this selector for the children's sockets. `request_update`
-        tells the selector that the sockets to watch may have changed."""
+        """The loop thread waits on this selector for the children's sockets. Call its
+        `request_update` after adding or removing a child, or when `unsent_bytes` changes."""
         self._start_backoff = ChildStartBackoff(pool.shared.first_start_duration_ms)
         self._report_reader = ChildReportReader(pool, self, self._on_child_ready)
         self._health_checker = ChildHealthChecker(pool, self, options.max_memory_bytes)
@@ -101,7 +103,7 @@ class Monitor:
     def retire(self, child: ChildHandle, reason: str, *, keep_work: bool = False) -> None:
         """Stops sending work to a child, so that the child exits after its running jobs.
 
-        The jobs that the child has not started are taken back, unless `keep_work` is set.
+        Unless `keep_work` is set, the pool takes back the jobs that the child has not started.
         """
         newly_retired = child.retire()
         if newly_retired and not self._pool.dispatcher.stopping:
@@ -122,14 +124,14 @@ class Monitor:
 
     @property
     def is_waiting_for_exit(self) -> bool:
-        """Whether a child that should exit is still there. Once the pool has stopped, every child
-        should exit. After `kill_busy_children`, every child that has work should exit."""
+        """Whether the monitor is waiting for a child to exit. After the pool has stopped, the
+        monitor waits for all children. After `kill_busy_children`, it waits for the busy ones."""
         return any(
             self.stopped or (self.killing_all and child.assignments) for child in self.children
         )
 
     def close(self) -> None:
-        """Kills any remaining children. Some remain only if the supervisor has failed."""
+        """Kills any remaining children. After a normal shutdown, no child remains."""
         self._log_relay.wakeup_callbacks.remove(self.wake)
         while self.children:
             child = self.children.pop()
@@ -146,9 +148,9 @@ class Monitor:
     def update_polling(self) -> None:
         """Chooses how the loop thread learns that a child has finished a job.
 
-        Normally the child wakes the thread after each job. But if the main child has a backlog of
-        jobs, they end in quick succession, and so many wake-ups are costly. The thread then *polls*
-        instead: it repeatedly looks for results in the memory that it shares with the child.
+        Normally a child wakes the loop thread after each job. But when jobs are waiting in the main
+        child, they can end in quick succession, and a wake-up for each job is costly. The loop
+        thread then *polls* instead: it repeatedly checks the memory that it shares with the child.
         """
         polled_children = self._selector.polled_children
         for child in self.children:
@@ -178,7 +180,7 @@ class Monitor:
             self._send_waiting_work()
 
     def _on_check_timer(self, now: int) -> int:
-        """Makes all checks, on the watchdog thread. Returns the time of the next check."""
+        """Checks the children, on the watchdog thread. Returns the time of the next check."""
         with self._pool.lock:
             try:
                 self._check_all(now)
@@ -190,7 +192,7 @@ class Monitor:
                 self._pool.dispatcher.abandon()
                 raise
             interval_ms = self._check_interval_ms(now)
-        # Round up to a multiple of the interval, so that one wake-up serves all pools.
+        # Round up to a multiple of the interval, so that all pools are checked at the same time.
         return (now // interval_ms + 1) * interval_ms
 
     def _send_waiting_work(self) -> None:
@@ -214,13 +216,14 @@ class Monitor:
                 self._health_checker.check(child, now)
             else:
                 self._reap(child, exit_code, now)
-        reap_orphans()  # processes that handlers started and left behind
+        reap_orphans()  # cleans up exited processes that handlers had started
         self._retire_main_child_if_login_refused(now)
         if self.main_child is not None and self.main_child.retired:
             self.main_child = None
         self.update_receive_pause()  # pause first, because starting a process takes a while
         self._update_unavailable_reason(now)
-        # A child normally decides whether a failed job is retried. Do not wait for that forever.
+        # When a job fails in a crash, another child applies the application's retry rules. If no
+        # child does so in time, the pool uses the queue's settings instead.
         self._pool.decide_overdue_failures(now)
         if not self.stopped and now >= self._start_backoff.next_start_at_ms:
             self._start_missing_children(now)
@@ -241,7 +244,7 @@ class Monitor:
         return _RECENTLY_BUSY_CHECK_INTERVAL_MS if was_recently_busy else _IDLE_CHECK_INTERVAL_MS
 
     def _update_unavailable_reason(self, now: int) -> None:
-        """Tells the dispatcher why the pool cannot run jobs, or that it can."""
+        """Records why the pool cannot run jobs. An empty reason means that nothing is wrong."""
         main_child_is_ready = self.main_child is not None and self.main_child.hello is not None
         if self._pool.dispatcher.stopping or main_child_is_ready:
             self._start_backoff.record_ready()
@@ -250,8 +253,7 @@ class Monitor:
             self._pool.lane_group.unavailable_reason = self._start_backoff.check_start_problem(now)
 
     def _retire_main_child_if_login_refused(self, now: int) -> None:
-        """Replaces the main child while the database refuses the login. The credentials may have
-        changed, and only a new child reads them again."""
+        """Replaces the main child if the database refuses the supervisor's login."""
         child = self.main_child
         is_login_refused = self._pool.shared.login_refusals.refused_since_ms is not None
         if not is_login_refused or child is None or child.ready_at is None:
@@ -317,7 +319,8 @@ class Monitor:
         )
         template = "a process failed to start; retrying in %g s: %s"
         log.error(template, backoff_ms / 1000, failure.reason)
-        # No child may be ready for a while, so let the relay print its held records itself soon.
+        # It may be a long time until a child can write the held log records. Make the supervisor
+        # write them sooner.
         self._log_relay.shorten_hold(now)
         pool = self._pool
         stranded_batches = [*pool.waiting_for_isolation]
@@ -338,8 +341,7 @@ class Monitor:
         self._selector.request_update()
         child.process.close()
         self.children.remove(child)
-        # The child can confirm no more log records. Count none of its unconfirmed records as
-        # written, so that the relay sends them all to another child.
+        # Have the relay resend all log records that this child has not confirmed.
         self._log_relay.record_acknowledgement(child, written_count=0)
         if child is self.main_child:
             self.main_child = None
@@ -367,8 +369,9 @@ class Monitor:
 def _has_backlog(child: ChildHandle) -> bool:
     """Returns whether the child has more jobs than it may run concurrently.
 
-    To keep this cheap, it examines only the job that was sent last. There is a backlog if that job
-    has not started, and the child has more jobs than the concurrency of that job's queue.
+    For speed, this examines only the batch that was sent last. The child has a backlog if that
+    batch has not started, and the child has more batches than the `concurrency` of that batch's
+    queue.
     """
     newest = next(reversed(child.assignments.values()), None)
     if newest is None or child.shared_slots.started_at(newest.slot_index):

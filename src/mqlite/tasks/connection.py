@@ -1,10 +1,11 @@
 """Holds an `App`'s handles to its database or broker, and makes the app's requests through them.
 
-A handle is the object that `mqlite.open` or `mqlite.connect` returns. The app opens one sync handle
-at first use, and derives its async handles from that one.
+A *handle* is the object that `mqlite.open` returns for a database, or that `mqlite.connect` returns
+for a *broker* (an mqlite HTTP server). The app opens one sync handle at first use, and creates its
+async handles from the sync handle.
 
-A request can also run in the user's own transaction, if the user passes the option `on=`. The
-methods here receive its value as `transaction`: usually a database connection or an ORM session.
+A user can enqueue or signal a job inside the user's own transaction, by passing a database
+connection or an ORM session as the option `on=`. The methods here call that value `transaction`.
 """
 
 from __future__ import annotations
@@ -50,8 +51,8 @@ T = TypeVar("T")
 class _CachedAsyncHandle(NamedTuple):
     handle: AsyncMQ
     closer: AsyncGenerator[None] | None = None
-    """For a broker's client, the generator that closes the client when its event loop ends. This
-    reference keeps the generator from being garbage-collected earlier."""
+    """The `_close_with_loop` generator, if the handle is a broker's client. The generator is kept
+    here because garbage-collecting it would close the client too early."""
 
 
 class AppConnection:
@@ -69,7 +70,7 @@ class AppConnection:
         self.factory = HandleFactory(location, token, schema, max_result_bytes)
         self._mq: MQ | None = self.factory.user_handle
         self._open_locks: dict[object, threading.Lock] = {}
-        """The locks that let only one thread open `_mq`; `mq` explains why there are several."""
+        """Locks that keep two threads from opening `_mq` at the same time."""
         self._async_handles_by_loop: dict[Any, _CachedAsyncHandle] = {}
         """The async handles, by event loop. A broker's client works on only one loop, so each loop
         gets its own client. A database handle works on all loops, and is stored under None."""
@@ -102,10 +103,10 @@ class AppConnection:
     def mq(self) -> MQ:
         """The shared sync handle, which is opened at first use."""
         if self._mq is None:
-            # A single lock would be unsafe in two cases. After a fork, the child may inherit the
-            # lock in its held state, with no thread to release it. After gevent has replaced
-            # `threading.Lock`, waiting for an older lock blocks all greenlets. So the key includes
-            # the process id and the current `threading.Lock`, and either change gives a new lock.
+            # An existing lock can become unusable in two ways:
+            # - After a fork, the child may inherit a held lock that no thread will release.
+            # - After gevent has patched `threading.Lock`, an unpatched lock blocks all greenlets.
+            # So use a new lock whenever the process id or `threading.Lock` has changed.
             lock_key = forks.reset_if_forked_and_get_pid(), threading.Lock
             with self._open_locks.setdefault(lock_key, new_lock()):
                 if self._mq is None:
@@ -117,8 +118,10 @@ class AppConnection:
         return self.factory.open()
 
     def use_worker_handle(self, handle: MQ | AsyncMQ) -> None:
-        """Makes the app use a worker's handle, unless the app has already opened its own. Running
-        tasks then enqueue to the database or broker that the worker's command line selected."""
+        """Makes the app use a worker's handle, unless the app already has a handle.
+
+        A task that enqueues jobs then uses the same database or broker as the worker that runs it.
+        """
         if self._mq is None:
             self._mq = handle.blocking()
 
@@ -133,7 +136,7 @@ class AppConnection:
                 client = mqlite.AsyncClient.like(mq)  # same broker and options as `mq`
                 closer = _close_with_loop(client)
                 self._async_handles_by_loop[loop] = _CachedAsyncHandle(client, closer)
-                await anext(closer)  # starting the generator registers it with the loop
+                await anext(closer)  # the loop closes only generators that have started
             else:
                 handle = mqlite.AsyncEmbedded(mq.opened)  # shares the open database with `mq`
                 self._async_handles_by_loop[loop] = _CachedAsyncHandle(handle)
@@ -169,15 +172,18 @@ class AppConnection:
     def enqueue(
         self, new_jobs: list[OutJob], queue_names: Collection[str], transaction: Any
     ) -> list[Job]:
-        """Enqueues the jobs, in the user's transaction unless that is None. If a job's queue does
-        not exist, this creates each missing queue in `queue_names`, and tries again."""
+        """Enqueues the jobs, inside `transaction` if one is given.
+
+        `queue_names` names the app's queues. If a job's queue does not exist, this method creates
+        all of the app's missing queues, and tries again.
+        """
         refuse_async_connection(transaction)
         handle = self.mq if transaction is None else self._handle_in(transaction)
         try:
             return run_requests(handle, jobs.Enqueue(jobs=new_jobs))
         except NotFound:
-            # On PostgreSQL, create the queues outside of the user's transaction. On SQLite, create
-            # them inside: that transaction may hold the write lock, which would block `self.mq`.
+            # On PostgreSQL, create the queues outside of the user's transaction. On SQLite, that
+            # could block, because the user's transaction may hold the database's only write lock.
             creator = self.mq if is_postgres_connection(transaction) else handle
             run_requests(creator, _create_queues_for_jobs(new_jobs, queue_names))
         return run_requests(handle, jobs.Enqueue(jobs=new_jobs))
@@ -211,8 +217,10 @@ class AppConnection:
         return await run_requests_async(self._handle_in(transaction), request)
 
     def _handle_in(self, transaction: Any) -> Any:
-        """Returns a handle whose requests run inside the user's transaction. It may be an *outbox*:
-        a handle that writes to mqlite's tables through the user's own connection."""
+        """Returns a handle whose requests run inside the user's transaction.
+
+        A handle that writes to mqlite's tables on the user's own connection is called an *outbox*.
+        """
         if is_mqlite_handle(transaction):
             return transaction
         is_unopened_sqlite_file = (
@@ -222,10 +230,11 @@ class AppConnection:
             and not is_postgres_connection(transaction)
         )
         if is_unopened_sqlite_file:
-            # The file may lack mqlite's tables. Reading `self.mq` would open a second connection
-            # and create them, but that connection could block on the write lock of the user's
-            # transaction. So the outbox reads `self.mq` only if the transaction has not begun.
-            # Otherwise the outbox creates the tables inside the transaction.
+            # The file may not have mqlite's tables yet, so the outbox must create them:
+            # - If the user's transaction has not begun, the outbox calls `create_tables`. That
+            #   opens `self.mq`, and opening a database creates the tables.
+            # - If the transaction has begun, opening `self.mq` could block on the transaction's
+            #   write lock. The outbox then creates the tables inside the transaction.
             from mqlite.embedded.joined import outbox_creating_tables
 
             return outbox_creating_tables(
@@ -236,7 +245,7 @@ class AppConnection:
             )
         if join := getattr(self.mq, "join", None):  # a handle on a database
             return join(transaction)
-        # A broker's client cannot join a transaction, so bypass the broker with an outbox.
+        # A broker cannot take part in the user's transaction, so write to the database directly.
         return mqlite.outbox(transaction, schema=self.factory.schema)
 
 
@@ -257,7 +266,7 @@ def refuse_async_connection(transaction: Any) -> None:
 
 
 def create_missing_queues(names: Collection[str]) -> RequestGenerator[None]:
-    """Creates the missing queues, if permitted. Existing queues keep their settings."""
+    """Creates the named queues that do not exist yet. Ignores a lack of permission."""
     with suppress(PermissionDenied):
         existing_queues = yield queues.list_queues()
         for name in sorted(set(names) - {queue.name for queue in existing_queues}):

@@ -130,10 +130,12 @@ class JobRun:
             "seq_number": message.seq_number,
             "lock_token": message.lock_token,
         }
-        """The fields with which a request identifies the leased message."""
+        """The request fields that identify the job's message. The `lock_token` proves that this
+        worker holds the *lease*, the exclusive right to run the job."""
         self.records = JobRecordCache(message.job_id)
         self.errors = RecordErrorTracker()
-        """Remembers the errors that came from records, such as a wait's stored timeout."""
+        """A record can store a failure, such as the timeout of a wait. Reading that record raises
+        an error. This tracker remembers which record raised which error."""
         self.timeouts_raised: Counter[str] = Counter()
         """For each signal name, how many waits for that signal have timed out in this run."""
         self.park_outcome: ParkOutcome | None = None
@@ -142,8 +144,8 @@ class JobRun:
         self.unstorable_result_error: BaseException | None = None
         """The error that was raised because a step's result is invalid or too large to store."""
         self.has_warned_of_unstored_step = False
-        """If the task calls another task as a plain function, the other task's steps are not
-        stored. This flag limits the warning about such steps to once per run."""
+        """Whether this run has warned that a step is not stored. That happens when the task calls
+        another task as a plain function, and the other task has steps."""
 
         self._lock = new_lock()
         self._used_names: set[str] = set()
@@ -152,8 +154,8 @@ class JobRun:
         self._async_step_futures: set[Any] = set()
         """One future for each async step in progress, which resolves when the step ends."""
         self._transactions: list[StepTransaction] = []
-        """A task can store a record in a transaction that the task has opened on its own database
-        connection. This list holds those transactions."""
+        """The transactions that the task has opened on its own database connections, and has used
+        to store records."""
 
     # Steps and checkpoints
 
@@ -246,17 +248,17 @@ class JobRun:
         return record
 
     def mark_fatal_records(self, attempt_error: BaseException) -> RequestGenerator[None]:
-        """Marks the records that made this run fail as `fatal`, and unmarks the other records.
+        """Sets `fatal` on the records that made this run fail, and clears it on the other records.
 
         Suppose that a wait times out, and the task does not catch the error. The timeout is stored
-        in a record, so every later run would fail in the same way. The mark breaks this cycle: a
-        manual retry of the job, or a new signal, may replace a `fatal` record.
+        in a record, so every later run would fail in the same way. The `fatal` flag prevents this:
+        it allows a manual retry of the job, or a new signal, to replace the record.
         """
         for record, is_fatal in self.errors.classify_records(attempt_error):
             if record.fatal != is_fatal:
                 request = self.build_save_request(record.kind, record.name, record.value)
                 record.fatal = request.fatal = is_fatal
-                with suppress(MqliteError):  # the attempt's own error is the one to report
+                with suppress(MqliteError):  # a failed save must not hide `attempt_error`
                     yield request
 
     # Parking
@@ -264,9 +266,9 @@ class JobRun:
     def park(self, request: Park | Gather, *, waiting_for: str) -> NoReturn:
         """Stops the run by raising `Parked`.
 
-        `request` tells the database what the job waits for, and gives up the job's lease. The
-        worker sends the request only after the task has exited. So the task's `finally` blocks and
-        transactions end while the worker still holds the lease.
+        `request` tells the database what the job waits for. It also ends the job's lease. The
+        worker sends the request only after the task has exited, so the task's `finally` blocks run
+        while the worker still holds the lease.
         """
         self._raise_parked(ParkOutcome(request, f"waiting for {waiting_for}"))
 

@@ -1,14 +1,15 @@
 """Describes which jobs and messages a bulk action applies to, and how far the action has got.
 
-A bulk action retries, cancels or deletes many jobs and messages, one page at a time;
-`bulk_actions.py` runs it.
+A bulk action retries, cancels or deletes many jobs and messages, one page at a time.
 
-A job is a message plus a row in the table of jobs. When the job finishes, its message may be
-deleted while that row stays. So an action searches in two places. It looks for finished jobs in
-the table of jobs, and for everything else in the queues.
+A job consists of a message in a queue and a row in the table of jobs. When the job finishes, its
+message may be deleted while the row stays. An action therefore searches in two places:
 
-A filter accepts the state names of both jobs and messages. For example, a "running" job has a
-"locked" message.
+- In the table of jobs, for finished jobs.
+- In the queues, for messages. This search also finds every job that still has its message.
+
+Jobs and messages use different names for their states. For example, the message of a "running" job
+is "locked". A filter accepts both kinds of name.
 """
 
 from __future__ import annotations
@@ -49,10 +50,12 @@ class BulkFilter(msgspec.Struct, frozen=True, kw_only=True):
     peek_filter: PeekCriteria
     """Conditions on the message, such as its subject (a job's task name) and its error."""
     restore_dependents: bool = False
-    """Whether retrying a failed job also restores the later jobs that its failure has canceled."""
+    """When a job fails, the jobs that depend on it are canceled. If this is true, retrying the
+    failed job also undoes those cancellations."""
 
     def message_states_among(self, allowed_states: Sequence[str]) -> list[str]:
-        """Returns the message states to search: those in `allowed_states` that match `states`."""
+        """Translates the filter's `states` to message states, and returns the ones that are in
+        `allowed_states`. A filter without states gives all of `allowed_states`."""
         selected = {
             message_state
             for state in self.states
@@ -61,11 +64,11 @@ class BulkFilter(msgspec.Struct, frozen=True, kw_only=True):
         return [state for state in allowed_states if state in selected or not selected]
 
     def includes(self, message: PeekedMessage) -> bool:
-        """Returns whether a message that the search has found is really selected.
+        """Returns whether the filter selects a message that was found in a queue.
 
-        The search uses only `peek_filter` and message states, so it can find too much. For example,
-        a filter for "blocked" jobs searches all "deferred" messages. But a "deferred" message can
-        also belong to a "limited" job, or to no job at all.
+        Searching a queue by message state can find too much. For example, to find "blocked" jobs,
+        the action searches for "deferred" messages. But a "deferred" message can also belong to a
+        "limited" job, or to no job at all. This method rules out such messages.
         """
         if self.jobs_only and not message.job_id:
             return False
@@ -83,10 +86,10 @@ class BulkFilter(msgspec.Struct, frozen=True, kw_only=True):
         return True
 
     def finished_job_states(self) -> Sequence[str]:
-        """Returns the states to search for in the table of jobs. These are the selected states in
-        which a job has finished, and so may no longer have a message."""
-        # The table of jobs can be searched only by task (subject) and error. Any other condition
-        # is about the message, so a job without a message cannot match it.
+        """Returns which of "completed", "failed" and "canceled" to search for in the table of
+        jobs."""
+        # The table of jobs has the job's subject and error, but not the message's other fields. If
+        # the filter has a condition on another field, only the queues can be searched.
         other_conditions = replace(self.peek_filter, subject="", error="")
         if other_conditions.is_search:  # whether any condition is set
             return ()
@@ -95,8 +98,8 @@ class BulkFilter(msgspec.Struct, frozen=True, kw_only=True):
             return [
                 state for state in _FINISHED_JOB_STATES if state in job_states or not job_states
             ]
-        # Without `jobs_only`, "failed" is left out. The search of the queues finds a failed job
-        # instead, as long as the job still has its dead-lettered message.
+        # The filter is not limited to jobs, so "failed" means the dead letters (failed messages) in
+        # the queues. A failed job that no longer has a dead letter is not selected.
         return [state for state in ("completed", "canceled") if state in job_states]
 
 
@@ -113,7 +116,8 @@ class BulkCursor(NamedTuple):
     """
 
     highest_seq: int
-    """The highest sequence number when the action began. The action ignores later messages."""
+    """Each new message gets a higher *sequence number*. This field holds the highest number at the
+    start of the action, so that the action can ignore newer messages."""
     stage: int = _FIRST_STAGE
     resume_seq: int = 0
     """The sequence number at which to continue within the stage, or 0 at its start."""

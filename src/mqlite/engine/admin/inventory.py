@@ -22,8 +22,8 @@ from mqlite.types.messages import MESSAGE_STATES
 from mqlite.types.queues import QueueKind, QueueOverview
 
 QUEUES_PER_PAGE: Final = 64
-"""How many queues one statement counts. The count is split into pages, so that it need not hold one
-snapshot of the database for a long time."""
+"""How many queues one SQL statement counts. A single statement for all queues could keep a read
+transaction open for a long time."""
 
 COUNT_LOCKED: Final = Sql.no_lock("""
     SELECT l.queue_id, l.number, l.ends, m.enqueued_at FROM (
@@ -31,16 +31,18 @@ COUNT_LOCKED: Final = Sql.no_lock("""
           FROM mqlite_messages WHERE state = 'locked' GROUP BY queue_id) AS l
       JOIN mqlite_messages AS m ON m.seq = l.first
 """)
-"""For each queue with locked messages, selects their number, the earliest lease deadline, and when
-the first of them was enqueued."""
+"""Selects a row for each queue that has locked messages. The columns are the queue's id, the count
+of locked messages, the earliest lease deadline, and when the first of them was enqueued."""
 _OLDEST_ACTIVE_COLUMNS: Final = ", ".join(
     f"({sql.text.replace('?', 'q.id')})"
     for index_range, sql in queue_stats.SELECT_OLDEST_CANDIDATES.items()
     if index_range != "locked"
 )
-"""SQL columns for finding the oldest active message of the queue `q`. Active messages lie in
-several ranges of an index, and each column gives an enqueue time from one range. The columns reuse
-the statements of `queue_stats` as subqueries, with `q.id` in place of `?`."""
+"""Subqueries that find when the oldest active message of the queue `q` was enqueued.
+
+No single index covers all active messages. So each subquery selects the enqueue time of one
+candidate message, and `_counts_from_row` takes the earliest time.
+"""
 SELECT_QUEUE_COUNTS_PAGE: Final = Sql.no_lock(f"""
     SELECT q.id, q.name, q.kind, q.deleted_at, q.paused,
            (SELECT count(*) FROM mqlite_messages
@@ -77,7 +79,8 @@ class QueueCounts(msgspec.Struct, frozen=True):
     kind: QueueKind
     paused: bool
     retrying: int
-    """Messages that have failed but are not dead letters. They also count under their state."""
+    """Messages that have failed and will be tried again. "Retrying" is not a state, so each of
+    these messages is also included in one of the counts below."""
     active: int
     locked: int
     deferred: int

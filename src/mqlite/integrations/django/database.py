@@ -51,7 +51,7 @@ class StoredJob(NamedTuple):
     message: MessageData | None
     """The job's message, if that still exists."""
     attempts: list[JobAttempt]
-    """The job's attempts. They are read only if one of them might have failed."""
+    """The job's attempts. The list is left empty if no attempt can have failed."""
 
 
 def is_supported_database(connection: Any) -> bool:
@@ -124,8 +124,8 @@ def ensure_transaction(alias: str) -> Generator[Any]:
     connection = _supported_connection(alias)
     connection.validate_no_broken_transaction()
     autocommit = connection.get_autocommit()
-    # On SQLite, another connection of this thread might hold the write lock although it has only
-    # read. Make it give up the lock, or our write would wait for it.
+    # Another alias may refer to the same SQLite file. This thread's transaction on that alias can
+    # hold the write lock without having written. Release that lock, or our write would wait for it.
     django_setup.release_locks_of_other_aliases(connection)
     if autocommit:
         with _read_committed(connection), transaction.atomic(alias):
@@ -136,8 +136,8 @@ def ensure_transaction(alias: str) -> Generator[Any]:
 
 @contextmanager
 def _read_committed(connection: Any) -> Generator[None]:
-    """On PostgreSQL, uses READ COMMITTED instead of the project's isolation level, for a
-    transaction that only mqlite uses."""
+    """On PostgreSQL, sets the isolation level to READ COMMITTED for the block. The project's own
+    level is restored afterwards."""
     if connection.vendor != "postgresql":
         yield
         return
@@ -168,8 +168,9 @@ def _connection_for_reading(alias: str) -> Generator[Any]:
     connection.validate_no_broken_transaction()
     connection.ensure_connection()
     if django_setup.has_transaction_without_writes(connection):
-        # A read in the open transaction would take the write lock, and block the workers. Use a
-        # separate connection, which misses no task because the transaction has written nothing.
+        # Even a read in the open transaction would take the write lock. Holding that lock would
+        # block the workers, so read on a separate connection. The open transaction has written
+        # nothing, so the separate connection sees all tasks.
         raw_connection = strip_tracing_proxies(connection.connection)
         file = SqliteLocation(main_database_path(raw_connection))
         with delay_forks(), closing(open_reader(file)) as reader:
@@ -190,7 +191,7 @@ def may_hold_sqlite_write_lock(alias: str) -> bool:
 
 @contextmanager
 def add_migrate_hint_on_error(alias: str, *kinds: type[MqliteError]) -> Generator[None]:
-    """Adds a note to errors of these `kinds`, which recommends `manage.py migrate`."""
+    """If the block raises one of the error types `kinds`, adds a hint to run the migrations."""
     try:
         yield
     except kinds as error:
@@ -230,10 +231,11 @@ def read_queues(alias: str, schema: str) -> list[QueueInfo]:
 
 
 def _run_read(alias: str, schema: str, read: Operation[T]) -> T:
-    """Runs one of the `@operation` generators below on Django's connection: executes the SQL
-    statements that it yields, sends it their rows, and returns its result.
+    """Runs a read operation on Django's connection, and returns the result.
 
-    Such a generator runs another operation with `yield from other(...).create_steps()`.
+    An operation is a generator function with the decorator `@operation`. It yields SQL statements,
+    and is sent the rows of each statement. One operation calls another with
+    `yield from other(...).create_steps()`.
     """
     with _connection_for_reading(alias) as connection:
         django_transaction = factory.join_transaction(connection, SystemClock(), schema)
@@ -264,7 +266,7 @@ def _read_job(job_id: str) -> OperationSteps[StoredJob]:
     # If the job's message is gone, the peek may return a later one.
     if messages and messages[0].job_id == job_id:
         return StoredJob(job, messages[0], attempts)
-    # The message is gone. Either its dead letter was purged, or (on PostgreSQL) the job has
-    # finished since the read above. In the second case `job` is out of date, so read it again.
+    # The message is gone. On PostgreSQL, the reason may be that the job has finished since it was
+    # read above. `job` would then be out of date, so read it again.
     job = yield from job_tracking.get_job(job_id).create_steps()
     return StoredJob(job, message=None, attempts=attempts)

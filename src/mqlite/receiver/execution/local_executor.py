@@ -1,13 +1,13 @@
 """Runs a worker's handlers in this process, within its concurrency limits.
 
-The worker's *dispatcher* receives messages, and passes them to `LocalExecutor` in batches. A
-`Batch` holds the messages for one handler call, which is also called an *attempt*. Each message is
-wrapped in a `Claim`, which tracks how long the message stays reserved for this worker. `batch.lane`
-has the name and settings of the batch's queue.
+The worker receives messages, and passes them to `LocalExecutor` in batches. A `Batch` holds the
+messages for one handler call. Such a call is also named an *attempt*. Each message is wrapped in a
+`Claim`, which tracks how long the message stays reserved for this worker. `batch.lane` has the name
+and settings of the batch's queue.
 
-There are two limits: `concurrency` for each queue, and `max_running` for all queues together. Once
-both limits allow a batch to run, the executor *admits* the batch. It passes the batch to a thread,
-or to the event loop if the handler is async.
+Two limits restrict how many batches run at the same time: `concurrency` for each queue, and
+`max_running` for all queues together. Once both limits allow a batch to run, the executor *admits*
+the batch. An admitted batch goes to a thread, or to the event loop if its handler is async.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from mqlite.runtime.locks import new_lock
 
 MAX_HUNG_THREADS: Final = 20
 """The worker stops when this many threads are stuck in handlers that have timed out. Only a restart
-frees them."""
+of the process can free such threads."""
 _MAX_QUEUES_WITH_OWN_THREADS: Final = 16
 """A worker with up to this many queues gives each queue its own threads. That helps a handler that
 keeps an object which works in only one thread, such as a `sqlite3` connection.
@@ -61,9 +61,9 @@ class _QueueAdmission:
 class LocalExecutor:
     """Implements the `Executor` protocol with threads and asyncio tasks.
 
-    Set `listener` before calling `start`. Plain functions get the database handle `mq`, and
-    coroutine functions get `async_mq`. With `async_mq`, create the executor in the event loop that
-    will run the handlers.
+    Set `listener` before calling `start`. Sync handlers use the database handle `mq`, and async
+    handlers use `async_mq`. If you pass `async_mq`, create the executor in the event loop that will
+    run the handlers.
     """
 
     runs_in_dispatcher_process: Final = True
@@ -156,8 +156,7 @@ class LocalExecutor:
         self._admit_waiting(queue)
 
     def report_starts(self) -> None:
-        """Does nothing. The protocol requires this method, but this executor has already reported
-        each handler's start to the listener."""
+        """Does nothing, because this executor reports each handler's start immediately."""
 
     def withdraw_unstarted(self, batches: Sequence[Batch]) -> list[Batch]:
         """Takes back the given batches, except where the handler has already started. Returns the
@@ -179,14 +178,14 @@ class LocalExecutor:
     def finish_attempt(self, batch: Batch, results: Sequence[HandlerResult]) -> bool:
         """Reports the end of a handler call, and each message's outcome, to the listener.
 
-        `results` has one exception for each message: either an error, or an outcome (outcomes are
-        exceptions too). It is empty if the handler was not called.
+        `results` has one item for each message: an outcome, or the error that the handler raised.
+        The list is empty if the handler was not called.
 
         Returns False if the end was already reported, for example because the call had timed out.
         """
         if not self.listener.end_attempt(batch):
             return False
-        # `forced_error` is a timeout error that overrides whatever the handler has returned.
+        # `forced_error` is set after a timeout. The call then fails even if the handler returned.
         if batch.forced_error is not None:
             results = [batch.forced_error] * len(batch.claims)
         outcomes = self.queue_handler_for(batch).resolve_outcomes(batch, results)
@@ -206,7 +205,7 @@ class LocalExecutor:
             self._task_runner.cancel(batch)
 
     def is_starved(self, batch: Batch) -> bool:
-        """Returns whether the batch's task cannot run because another task occupies the loop."""
+        """Returns whether the batch's async handler is kept waiting by a blocked event loop."""
         return self._task_runner is not None and self._task_runner.is_starved(batch)
 
     def batch_running_on_loop(self) -> Batch | None:

@@ -1,15 +1,15 @@
 """Decides what happens to each message after its handler has ended.
 
-A handler's *result* (`HandlerResult`) is one of two things:
+The input for each message is a `HandlerResult`, which is one of two things:
 
-- An `Outcome`, such as `Complete` or `Reject`, which says what to do with the message.
-- An error that the handler raised. The resolver reports the error, and chooses an outcome. That is
-  usually `Abandon`, which retries the message.
+- An `Outcome`, which says what to do with the message. For example, a handler that returns normally
+  produces the outcome `Complete`. Outcomes are exceptions, so a handler can also raise an outcome.
+- An error that the handler raised. The resolver reports the error, and chooses an outcome. The
+  usual choice is `Abandon`, which retries the message.
 
-Outcomes are exception objects too, so that a handler can raise them.
-
-A `Claim` is the worker's record of one leased message. The resolver stores the job's return value,
-any reply message and any error details on the claim. The worker later sends them to the database.
+A `Claim` is the worker's record of one received message. The resolver stores the handler's return
+value, any reply message and any error details on the claim. The worker later sends this data to the
+database.
 """
 
 from __future__ import annotations
@@ -36,7 +36,11 @@ from mqlite.types.limits import MAX_ERROR_BYTES
 
 
 class OutcomeResolver:
-    """Resolves the handler results of one queue, whose settings and reporter are in `lane`."""
+    """Chooses the outcomes of one queue's messages.
+
+    `lane` is the worker's record of the queue. It has the queue's settings, and a `reporter` that
+    logs errors and passes them to the application's `on_error` callback.
+    """
 
     def __init__(self, lane: QueueLane) -> None:
         self._retry_delay = lane.settings.retry_delay
@@ -79,28 +83,30 @@ class OutcomeResolver:
         self, claim: Claim, result: HandlerResult, *, already_reported: bool
     ) -> Outcome:
         message = claim.message
-        # A handler can settle its message itself, for example by calling `message.complete()`. If
-        # that call failed because the database was locked, the handler's work is still done. So
-        # use the outcome that the handler chose, instead of the error.
+        # A handler can choose the outcome itself, for example by calling `message.complete()`. That
+        # call raises an error if the database is locked. Such an error does not mean that the
+        # handler's work has failed, so use the outcome that the handler chose.
         blocked = claim.blocked_settlement
         if blocked is not None and result is blocked.error:
             result = blocked.outcome
         if message.job_id and isinstance(result, Complete):
             try:
-                # `answer` is the value that the handler returned.
+                # Encode `answer`, the handler's return value, so that the job can store it.
                 claim.result = encode_result(message, result.answer)
             except Unavailable as error:  # transient, so the job is retried
                 result = error
-            except Exception as error:  # any type: encoding can run application code
+            except Exception as error:  # encoding can run application code, which may raise
                 result = Reject("InvalidResult", str(error))  # a retry would fail the same way
         if message.reply_to and isinstance(result, Complete) and claim.is_unsettled_or_completed:
             claim.reply = build_reply(message, result)
         if isinstance(result, InvalidPayload):
-            # Only call the callback. The error is logged when the message is dead-lettered.
+            # This outcome rejects a message whose body is invalid. The worker logs the rejection
+            # later, so only the `on_error` callback is called here.
             self._reporter.call_on_error(result, message)
         if isinstance(result, Outcome):
             return result
-        # A handler that has lost its lease is expected to fail, so that is not worth a report.
+        # `claim.lost` means that the message is no longer reserved for this worker. An error is
+        # expected in that case, so do not report it.
         if not (already_reported or claim.lost):
             self._reporter.report_message_error(HANDLER_FAILED, result, message)
         return self._outcome_for_exception(claim, result)
@@ -108,8 +114,8 @@ class OutcomeResolver:
     def _outcome_for_exception(self, claim: Claim, error: BaseException) -> Outcome:
         """Chooses the outcome of a message whose handler has raised an error.
 
-        The job of a task has its own retry policy, in `claim.route`. Any other message is retried
-        after the queue's `retry_delay`.
+        If the message is a call of a task, `claim.route` holds the task's retry rules, and those
+        rules decide. Any other message is retried after the queue's `retry_delay`.
         """
         message = claim.message
         delay = self._retry_delay
@@ -126,8 +132,8 @@ class OutcomeResolver:
 def describe_exception(error: BaseException) -> str:
     """Returns the type and text of an exception, as in the last line of a traceback.
 
-    A long text is cut to `MAX_ERROR_BYTES + 1` characters. The extra character shows the code that
-    stores the text that the text was too long.
+    A long text is cut to `MAX_ERROR_BYTES + 1` characters. It is left just over the limit on
+    purpose, so that the storage code can still detect that the text is too long.
     """
     text = "".join(format_exception_only(error)).strip()[: MAX_ERROR_BYTES + 1]
     return text.encode(errors="replace").decode()
@@ -136,9 +142,9 @@ def describe_exception(error: BaseException) -> str:
 def _drop_tracebacks(error: BaseException | None) -> None:
     """Removes the tracebacks of an exception and of those chained to it.
 
-    A traceback keeps the handler's local variables alive, often in a reference cycle that lasts
-    until the garbage collector runs. Exceptions such as SystemExit stop the worker, so they keep
-    their traceback.
+    This frees memory: a traceback keeps the handler's local variables alive, often until the
+    garbage collector runs. An error that is not an `Exception`, such as SystemExit, keeps its
+    traceback because that error stops the worker.
     """
     pending: list[BaseException | None] = [error] if isinstance(error, Exception) else []
     while pending:

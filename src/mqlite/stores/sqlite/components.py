@@ -1,7 +1,7 @@
 """Opens a SQLite database, and builds and connects the parts that a `SqliteStore` consists of.
 
-Opening locks the file, checks it, and migrates its schema. A database in memory has no path, and so
-no file locks, readers or checkpoints.
+To open a database, this module locks the file, checks the file, and migrates the schema. A database
+in memory has no file, so it needs no file locks, read-only connections or checkpoints.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ from mqlite.stores.sqlite.write.writer import Writer
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S, Store
 
 _ALL_LEASE_HOLDERS: Final = ""
-"""Passed instead of one process's id, to end the leases of all processes."""
+"""A *lease* reserves a message for the process that received it. `end_leases_of` takes the id of
+such a process, or this value to end the leases of all processes."""
 
 
 class SqliteComponents:
@@ -89,7 +90,7 @@ class SqliteComponents:
         - `publisher` delivers the wake-ups and events that follow a commit.
         - `backlog` holds the operations that wait for the writer.
 
-        Closing `cleanup` closes all that is opened here.
+        Closing `cleanup` closes everything that this method opens.
         """
         self._store = store
         self._location = location
@@ -144,7 +145,8 @@ class SqliteComponents:
             deadline = monotonic() + DEFAULT_LOCK_TIMEOUT_S
             self.process_watcher.end_leases_of(_ALL_LEASE_HOLDERS, deadline)
             self.process_watcher.poll()
-        # Opening deleted any reserve file of an earlier process, to free its disk space.
+        # The reserve keeps its disk space in a file. If an earlier process left that file behind,
+        # `DiskReserve` deleted it to make space for opening the database. Create the file again.
         if self.reserve.had_leftover_file:
             self.reserve.restore()
         access.registry.admit_others()
@@ -166,8 +168,9 @@ class SqliteComponents:
         )
         connections.disable_busy_handler(self.connection)  # the committer does its own waiting
 
-        # This process loses SQLite's own locks if the application opens and closes the file. So
-        # take the same locks a second time, in a way that survives that.
+        # On POSIX, closing any descriptor of a file drops the process's ordinary locks on the file.
+        # So SQLite loses its locks if the application opens and closes the database file, for
+        # example to copy it. Take extra locks of a kind that is not dropped.
         shm_lock = None if path is None else duplicate_sqlite_locks(path, cleanup)
         inode_lock = None if access is None else access.inode_lock
         self.file_monitor = FilePresenceMonitor(path, inode_lock, shm_lock)
@@ -193,7 +196,8 @@ class SqliteComponents:
 
     def _set_up_file(self, path: Path) -> None:
         """Sets up what only a database in a file needs."""
-        # SQLite gives these files the database's group only when it runs as root, so do it here.
+        # SQLite's helper files need the same owning group as the database file. SQLite sets that
+        # group only when it runs as root, so set the group here.
         for suffix in ("-wal", "-shm"):
             copy_permissions(path, companion_path(path, suffix))
         self._coordinator.register_process()

@@ -4,11 +4,12 @@
 
 - It checks that the database file has not been moved or deleted.
 - It runs *checkpoints*, which copy commits from the write-ahead log (WAL) into the database file.
-- It restores the *reserve*: disk space that is set aside so that consumers can still finish
-  messages on a full disk.
+- It refills the *reserve*, a file that sets disk space aside. When the disk is full, mqlite frees
+  that space so that consumers can still finish their messages.
 
-The store (the object that runs operations on the database) does not always have background threads.
-Without them, this work runs *inline*: on an application's thread, before that thread's operation.
+The *store*, which runs all operations on the database, may have background threads for this work.
+If the store has none, the work runs *inline*: an application's thread does the work just before its
+own database operation.
 """
 
 from __future__ import annotations
@@ -32,13 +33,14 @@ from mqlite.stores.sqlite.write.gil_contention import is_gil_contended
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 
 _INLINE_INTERVAL_S: Final = 0.05
+"""The usual interval between calls of `run_inline`."""
 _SLOW_INTERVAL_S: Final = 1.0
-"""The interval for restoring the reserve and deleted files. While threads compete for the GIL, it
-also replaces `_INLINE_INTERVAL_S` as the interval for all inline work."""
+"""The interval for work that should run less often, such as refilling the reserve."""
 _INLINE_CHECKPOINT_TIMEOUT_S: Final = 0.5
 _INLINE_CHECKPOINT_BYTES: Final = CHECKPOINT_BYTES * 3 // 2
-"""The WAL size that causes an inline checkpoint. Background threads checkpoint at a smaller size.
-So if another process has such threads, it checkpoints first, and no application has to wait."""
+"""The WAL size at which an inline checkpoint starts. An inline checkpoint delays the application,
+so this size is larger than the `CHECKPOINT_BYTES` of background threads. If another process has
+background threads, that process then does the checkpoint first."""
 
 
 class FileUpkeep:
@@ -72,7 +74,7 @@ class FileUpkeep:
         self._runs_inline = False
         self._next_file_restore_at = monotonic() + _SLOW_INTERVAL_S
         """When next to recreate any deleted helper files, such as mqlite's lock files."""
-        # If the disk was full, try at once to restore the reserved space.
+        # Sends are refused when the disk is full. In that case, try to refill the reserve now.
         self._next_reserve_restore_at = 0 if reserve.refuses_sends else self._next_file_restore_at
 
     def set_inline(self, *, enabled: bool) -> None:
@@ -80,11 +82,11 @@ class FileUpkeep:
         self.due_at = 0 if self._runs_inline else float("inf")
 
     def check_wal_size(self) -> None:
-        """Accounts for the disk space that a growing WAL needs, and makes an inline checkpoint due
-        if the WAL is too large.
+        """Reacts to a growing WAL. The writing thread calls this after some of its commits, while
+        it still holds the write connection.
 
-        The thread that writes calls this after a commit, if enough has been written since the
-        previous call. That thread still holds the write connection during the call.
+        A checkpoint can enlarge the database file, so this method checks that the disk has space
+        for that growth. If the WAL is too large, the method also schedules an inline checkpoint.
         """
         if self._checkpointer is None or self._disk_space is None:
             return
@@ -97,7 +99,8 @@ class FileUpkeep:
                 self.due_at = 0
 
     def run_inline(self) -> None:
-        """Does the work on an application's thread. A failure is retried later, not raised."""
+        """Does the periodic work on an application's thread. If the database is unavailable, the
+        work is left for a later call."""
         started = monotonic()
         if self._checkpointer is None or self._disk_space is None or not self._runs_inline:
             self.due_at = float("inf")
@@ -113,15 +116,15 @@ class FileUpkeep:
                 return
             if started >= self._next_reserve_restore_at:
                 self._next_reserve_restore_at = started + _SLOW_INTERVAL_S
-                # This generator yields wherever its caller could pause. Run it without pausing.
+                # `restore_reserve` is a generator that works in steps. Run all of its steps.
                 for _ in self._disk_space.restore_reserve():
                     pass
             if self._checkpointer.is_checkpoint_urgent(_INLINE_CHECKPOINT_BYTES):
                 self._checkpointer.checkpoint(_INLINE_CHECKPOINT_TIMEOUT_S)
 
     def check_and_restore_files(self) -> bool:
-        """Returns whether the database is still in place. If it is, this also recreates deleted
-        files that mqlite keeps next to it, such as lock files."""
+        """Returns whether the database file is still in place. If so, this also recreates any
+        deleted helper files next to the database, such as mqlite's lock files."""
         self._file_monitor.inspect_files()
         if self._file_monitor.consume_problem_change():
             self._on_database_gone_or_back()
@@ -131,7 +134,8 @@ class FileUpkeep:
         return not self._file_monitor.problem
 
     def _on_database_gone_or_back(self) -> None:
-        """Logs that the database file is gone or back. If it is gone, this also empties the WAL."""
+        """Logs that the database file has disappeared or returned. If the file has disappeared,
+        this also empties the WAL."""
         if not self._file_monitor.problem:
             self._logger.warning("%s is back in its place, and in use again", self._location)
             return
@@ -142,8 +146,9 @@ class FileUpkeep:
             self._file_monitor.problem,
         )
         self._wake_all_receivers()
-        # Empty the WAL, for two reasons. Its commits must reach the database, wherever that is now.
-        # And if another file takes the database's place, SQLite would apply the WAL to that file.
+        # Copy the WAL into the database file, which is still open, and then empty the WAL:
+        # - A database file that was moved would otherwise lack the latest commits.
+        # - If another file appears at the old path, SQLite would apply the WAL to the wrong file.
         deadline = monotonic() + DEFAULT_LOCK_TIMEOUT_S
         while self._disk_space is not None and monotonic() < deadline:
             with self._hold_writer_connection(deadline):
