@@ -32,16 +32,21 @@ _LEAP_YEAR: Final = 2000
 
 
 class _Instants(NamedTuple):
-    """When the clocks show one local time, in UTC. The two values differ only at a clock change."""
+    """The moments, in UTC, at which a zone's clocks show a given local time.
+
+    Normally there is one such moment, and the two fields are equal. They differ if a clock change
+    repeats or skips the local time.
+    """
 
     first: datetime
     repeat: datetime
-    """When the clocks show the time again after going back. Normally it equals `first`."""
+    """When the clocks show the local time for the second time, after they have been set back."""
 
     @property
     def is_skipped(self) -> bool:
-        """Whether the clocks jump over the local time. Python then puts `first` after the jump and
-        `repeat` before it (PEP 495)."""
+        """Whether the clocks jump over the local time, so that it never occurs. For such a time,
+        Python computes a `first` that is after the jump, and a `repeat` that is before the jump
+        (PEP 495)."""
         return self.first > self.repeat
 
 
@@ -54,8 +59,9 @@ class Cron(msgspec.Struct, frozen=True, kw_only=True):
     months: tuple[int, ...] = ()
     weekdays: frozenset[int] = frozenset()
     either_day_suffices: bool = False
-    """The usual cron rule: if neither `days` nor `weekdays` was given as a star, a date needs to
-    match only one of them."""
+    """Whether a date needs to match only one of `days` and `weekdays`. As usual in cron, this is
+    true if neither field is a star. So `0 0 1 * MON` is due on the 1st of each month, and also on
+    every Monday."""
     zone: tzinfo
     every_ms: int = 0
     """The interval of an expression such as `@every 90m`, or 0. Such an expression is due at the
@@ -77,7 +83,8 @@ class Cron(msgspec.Struct, frozen=True, kw_only=True):
         extensions, to match BlockQueue, another queue server whose HTTP API the broker offers.
         `reject_oversized_steps` refuses a step larger than its field, such as `*/90` for minutes.
 
-        Raises InvalidArgument naming `cron` or `timezone`, also for a date that never occurs.
+        Raises InvalidArgument for an invalid expression or time zone, and for a date that never
+        occurs, such as February 30.
         """
         for name, value in (("cron", expression), ("timezone", timezone)):
             if not isinstance(value, str):
@@ -145,7 +152,9 @@ class Cron(msgspec.Struct, frozen=True, kw_only=True):
             if instants.is_skipped:
                 continue
             if instants.first > now:
-                # No later match can be due sooner, but the repeat of an earlier match can.
+                # All later local times occur after this one. But an earlier local time can repeat
+                # sooner: if the clocks go back from 02:00 to 01:00, the second 01:30 comes before
+                # 02:15.
                 return min(instants.first, upcoming_repeat or instants.first)
             if instants.repeat > now and upcoming_repeat is None:
                 upcoming_repeat = instants.repeat
@@ -158,7 +167,8 @@ class Cron(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def _reduce_to_one_instant(self, instants: _Instants) -> _Instants:
-        """Moves a skipped time to the jump of the clocks, and drops the repeat of any other."""
+        """Makes a local time due exactly once. A skipped time becomes due when the clocks jump. A
+        repeated time is due only the first time."""
         if instants.is_skipped:
             jump = self._find_clock_jump(before=instants.repeat, after=instants.first)
             return _Instants(first=jump, repeat=jump)

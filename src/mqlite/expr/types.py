@@ -1,8 +1,8 @@
-"""The static types of filter expressions, and `Env`, the typed names that an expression may use.
+"""The static types of the expression language, in which users write filters for messages.
 
-The language is a port of expr-lang, a Go library, so the types carry Go's names. For example,
-`interface {}` is a value of any type, and `[]string` an array of strings. `type_rules` says which
-types each operator accepts.
+The type checker uses these types to find mistakes before an expression runs. The language is a port
+of expr-lang, a Go library, so the types have Go's names. For example, `interface {}` is a value of
+any type, and `[]string` is an array of strings.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ TypeKind = Literal[
     "unknown", "nil", "bool", "integer", "float", "string", "time", "duration", "month", "weekday",
     "location", "array", "map", "struct", "function",
 ]  # fmt: skip
-"""The category of a type. "integer" covers Go's plain integers, but not months, weekdays or
-durations. "location" is a time zone, and "unknown" means that only run time will tell."""
+"""The category of a type. Go defines months, weekdays and durations as integers, but here each has
+its own kind. "location" is a time zone. "unknown" means that the type is known only at run time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,8 +26,8 @@ class Signature:
     parameters: tuple[Type, ...]
     result: Type
     result_count: int = 1
-    """How many values the Go function returns. The checker refuses a call if there are more than
-    two."""
+    """How many values the function returns in Go, where a function can have several results. The
+    type checker refuses to call a function that has more than two."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,16 +72,17 @@ class Type:
 
     @property
     def declared_element(self) -> Type:
-        """The element type according to the Go type alone, ignoring what was inferred from a
-        literal."""
+        """The element type that `name` states. For the literal `[1, 2]`, whose name is `[]interface
+        {}`, this is ANY, although `element` is INT."""
         return ANY if self.name == "[]interface {}" else self.element_or_unknown
 
 
 ANY = Type("interface {}", "unknown")
 """The type of a value that is declared as "anything", such as a member of a JSON body."""
 UNKNOWN = Type("unknown", "unknown")
-"""The type of an expression that the checker could not infer. Like ANY, it may be anything at run
-time. Unlike ANY, it is not a Go type, so nothing counts as assignable to it or from it."""
+"""The type of an expression whose type the checker could not infer. As with ANY, the value may be
+anything at run time. But UNKNOWN is not a Go type, so the checker treats no type as assignable to
+or from UNKNOWN."""
 NIL = Type("unknown", "nil")
 """The type of `nil`. Its name is "unknown" only because Go's error messages print it so."""
 BOOL = Type("bool", "bool")
@@ -114,7 +115,8 @@ def array_of(element: Type) -> Type:
 
 
 def function_type(signature: Signature, receiver: Type | None = None) -> Type:
-    """The type of a function, or of a method named without a call."""
+    """Returns the type of a function. For a method that an expression names without calling it,
+    `receiver` is the type that has the method, and becomes the first parameter."""
     parameter_types = (() if receiver is None else (receiver,)) + signature.parameters
     parameter_list = ", ".join(str(parameter) for parameter in parameter_types)
     return Type(f"func({parameter_list}) {signature.result}", "function", signature=signature)
@@ -126,10 +128,10 @@ class TypeCheckError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Function:
-    """A function that the environment provides.
+    """A function that expressions can call in addition to the builtins.
 
-    Calls are checked against the signature only where argument types are known. So `call` must
-    handle any value, and raises EvaluationError to reject one.
+    The type checker can check an argument against `signature` only if the argument's type is known.
+    So `call` must expect values of any type, and raise EvaluationError for an invalid value.
     """
 
     signature: Signature
@@ -138,9 +140,10 @@ class Function:
 
 @dataclass(frozen=True)
 class Env:
-    """The statically typed names against which an expression is compiled.
+    """The *environment*: the variables and functions that an expression may use, with their types.
 
-    An expression can also read the whole environment as `$env`, which in Go is a struct.
+    An expression can also read the whole environment as `$env`. In Go, `$env` is a struct that has
+    a field for each variable.
     """
 
     variables: Mapping[str, Type] = field(default_factory=dict)

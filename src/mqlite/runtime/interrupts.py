@@ -1,15 +1,18 @@
 """Locks, events, calls and logging that survive exceptions raised by signal handlers.
 
-Ctrl-C, a SIGALRM timeout and `PyThreadState_SetAsyncExc` raise an exception, called an *interrupt*
-here, wherever CPython checks for signals: after a C function returns, on entry to a Python
-function, and at a backward jump. Code that holds a resource must therefore follow three rules:
+A signal handler can raise an exception in the middle of any Python code. For example, Ctrl-C raises
+KeyboardInterrupt. This module calls such an exception an *interrupt*. CPython can raise an
+interrupt at three kinds of places: after a C function returns, on entry to a Python function, and
+when a loop jumps back to its start. This has three consequences for code that holds a resource:
 
-- A single C call is atomic. So `with lock:` is safe, and so is a C function such as `lock.release`
-  as the first call of a `finally`. Attribute reads and writes with no call in between are also
-  atomic.
-- The result of `lock.acquire()` can be lost although the lock was acquired. Use `try_acquire`.
-- `Condition`, `Event` and the classes built on them are written in Python. An interrupt can leave
-  their inner lock held, and their next user hangs. Use `InterruptibleEvent` or `run_uninterrupted`.
+- An interrupt cannot split a single C call. So `with lock:` is safe. A `finally` block is safe if
+  its first call is to a C function, such as `lock.release`. Consecutive reads and writes of
+  attributes are safe too, if no call comes between them.
+- An interrupt can arrive just after `lock.acquire()` returns. The caller then holds the lock
+  without knowing it. Use `try_acquire` instead.
+- `threading.Condition` and `threading.Event` are written in Python. An interrupt can leave their
+  inner lock held, so that the next thread to use them hangs. Use `InterruptibleEvent` or
+  `run_uninterrupted` instead.
 """
 
 from __future__ import annotations
@@ -30,32 +33,34 @@ from mqlite.runtime.threads import new_daemon_thread
 T = TypeVar("T")
 
 CLEANUP_TIMEOUT_S: Final = 1.0
-"""How long a thread waits for another thread that cleans up, or writes a log record, for it."""
+"""How long to wait for a helper thread that cleans up after an interrupt, or that writes a log
+record."""
 
 
 def try_acquire(lock: threading.Lock, timeout: float = 0) -> bool:
     """Acquires the lock within `timeout` seconds, and returns whether it succeeded.
 
-    This is `lock.acquire(True, timeout)`, except that an interrupt cannot lose the result. CPython
-    checks for signals after a direct call. When `map` makes the call, there is no check between
-    acquiring the lock and returning to our caller.
+    After a direct call of `lock.acquire(True, timeout)`, CPython could raise an interrupt, and the
+    result would be lost. So this function lets `map` make the call. CPython then does not check for
+    signals between acquiring the lock and returning the result.
     """
     (acquired,) = map(lock.acquire, (True,), (timeout,))
     return acquired
 
 
 def reraise_if_interrupt(error: OSError) -> None:
-    """Re-raises the error if a signal handler raised it. Does nothing if a system call did.
+    """Re-raises the error if it is an interrupt. Does nothing if it comes from a system call.
 
-    A signal handler may raise TimeoutError, which is an OSError too, but has no `errno`.
+    `except OSError` also catches a TimeoutError that a signal handler has raised. Unlike the error
+    of a system call, such an interrupt has no `errno`.
     """
     if error.errno is None:
         raise error
 
 
 class InterruptibleEvent(threading.Event):
-    """An event whose methods may be interrupted at any point without leaving it unusable. After
-    such an interrupt, `wait` may return early although the event is not set."""
+    """An event that remains usable if an interrupt occurs in one of its methods. After such an
+    interrupt, `wait` may return False before its timeout has passed."""
 
     def __init__(self) -> None:
         # This class replaces the state of `Event`, so it does not call `super().__init__`.
@@ -79,8 +84,9 @@ class InterruptibleEvent(threading.Event):
         self._gate.acquire(blocking=False)
 
     def wait(self, timeout: float | None = None) -> bool:
-        # Block until `set` releases the gate; a timeout of -1 means no limit. Acquiring the gate
-        # locks it again. So if the event is still set then, release the gate for the next waiter.
+        # Block until `set` releases the gate. A timeout of -1 means no limit. The waiter that
+        # acquires the gate locks all other waiters out. So the waiter calls `set` to release the
+        # gate again, unless the event has been cleared in the meantime.
         if (
             not self._is_set
             and try_acquire(self._gate, -1 if timeout is None else timeout)
@@ -97,8 +103,9 @@ def run_in_new_thread(call: Callable[[], object]) -> None:
 
     1. A raw `_thread` thread runs this function. Starting it is a single C call, which an interrupt
        cannot leave half done.
-    2. This function starts a `threading.Thread` for `call`. The raw thread should not run `call`,
-       because a raw thread that logs stays in `threading.enumerate()` forever.
+    2. This function starts a `threading.Thread`, which runs `call`. The second thread is needed
+       because `call` may log. Logging registers a raw thread in `threading.enumerate()`, and Python
+       never removes that entry.
     """
     try:
         new_daemon_thread(call, "mqlite-call").start()
@@ -129,7 +136,8 @@ class ThreadCall(Generic[T]):
             self()
 
     def __call__(self) -> None:
-        """Does the work in the current thread, and keeps its result or error for `result`."""
+        """Calls `work` in the current thread, and stores the return value or the exception. The
+        method `result` reads them."""
         try:
             self._result = self._context.run(self._work)
         except BaseException as error:
@@ -157,10 +165,11 @@ class ThreadCall(Generic[T]):
 def run_uninterrupted(work: Callable[[], T], undo: Callable[[T], object] = lambda _: None) -> T:
     """Runs `work` in a thread that no signal handler interrupts, and returns its result.
 
-    If the wait is interrupted, `work` still finishes, and its result is passed to `undo`.
+    The caller can still be interrupted while it waits. `work` then finishes anyway, but the caller
+    never gets the result. The result is passed to `undo` instead, which can clean it up.
     """
-    # A server's master process must not start threads. Even one that has finished its work could
-    # still hold the GIL when the server forks, and the new worker would hang.
+    # The master process of a web server such as uWSGI forks the server's workers, and must not
+    # start threads. If a thread held the GIL during a fork, the new worker would hang.
     if forks.is_prefork_master():
         return work()
     call = ThreadCall(work)
@@ -171,7 +180,8 @@ def run_uninterrupted(work: Callable[[], T], undo: Callable[[T], object] = lambd
     except BaseException:
         # Unless `work` itself has raised, this is an interrupt, and the result must be undone.
         if not call.failed:
-            # `undo_call.start()` is a Python call, which a second interrupt could prevent.
+            # Start the thread with a single C call. `undo_call.start()` is a Python function, so a
+            # second interrupt could stop it before the thread starts.
             _thread.start_new_thread(run_in_new_thread, (undo_call,))
             undo_call.wait_briefly()
         raise
@@ -195,6 +205,6 @@ class InterruptSafeLogger(logging.Logger):
         sanitize(record)
         write_call = ThreadCall(partial(self._inner.handle, record))
         write_call.start()
-        # The wait is limited: this thread may have been interrupted while logging, and still hold
-        # the lock that the writing thread needs.
+        # Limit the wait, to avoid a deadlock. An earlier interrupt may have left the current thread
+        # holding a lock of `logging`, which the new thread needs.
         write_call.wait_briefly()

@@ -1,4 +1,9 @@
-"""Creates background threads that never continue in a forked child, even under gevent."""
+"""Creates background threads that do not keep running in a forked child process.
+
+A thread that kept running in the child would use the parent's database connections. Ordinary
+threads do not survive a fork. But the gevent library replaces threads with *greenlets*, which are
+coroutines in the process's memory. A fork copies greenlets, so they need a guard.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +17,8 @@ from typing import Any, Final
 from mqlite.runtime import forks
 
 _OWNER_PID: Final = "mqlite_process"
-"""The name of the greenlet attribute that holds the id of the process in which it may run."""
+"""The name of an attribute that this module sets on a greenlet. The attribute holds the id of the
+only process in which the greenlet may run."""
 
 
 def new_daemon_thread(work: Callable[[], object], name: str) -> threading.Thread:
@@ -30,10 +36,11 @@ def new_daemon_thread(work: Callable[[], object], name: str) -> threading.Thread
 def _run_only_in_this_process(work: Callable[[], object]) -> None:
     """Runs `work` in the current greenlet, and keeps a forked child from resuming that greenlet.
 
-    Under gevent a thread is a greenlet, which survives a fork and would use the parent's
-    connections. Killing it in the child would run its cleanup on those connections too. gevent
-    resumes a greenlet by calling its `switch` or `throw` method. So this function replaces both
-    with methods that do nothing in another process.
+    gevent resumes a greenlet by calling the greenlet's `switch` or `throw` method. This function
+    replaces both methods with versions that do nothing in a forked child.
+
+    The child's copy of the greenlet therefore stays paused forever. Killing the copy would be
+    unsafe, because its `finally` blocks would run, and could use the parent's connections.
     """
     current = sys.modules["greenlet"].getcurrent()
     greenlet_class, attributes = type(current), vars(current)
@@ -47,8 +54,8 @@ def _run_only_in_this_process(work: Callable[[], object]) -> None:
     def in_owner_process() -> bool:
         return attributes.get(_OWNER_PID) in (None, os.getpid())
 
-    # Freeing a greenlet kills it too. The bound methods hold a reference to this greenlet, which
-    # keeps a child from freeing it.
+    # Python kills a greenlet when nothing refers to it any more. These bound methods refer to the
+    # greenlet, so the copy in a child stays alive.
     guards = {"switch": MethodType(switch, current), "throw": MethodType(throw, current)}
     attributes.update(guards, **{_OWNER_PID: os.getpid()})
     try:
@@ -59,8 +66,8 @@ def _run_only_in_this_process(work: Callable[[], object]) -> None:
 
 
 def _let_forking_greenlet_continue() -> None:
-    """Lets the forking greenlet continue in the child, because a job handler may fork on
-    purpose."""
+    """Runs in the child after a fork, and allows the greenlet that called `fork` to continue there.
+    A job's handler may fork on purpose, and the handler must then keep running in the child."""
     if forks.is_gevent_patched():
         attributes = vars(sys.modules["greenlet"].getcurrent())
         if _OWNER_PID in attributes:

@@ -5,7 +5,8 @@ pydantic model, is called a *custom class*. There are two ways to decode a type 
 custom class, such as `list[Path]`:
 
 - pydantic decodes the whole type.
-- msgspec decodes the type, and calls our *hook* `_decode_custom` for each value of a custom class.
+- msgspec decodes the outer type, here the list. For each value of a custom class, msgspec calls
+  `_decode_custom`. That function is called the *hook*, and handles paths and pydantic classes.
 """
 
 from __future__ import annotations
@@ -37,13 +38,14 @@ class _MsgspecSupport(NamedTuple):
     is_complete: bool
     """Whether msgspec can decode the whole type without help."""
     custom_classes: Sequence[Any] = ()
-    """The custom classes that were found inside the type. This can be empty even if `is_complete`
-    is False: the type may itself be a pydantic class, or msgspec may refuse to inspect the type."""
+    """The custom classes that were found inside the type, such as `Path` in `list[Path]`. The
+    search is skipped if the type is itself a pydantic class, or if msgspec refuses to inspect the
+    type. The sequence is then empty, although `is_complete` is False."""
 
 
 def describe_mismatch(error: Exception) -> str:
-    """Describes a decoding error. It names the invalid field but omits its value, which may be
-    sensitive."""
+    """Describes a decoding error. The description names the invalid field, but omits the value,
+    which may be sensitive."""
     return _describe_error(error).encode(errors="backslashreplace").decode()[:_MAX_ERROR_CHARS]
 
 
@@ -67,13 +69,15 @@ def _without_quoted_value(message: str) -> str:
 
 
 def make_decoder(annotation: Any) -> Callable[[bytes], Any]:
-    """Returns a function that decodes JSON to this type. It uses the first of these that can:
+    """Returns a function that decodes JSON to the type `annotation`.
+
+    These decoders are tried in order, and the first decoder that supports the type is returned:
 
     1. msgspec alone.
     2. pydantic, if the program has imported it.
-    3. msgspec with the hook for paths and pydantic classes.
+    3. msgspec with the hook.
 
-    Raises InvalidArgument if none of them supports the type.
+    Raises InvalidArgument if no decoder supports the type.
     """
     support = _msgspec_support(annotation)
     if support.is_complete:
@@ -94,12 +98,16 @@ def make_decoder(annotation: Any) -> Callable[[bytes], Any]:
 
 
 def make_annotation_decoder(annotation: Any) -> Callable[[bytes], Any]:
-    """Returns a decoder for a type annotation of a task or job step.
+    """Like `make_decoder`, but for a type taken from the signature of an application's function.
 
-    These annotations are written for type checkers, so this function accepts more types than
-    `make_decoder`. It treats `object` as `Any`, and `Iterable` as `list`. If msgspec rejects a
-    union, the decoder tries each member of the union in turn. Raises InvalidArgument for an
-    unsupported type.
+    Programmers write signatures for type checkers, and not with JSON in mind. So this function
+    accepts more types than `make_decoder`:
+
+    - `object` is decoded as `Any`.
+    - `Iterable[T]` is decoded as `list[T]`.
+    - If msgspec does not support a union, the decoder tries each member of the union in turn.
+
+    Raises InvalidArgument for an unsupported type.
     """
     origin, type_args = get_origin(annotation), get_args(annotation)
     is_union = origin in _UNION_ORIGINS
@@ -113,8 +121,9 @@ def make_annotation_decoder(annotation: Any) -> Callable[[bytes], Any]:
         if not is_union:
             raise
         support = _MsgspecSupport(is_complete=False)
-    # Use the hook if it can decode all of the custom classes. `make_decoder` would prefer pydantic
-    # if pydantic is imported, so two processes could decode the same value differently.
+    # Prefer the hook to `make_decoder`, whose choice depends on whether pydantic is imported. A
+    # process that has imported pydantic must decode a value in the same way as a process that has
+    # not.
     classes = support.custom_classes
     if classes and all(_is_path(each) or _is_pydantic_model(each) for each in classes):
         return msgspec.json.Decoder(annotation, dec_hook=_decode_custom).decode
@@ -173,8 +182,8 @@ def _decode_custom(annotation: Any, value: Any) -> Any:
 
 
 def _msgspec_support(annotation: Any) -> _MsgspecSupport:
-    """Inspects the type. Raises InvalidArgument if msgspec rejects it for a reason other than a
-    custom class."""
+    """Returns how much of the type msgspec can decode. Raises InvalidArgument if msgspec rejects
+    the type for a reason other than a custom class."""
     if _is_pydantic_class(annotation):
         return _MsgspecSupport(is_complete=False)
     try:

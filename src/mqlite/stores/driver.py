@@ -1,10 +1,13 @@
-"""Executes the engine's operations: the part that is the same for every database.
+"""Runs the queue's operations, such as sending a message. This code is shared by all databases.
 
-An operation is a generator that does no I/O itself. It yields steps, such as SQL statements, and
-the driver executes each step and sends back its result. Some steps are *effects*, such as waking a
-receiver. These must wait for the commit, so the driver only collects them.
+An *operation* is written as a generator that does no I/O. It yields *steps*, such as SQL
+statements. A `Driver` executes each step, and sends the step's result back to the generator.
 
-Each backend subclasses `Driver` to run the SQL. `engine/steps.py` documents the steps.
+Some steps must not happen before the transaction commits, such as waking a receiver. These steps
+are called *effects*. The driver only collects the effects in a list.
+
+Each database has a *store*, the object that manages connections and transactions. The store uses a
+subclass of `Driver` to run the SQL, and applies the effects after the commit.
 """
 
 from __future__ import annotations
@@ -61,8 +64,8 @@ T = TypeVar("T")
 
 
 def unknown_due_time(kind: str) -> int:
-    """The default for `Driver`'s `get_due_time`. An operation that gets this answer reads the due
-    time from the database."""
+    """Reports that the due time is unknown, so that the operation reads it from the database. This
+    is the default for the `get_due_time` argument of `Driver`."""
     return UNKNOWN_DUE_TIME
 
 
@@ -74,11 +77,10 @@ def _with_returning_clause(sql: Sql) -> Sql:
 
 
 class Driver(ABC):
-    """Runs operations on one connection. The code that uses the driver opens and ends the
-    transaction."""
+    """Runs operations on one connection. The caller begins and ends the transaction."""
 
     can_combine_writes = False
-    """Whether statements run in their PostgreSQL form, which can write to several tables."""
+    """Whether one statement can write to several tables, as it can on PostgreSQL."""
 
     def __init__(
         self,
@@ -87,27 +89,34 @@ class Driver(ABC):
         get_due_time: Callable[[str], int] = unknown_due_time,
         effects: list[Effect] | None = None,
     ) -> None:
-        """`get_due_time` returns when a kind of maintenance work is next due."""
+        """`names` caches queues and topics. `get_due_time` takes a kind of background maintenance,
+        and returns the time at which that maintenance must next run."""
         self.effects: list[Effect] = [] if effects is None else effects
         """The effects collected so far. Several drivers can share this list."""
         self.is_safe_to_retry = False
         """Whether the operation has declared that running it twice is harmless. The store may then
-        rerun it if the outcome of its commit is unknown."""
+        run the operation again if the store cannot tell whether the commit succeeded."""
         self.has_disk_space: Callable[[int], bool] = lambda size: True
-        """Returns whether this many more bytes fit on the disk. A store that keeps a reserve of
-        free space replaces the default."""
+        """Takes a number of bytes, and returns whether the disk has space for them. A store that
+        monitors the free space replaces this function."""
         self.is_outside_transaction = False
-        """Whether the operation is running outside a transaction, without the write lock."""
+        """Whether the operation runs outside a transaction, and therefore without the database's
+        write lock."""
         self.in_application_transaction = False
-        """Whether the operation runs inside the application's transaction, on a database that
-        allows concurrent writers. That transaction may stay open for a long time, so the operation
-        must not lock rows that other writers need. The operation postpones such work by recording
-        a *follow-up*: a row that asks background maintenance to do the work after the commit."""
+        """Whether the operation runs in a transaction that the application has opened, on a
+        database that allows concurrent writers.
+
+        The application may keep its transaction open for a long time, so the operation must not
+        lock rows that other writers need. The operation inserts a *follow-up* instead: a row that
+        tells background maintenance to update those rows after the commit.
+        """
         self.expects_follow_ups: Callable[[], bool] = lambda: False
-        """Returns whether a follow-up was recorded recently, and so may still have to be run."""
+        """Returns whether follow-ups may be waiting to run, because some were inserted recently."""
         self.lease_holder_id = ""
-        """The text that identifies this process in its lease tokens, or "" if the store cannot
-        detect that a process has died."""
+        """The *process mark*: a text that identifies this process. A process holds a lease on each
+        message that it has received, and the lease's token includes the mark. So if the process
+        dies, the store can find and end its leases. The mark is "" if the store cannot detect that
+        a process has died."""
         self.get_expiry_postponed_until: Callable[[], int] = lambda: 0
         """Returns the time before which no worker's lease may expire. Workers cannot renew their
         leases while the database is locked, so the store gives them extra time afterwards."""
@@ -160,8 +169,7 @@ class Driver(ABC):
         return effects
 
     def _drive(self, steps: OperationSteps[T]) -> T:
-        """Runs the generator to its end, passing each step to its handler, and returns its
-        result."""
+        """Passes each step of the generator to its handler. Returns the result of the generator."""
         handlers = self._handlers
         send = steps.send
         step_result: Any = None
@@ -195,8 +203,11 @@ class Driver(ABC):
         )
 
     def _delete_with_receipts(self, step: DeleteWithReceipts) -> int:
-        """Deletes messages, and returns how many it deleted. First writes a *receipt* for each
-        message: a row that lets a retried request see that the deletion has already succeeded."""
+        """Deletes messages, and returns how many were deleted.
+
+        A client may retry its request if the response is lost. So this method first writes a
+        *receipt* for each message: a row that shows the retry that the deletion has succeeded.
+        """
         self._execute_statement(Statement(step.receipt_sql, step.params))
         return self._execute_and_count(ExecuteAndCount(step.sql, step.params))
 
@@ -204,7 +215,8 @@ class Driver(ABC):
         return [self._execute_statement(statement) for statement in step]
 
     def _execute_final_statement(self, step: FinalStatement) -> list[Row] | list[int]:
-        """Runs the operation's final statement. A subclass can commit in the same round trip."""
+        """Runs the operation's final statement. A subclass can override this method to send the
+        statement and the commit together."""
         step_result: list[Row] | list[int] = self._handlers[step.step.__class__](step.step)
         return step_result
 

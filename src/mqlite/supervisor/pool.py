@@ -5,14 +5,17 @@ the application's handlers. A `Batch` is the messages of one handler call. Each 
 the worker, and a `Claim` tracks that lease.
 
 1. The supervisor's `Dispatcher` receives messages, and passes them to a `ChildPool` as batches.
-2. The pool normally sends each batch to its *main child*. But a message that has crashed or blocked
-   a child could do so again. Its batch goes to an *isolated child*, which runs nothing else.
-3. The batch gets a *slot*: an entry in the memory that the supervisor shares with the child. The
-   child writes the handler's start time there. An `Assignment` links the batch, child and slot.
+2. The pool normally sends each batch to one child, the *main child*. The exception is a batch with
+   a message that has already crashed or blocked a child. To protect the other batches, the pool
+   sends such a batch to an *isolated child*, which runs nothing else.
+3. The pool gives the batch a *slot*: an entry in the memory that the supervisor shares with the
+   child. The child writes the handler's start time to the slot. An `Assignment` records which child
+   and which slot a batch has.
 4. Each message ends with an *outcome*, such as "complete" or "retry". The pool passes the outcomes
    to the dispatcher, which writes them to the database.
 
-When the main child is replaced, the old child may still finish its batches while the new one runs.
+The main child is sometimes replaced, for example after it has run `--max-jobs-per-child` batches.
+The old child may then still be finishing its batches while the new main child runs.
 """
 
 from __future__ import annotations
@@ -43,12 +46,12 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 _DECISION_TIMEOUT_MS: Final = 15_000
-"""When a child dies, another child may have to decide the outcomes of the interrupted batches. This
-is how long the pool waits for that decision; see `ChildPool.fail_attempt`."""
+"""When a child dies, the pool may ask another child to decide the outcomes of the interrupted
+batches, such as whether to retry them. This is how long the pool waits for the decision."""
 _TIMEOUT_ACK_MS: Final = 1000
 """How long a child may take to acknowledge that a handler has timed out. A child that stays silent
 is assumed to be stuck in a C call that holds the GIL."""
-_UNLIMITED: Final = NEVER
+_UNLIMITED: Final = NEVER  # a number so large that it is never reached
 _HELD: Final = ClaimState.HELD
 
 
@@ -58,10 +61,10 @@ class _UndecidedFailure(NamedTuple):
 
 
 class ChildPool:
-    """Runs batches in child processes, as the dispatcher's `Executor`. A worker has one pool for
-    each of its `--processes`.
+    """Runs batches in child processes. A worker started with `--processes N` has N pools.
 
-    Set `dispatcher` and then `monitor` before the dispatcher starts.
+    The caller must set the attribute `dispatcher`, and then `monitor`, before it starts the
+    dispatcher.
     """
 
     runs_in_dispatcher_process: Final = False
@@ -72,7 +75,8 @@ class ChildPool:
     def __init__(self, mq: BaseMQ, first_hello: protocol.Hello, shared: SharedByPools) -> None:
         self.mq = mq
         self.first_hello = first_hello
-        """The application's queues and options, as the first child reported them at its start."""
+        """The application's queues and options. Each child reports them in a `Hello` after it has
+        loaded the application. This is the `Hello` of the first child."""
         self.shared = shared
         self.lock = new_rlock()
         self.waiting_for_main: deque[Batch] = deque()
@@ -102,8 +106,8 @@ class ChildPool:
         return QueueLane(settings, self.first_hello.pool)
 
     def _forward_error(self, queue: str, error: BaseException, message: BaseMessage | None) -> None:
-        """Forwards an error to the application's `on_error` in the main child, or logs it if that
-        child is not ready."""
+        """Sends an error to the main child, which calls the application's `on_error` callback. Logs
+        the error instead if the main child is not ready."""
         with self.lock:
             child = self.monitor.main_child
             if child is not None and child.hello is not None:  # it has loaded the application
@@ -113,14 +117,14 @@ class ChildPool:
         extra = None if message is None else log_extra_for(message)
         log.warning("queue %r: %s", queue, describe_exception(error), extra=extra)
 
-    # The `Executor` interface, which the dispatcher calls
+    # The methods that the dispatcher calls. They implement its `Executor` interface.
 
     def make_claims(self, lane: QueueLane, messages: Sequence[BaseMessage]) -> list[Claim]:
         clock = self.mq.clock
         return [Claim(message, clock) for message in messages]
 
     def start(self, batches: Sequence[Batch]) -> None:
-        """Queues the batches, and sends the children as many as they can take."""
+        """Adds the batches to the waiting batches, and sends as many as the children can take."""
         with self.lock:
             if self.shared.messages_to_isolate:
                 for batch in batches:
@@ -149,7 +153,8 @@ class ChildPool:
                 self.record_start_if_started(assignment)
 
     def withdraw_unstarted(self, batches: Sequence[Batch]) -> list[Batch]:
-        """Takes back each of these batches whose handler has not started, and returns them."""
+        """Removes from the pool the given batches whose handlers have not started. Returns the
+        removed batches."""
         selected = set(batches)
         with self.lock:
             withdrawn = self.revoke_unstarted(
@@ -173,7 +178,8 @@ class ChildPool:
             started_at = assignment.child.shared_slots.started_at(assignment.slot_index)
             now = self._now()
             if not started_at or now < started_at + batch.timeout_ms:
-                # The batch was requeued after its timer was set, and its new run has not timed out.
+                # The timeout belongs to an earlier run of this batch. The pool has since sent the
+                # batch to a child again, and the new run has not timed out.
                 return
             # The attempt fails with this error even if the handler still returns.
             batch.forced_error = batch.timeout_error()
@@ -235,9 +241,10 @@ class ChildPool:
         if other_busy_children or self.waiting_for_isolation:
             self._assign_to_several_children(main_child)
         elif main_child is not None:
-            # Only the main child has work, so that child can enforce the concurrency limits itself.
-            # Send even the batches that cannot start yet. Each batch needs a free slot, and
-            # `remaining_batches` is what is left of the child's `--max-jobs-per-child`.
+            # Only the main child has work, so the child can enforce the concurrency limits itself.
+            # The pool therefore also sends batches that cannot start yet. Only two things limit the
+            # count: how many more batches `--max-jobs-per-child` allows, and how many slots are
+            # free.
             count = min(
                 len(self.waiting_for_main),
                 main_child.remaining_batches,
@@ -248,8 +255,9 @@ class ChildPool:
     def _assign_to_several_children(self, main_child: ChildHandle | None) -> None:
         """Sends only the batches that fit the concurrency limits. Each child sees only its own
         batches, so the pool must enforce the limits while several children have work."""
-        # Count the assigned batches of each queue. A batch with a `prior_failure` does not count:
-        # its handler will not run, because the child only has to decide the outcome.
+        # Count the assigned batches of each queue. Skip a batch with a `prior_failure`: the batch
+        # has already failed in a child that died. Its new child only decides the outcome, and does
+        # not run the handler.
         in_progress = Counter(
             batch.lane
             for batch, assignment in self.assignments.items()
@@ -272,8 +280,9 @@ class ChildPool:
     def _pop_within_limits(
         self, waiting: deque[Batch], in_progress: Counter[QueueLane], max_count: int
     ) -> list[Batch]:
-        """Removes and returns the waiting batches that fit the concurrency limits. Adds them to
-        `in_progress`, the number of batches of each queue."""
+        """Removes and returns the waiting batches that fit the concurrency limits. `in_progress`
+        counts the batches of each queue, and this method adds the returned batches to the
+        counts."""
         popped: list[Batch] = []
         max_count = min(max_count, self._max_running - in_progress.total())
         for batch in waiting:
@@ -314,7 +323,8 @@ class ChildPool:
         return assignment
 
     def _send_lease_lost(self, claim: Claim) -> None:
-        """Tells the child that runs this claim that the lease was lost or the job was canceled."""
+        """Tells the child that has the claim's message that the lease was lost, or that the job was
+        canceled."""
         with self.lock:
             if claim.batch and (assignment := self.assignments.get(claim.batch)):
                 _, lock_token = claim.lease
@@ -342,8 +352,8 @@ class ChildPool:
         del self.assignments[assignment.batch]
 
     def revoke_unstarted(self, assignments: Iterable[Assignment]) -> list[Batch]:
-        """Forbids the children to start these assignments. Returns the batches for which that was
-        in time. The returned batches are no longer assigned to a child."""
+        """Takes back the assigned batches whose handlers have not started, and returns these
+        batches. A batch whose handler has already started stays with its child."""
         slots_by_child: dict[ChildHandle, list[int]] = defaultdict(list)
         for assignment in assignments:
             if assignment.is_waiting_for_handler():
@@ -369,13 +379,13 @@ class ChildPool:
             waiting = self.waiting_for_isolation if isolated else self.waiting_for_main
             waiting.extendleft(reversed(batches))
 
-    # Ending attempts
+    # Ending attempts. An *attempt* is one run of a handler on a batch.
 
     def settle_batch(self, batch: Batch, outcomes: dict[Claim, Outcome]) -> None:
-        """Has the dispatcher store the outcomes of a batch, unless the batch has already ended.
-        Claims without an outcome are released, which returns their messages to the queue."""
-        # After a timeout, the useful traceback is the one that shows where the handler hung. Report
-        # that traceback in place of the timeout error's own.
+        """Passes a batch's outcomes to the dispatcher, unless the attempt has already ended. A
+        message without an outcome is released, so it returns to its queue."""
+        # The timeout error's own traceback is of little use. Replace it with `timeout_details`,
+        # whose traceback shows where the handler hung.
         timeout_details = batch.timeout_details
         if timeout_details is not None:
             for claim in batch.claims:
@@ -403,8 +413,8 @@ class ChildPool:
             self._decide_without_callbacks(batch, error)
 
     def _request_failure_decisions(self, child: ChildHandle) -> None:
-        """Sends the child each batch in `undecided_failures` that no child has yet, so that the
-        child decides the outcome."""
+        """Asks the child to decide the outcomes of the batches in `undecided_failures`. Skips a
+        batch that has already been sent to a child for this decision."""
         for batch, failure in self.undecided_failures.items():
             if batch not in self.assignments:
                 assignment = self._add_assignment(batch, child, self._now())
@@ -426,7 +436,7 @@ class ChildPool:
 
     def _decide_without_callbacks(self, batch: Batch, error: Exception) -> None:
         """Decides the outcome of a failed attempt from the queue's settings alone. An
-        `at_most_once` job must not start twice, so it is rejected and never retried."""
+        `at_most_once` job must not start twice, so such a job is rejected and never retried."""
         claims = held_claims(batch)
         outcomes = dict(OutcomeResolver(batch.lane).resolve(claims, [error] * len(claims)))
         if batch.at_most_once:

@@ -90,8 +90,8 @@ class Rpc(msgspec.Struct, frozen=True, dict=True):
     """How long the broker may work on a bulk request before it responds. Clients add this to their
     timeout."""
     already_done_errors: tuple[type[MqliteError], ...] = ()
-    """Errors that a client takes as success when it gets them on a retry, because they show that
-    the first try has already done the work."""
+    """Errors that mean success if a retry gets them. For example, NotFound on the retry of a
+    deletion shows that the first try has already deleted the queue."""
 
     @cached_property
     def path(self) -> str:
@@ -154,10 +154,12 @@ _ALREADY_DELETED_ERRORS: Final = (NotFound, QueueChanged)
 #
 # - A send is never retried, because it might be stored twice. An application that wants to retry
 #   must set a `message_id` on the message, and a dedup window on the queue.
-# - A publish is not retried either, even with an idempotency key. The broker remembers the key only
-#   while a delivery of the message is stored, and the first try's deliveries may already be gone.
-# - Creating, pausing and subscribing set a state, so they can be retried. So can deleting a queue:
-#   the request has the queue's generation, which differs for a new queue of the same name.
+# - A publish is not retried either, even with an idempotency key. Publishing stores a copy of the
+#   message for each subscription, and the broker remembers the key only while a copy is stored.
+#   All copies may already be gone when the retry arrives.
+# - Pausing, subscribing and creating a queue or topic can be retried, because they set a state.
+# - Deleting a queue can be retried. The request includes the queue's *generation*, which tells the
+#   queue apart from a later queue of the same name. So a retry cannot delete the later queue.
 # - A broker remembers for 30 minutes how a lease ended, such as by a completion, and gives a retry
 #   the same response. Repeating a renewal is harmless, because it never shortens a lease.
 RPCS: Final = (
@@ -307,8 +309,9 @@ RPCS: Final = (
     _queue_rpc(reports.GetResultLimit, single_field_response_type("max_result_bytes", int), READ),
     _settlement_rpc(resumable.SaveCheckpoint, single_field_response_type("stored", bool)),
     _settlement_rpc(resumable.Park),
-    # Gather enqueues jobs, so it needs "send". "listen" is not checked, because the request's lock
-    # token proves that the client has received the message.
+    # With Gather, a running job enqueues child jobs, so the RPC needs "send". The RPC does not need
+    # "listen", because the request's lock token proves that the client has received the running
+    # job.
     _queue_rpc(resumable.Gather, responses.Settled, REPEATABLE, permission="send"),
     _queue_rpc(resumable.SignalJob, Job, REPEATABLE, permission="send"),
     _queue_rpc(resumable.ListSteps, StepPage, READ),
@@ -318,8 +321,8 @@ RPCS: Final = (
     _key_rpc(keys.ListKeys, KeyPage, READ),
     _key_rpc(keys.RevokeKey, responses.Settled, REPEATABLE),
 )
-"""The RPCs, in the order in which `GET /` lists them: first those of Go mqlite, the original
-implementation of this API, and then ours."""
+"""The RPCs, in the order in which `GET /` lists them. The RPCs of the original Go implementation
+come first, followed by the RPCs that this implementation adds."""
 
 RPC_BY_REQUEST_TYPE: Final = {rpc.request_type: rpc for rpc in RPCS}
 RPC_BY_PATH: Final = {rpc.path: rpc for rpc in RPCS}

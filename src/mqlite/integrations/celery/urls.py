@@ -27,8 +27,8 @@ _EXAMPLE_URLS: Final = (
 _POSTGRES_SCHEME: Final = re.compile(r"postgres(ql)?(\+\w+)?")
 _SQLITE_FILE_URL: Final = re.compile(r"(mqlite\+sqlite:///)(?!:memory:)([^?;]+)", re.IGNORECASE)
 _SECRET_PARAMETER: Final = re.compile(r"([?&][^=&]*(?:pass|token|secret|%)[^=&]*=).*", re.I | re.S)
-"""Matches from a query parameter that may hold a secret to the end of the URL. A name with `%`
-counts too, because percent-encoding could hide one of the other words."""
+"""Matches a query parameter that may hold a secret, such as `?password=`, and the rest of the URL.
+Any name that contains `%` matches too, because `p%61ssword` also means `password`."""
 
 
 @dataclass(frozen=True)
@@ -68,7 +68,8 @@ def _partition_url(url: str | None) -> tuple[str, str, str]:
 
 
 def database_kind_of(url: str | None) -> str:
-    """Returns the URL's `DatabaseAddress.kind`. Raises ImproperlyConfigured."""
+    """Returns "sqlite", "postgresql" or "http". Raises ImproperlyConfigured for any other kind of
+    URL."""
     scheme, separator, _ = _partition_url(url)
     if separator and scheme == "sqlite":
         return "sqlite"
@@ -99,9 +100,11 @@ def _sqlite_address(rest: str) -> DatabaseAddress:
 
 @cache
 def _resolve_sqlite_path(path: str, directory: str) -> str:
-    """Resolves a path against `directory`, unless the file exists only in the current directory.
+    """Returns the absolute path of a SQLite file. A relative path starts at `directory`.
 
-    The cache makes all connections of a process agree, even if files appear later.
+    If the file is missing there but exists in the current directory, the existing file is used,
+    because it may hold waiting jobs. The result is cached, so that all connections of a process use
+    the same file, even if the missing file is created later.
     """
     from mqlite.stores.sqlite.location import resolve_in_directory
 
@@ -134,15 +137,16 @@ def _http_address(scheme: str, rest: str) -> DatabaseAddress:
 
 
 def mask_url_secrets(url: str, mask: str = "**") -> str:
-    """Returns the URL with passwords and tokens masked, even if they contain unescaped
-    delimiters."""
+    """Returns the URL with its passwords and tokens masked. This works even if a secret contains an
+    unescaped delimiter, such as `@` or `?`."""
     scheme, separator, rest = url.partition("://")
     if not separator:
         return mask
     if scheme.lower().endswith("sqlite") and rest.startswith("/"):
         return url
     credentials, at_sign, host = rest.rpartition("@")
-    # Either the `?` is in a password, or the `@` is in the query. Mask everything to be safe.
+    # A `?` before the last `@` is ambiguous. The `?` may be part of a password, or it may start a
+    # query that contains the `@`. Mask everything to be safe.
     if "?" in credentials:
         return f"{scheme}://{mask}"
     host = _SECRET_PARAMETER.sub(lambda url_match: url_match[1] + mask, host)

@@ -3,10 +3,10 @@
 mqlite passes a list as one JSON parameter, which the SQL statement reads with `json_each(?)`. Each
 of the two libSQL servers has a problem with such lists:
 
-- Turso, the hosted server, does not decode JSON escapes in `json_each`. Inside an IN clause, it
-  also mistakes a text such as "12" for a number. So this module adds the prefix "/" to each text,
-  and uses percent escapes: `12` is sent as `/12`, and `a"b` as `/a%22b`. The rewritten SQL restores
-  the original texts.
+- Turso, the hosted server, misreads some texts. Inside an IN clause, Turso mistakes a text such as
+  "12" for a number, so this module puts "/" before each text: `12` is sent as `/12`. Turso also
+  fails to decode JSON escapes, so this module uses percent escapes: `a"b` is sent as `/a%22b`. The
+  rewritten SQL removes the "/" and decodes the percent escapes.
 - sqld, the self-hosted server, refuses a parameter over 5 MB. So this module splits a long list
   into several shorter lists, each in its own parameter.
 """
@@ -19,12 +19,14 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 _LIST_PARAMETER: Final = re.compile(r"json_each\(\?\)(?!\s+AS\b)")
-"""Matches `json_each(?)` unless an alias follows. The rewritten SQL adds its own alias, `texts`."""
+"""Matches a `json_each(?)` that is not followed by `AS name`. The rewritten SQL adds `AS texts`, so
+a list that already has an alias cannot be rewritten."""
 _MISREAD_TEXT: Final = re.compile(r'\\|"[-+.\deE ]+"')
 """Matches a JSON escape, or a text that looks like a number."""
 _NEEDS_ESCAPE: Final = re.compile(r'[\x00-\x1f"\\%]')
 _MAX_PARAMETER_CHARS: Final = 1_000_000
-"""The most characters in one parameter. At up to four bytes each, they stay below sqld's limit."""
+"""The maximum number of characters in one parameter. A character takes up to four bytes, so the
+parameter stays below sqld's limit of 5 MB."""
 _MAX_NESTED_CALLS: Final = 12
 """The limit for nesting `replace(replace(...))`. Deep nesting overflows SQLite's parser stack."""
 
@@ -51,8 +53,9 @@ def rewrite_list_parameters(sql: str, params: Sequence[Any]) -> tuple[str, Seque
         params = (*params[:index], *list_parameters, *params[index + 1 :])
         rewritten = True
     if rewritten:
-        # Some statements compare the column `line` with an item of the list, inside a subquery.
-        # Turso finds the item there only under its full name, `texts.value`.
+        # Some of mqlite's statements have `line = value` in a subquery, where `line` is a column of
+        # the messages table and `value` is an item of the list. After the rewrite, Turso can
+        # resolve `value` in a subquery only if it is qualified with the alias.
         sql = sql.replace("line = value", "line = texts.value")
     return sql, params
 
