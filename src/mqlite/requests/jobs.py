@@ -1,8 +1,10 @@
 """Requests that enqueue, query, cancel and retry jobs, and helpers that build jobs and chains.
 
-A job is a message that also has a state and a result. A job can be enqueued `after` other jobs:
-they are its predecessors, and it is their dependent. `requests/base.py` makes the functions that
-return or yield requests into methods of `MQ` and `AsyncMQ`.
+A job is a message that also has a state and a result. If job B is enqueued `after` job A, then B
+runs only once A has ended. A is a *predecessor* of B, and B is a *dependent* of A.
+
+A public function that returns or yields a request becomes a method of `MQ` and `AsyncMQ`. The
+method runs the request and returns the result (see `requests/base.py`).
 """
 
 from __future__ import annotations
@@ -66,12 +68,13 @@ _JOB_OPTION_NAMES: Final = frozenset(
 )
 """The keyword arguments that are options of the job, as opposed to fields of its message."""
 _PLACEHOLDER_MESSAGE: Final = OutMessage()
-"""A new job's message until `job` has separated the message's fields from the job's options."""
+"""A stand-in for a new job's message. The function `job` needs it because it creates the job first,
+and builds the real message afterwards."""
 
 
 class Enqueue(Request[list[Job]]):
-    """Enqueues jobs. A client reuses the `call_id` when it retries, so that the jobs of its first
-    try are not reported as duplicates."""
+    """Enqueues jobs. A client that retries this request sends the same `call_id` again. The jobs
+    that its first try created are then not reported as duplicates."""
 
     jobs: list[OutJob] = []
     call_id: Int64 = 0
@@ -112,9 +115,12 @@ class RetryJob(Request[Job]):
 
 
 class CanceledJobs(WatchRequest[list[str]]):
-    """For workers: returns the ids of a queue's jobs that were canceled while running. A job is
-    listed until its lease would have expired. The request waits until there is an id that is not in
-    `known`. To watch several queues, give `queues` instead of `queue`."""
+    """Returns the ids of a queue's jobs that were canceled while running, so that a worker can stop
+    them. A job is listed until its lease would have expired.
+
+    `known` holds the ids that the worker has already seen; the request waits for a new id. To watch
+    several queues, give `queues` instead of `queue`.
+    """
 
     queue: str = ""
     queues: list[str] = []
@@ -380,8 +386,8 @@ def retry_job(job: JobRef) -> Request[Job]:
     canceled. Returns the job, whose `restored` and `still_canceled` list the ids of those
     dependents.
 
-    `redrive` also retries a failed job, but leaves its dependents canceled. To restore such a
-    dependent, pass it to `retry_job`.
+    The method `redrive` also retries a failed job, but leaves its dependents canceled. To restore
+    such a dependent afterwards, pass the dependent to `retry_job`.
 
     Raises InvalidArgument for any other job. Raises NotFound if the job does not exist, or if its
     message or queue was deleted.

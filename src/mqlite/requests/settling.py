@@ -56,8 +56,8 @@ class Abandon(Settlement[bool]):
 
 class Release(Settlement[None]):
     after_ms: Int64 = 0
-    """The delay before the message can be received again. The inherited `delay_ms` is not used for
-    this, because older brokers would accept that field in a release and silently ignore it."""
+    """The delay before the message can be received again. This is separate from the inherited
+    `delay_ms`, because an older broker would silently ignore `delay_ms` in a release."""
     attempt: AttemptReport | None = None
 
 
@@ -72,8 +72,8 @@ class Defer(Settlement[None]):
 class Renew(Settlement[None]):
     """Renews one lease. Unlike `RenewBatch`, it does not return the new deadline.
 
-    `attempt` is set when a job was interrupted, and restarts under the same lease. It describes the
-    interrupted run.
+    A worker may restart an interrupted job without giving up the lease. It then sets `attempt` to
+    the report of the interrupted run.
 
     `durable` makes the request wait until the lease is on disk. Without it, a crash of a PostgreSQL
     server can lose the lease.
@@ -170,8 +170,8 @@ def abandon(
     try:
         dead_lettered: bool = yield request
     except Unsupported:
-        # An older broker refuses the fields `error` and `attempt`. If `error` is the only one of
-        # the two that is set, retry without it.
+        # An older broker does not support `error` or `attempt`. Retry without `error`, but never
+        # drop an `attempt`.
         if not error or attempt:
             raise
         request.error = ""
@@ -294,8 +294,8 @@ def renew_batch(queue: str, leases: Iterable[Lease | Leased]) -> Request[list[Re
 
 
 def _checked_report(attempt: AttemptReport | None) -> AttemptReport | None:
-    """Validates a report by encoding and decoding it, as a broker would. A struct's constructor
-    checks nothing."""
+    """Validates a report by encoding and decoding it. msgspec checks the types of a struct's fields
+    only when it decodes the struct."""
     return None if attempt is None else _checked_reports([attempt])[0]
 
 

@@ -24,13 +24,15 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture
 def mqlite_app() -> App:
-    """The app of `task_queue`. Define this fixture in your `conftest.py`."""
+    """A placeholder. To use the `task_queue` fixture, override this fixture in your `conftest.py`,
+    and return your `mqlite.App` from it."""
     pytest.fail("task_queue needs a fixture mqlite_app that returns your mqlite.App", pytrace=False)
 
 
 @pytest.fixture
 def task_queue(request: pytest.FixtureRequest, mqlite_app: App, mq: Embedded) -> Iterator[Embedded]:
-    """Connects `mqlite_app` to an empty database. A task that raises fails the test.
+    """Connects your app (`mqlite_app`) to an empty test database, and returns that database. If a
+    task raises an exception, the test fails.
 
     Use `@pytest.mark.mqlite(...)` to pass other options to `open_app`. A marker on the test
     overrides one on its class or module.
@@ -44,32 +46,35 @@ def task_queue(request: pytest.FixtureRequest, mqlite_app: App, mq: Embedded) ->
 
 @pytest.fixture
 def mq() -> Iterator[Embedded]:
-    """A new in-memory database for each test, with a stopped clock."""
+    """A new in-memory database for each test. Its clock moves only when the test moves it."""
     with open_memory() as opened:
         yield opened
 
 
 @pytest.fixture
 def mq_path(tmp_path: Path) -> Path:
-    """The path of the `file_mq` database, for the connections of the program under test."""
+    """The path of the database file that `file_mq` opens. Pass it to code under test that opens its
+    own connection."""
     return tmp_path / "mq.db"
 
 
 @pytest.fixture
 def file_mq(mq_path: Path) -> Iterator[Embedded]:
-    """A database in a file, new for each test, which `mqlite.outbox` can send to."""
+    """A new database file for each test. Use it instead of `mq` to test code that sends messages on
+    its own database connection, with `mqlite.outbox`."""
     with open_file(mq_path) as opened:
         yield opened
 
 
 @pytest.fixture
 def async_mq(mq: Embedded) -> AsyncEmbedded:
-    """The database of `mq`, for async callers on any event loop."""
+    """The same database as the `mq` fixture, with async methods. It works on any event loop."""
     return AsyncEmbedded(mq.opened)
 
 
 @pytest.fixture
 def mq_clock(mq: Embedded) -> ManualClock:
-    """The clock of `mq`; `mqlite.testing.later` moves it and runs what falls due."""
+    """The clock of the `mq` fixture. To move it forward, call `mqlite.testing.later`, which also
+    runs the schedules that become due and expires leases and messages."""
     assert isinstance(mq.clock, ManualClock)
     return mq.clock

@@ -35,7 +35,8 @@ from mqlite.broker.server.fast_path import FastPathCall, FastPathHeader
 from mqlite.broker.server.response_writer import ResponseWriter
 
 MAX_HEADER_BYTES: Final = 1024 * 1024
-# Lines are limited as well as bytes, because a short line takes twenty times its size once parsed.
+# The number of lines is limited too, because a short line takes twenty times its size in memory
+# once it is parsed.
 _MAX_HEADER_LINES: Final = 5000
 _MAX_PIPELINED: Final = 8  # Parsing pauses while this many pipelined requests wait.
 # The parser cannot be paused during a call, so it gets the data in chunks of this size.
@@ -43,8 +44,8 @@ _PARSE_CHUNK_BYTES: Final = 16 * 1024
 # How many headers a connection remembers for route 3. A client typically repeats only a few kinds
 # of request, such as receive and send, and each kind has its own header.
 _MAX_CACHED_HEADERS: Final = 4
-# uvicorn pauses reading once it has buffered more of a request body than this, until the ASGI
-# `receive` function is called. So only bodies up to this size can bypass `receive`.
+# The largest body that the fast path accepts. If uvicorn has buffered more than this, it stops
+# reading until the application fetches the body with the ASGI `receive` function.
 _SMALL_BODY_BYTES: Final = 64 * 1024
 _UPGRADE_FIELDS: Final = (b"upgrade", b"http2-settings")
 
@@ -68,8 +69,8 @@ class HttpConnection(LimitedConnection):
     """Whether the task for `running_cycle` has yet to be started."""
     request_began_at = 0.0
     header_bytes = 0
-    """The bytes received since the request began or since the last piece of its body. This
-    approximates the size of its header or trailer, which `MAX_HEADER_BYTES` limits."""
+    """The approximate size of the header or trailer that is being read, for the check against
+    `MAX_HEADER_BYTES`. The count restarts with each request, and with each piece of a body."""
     requests_begun_in_data = 0
     """How many requests have begun in the data that is being parsed."""
 
@@ -93,8 +94,8 @@ class HttpConnection(LimitedConnection):
         """The body of the fast-path request that is being read, as far as it has arrived."""
         self.cached_headers: deque[FastPathHeader] = deque(maxlen=_MAX_CACHED_HEADERS)
         """The headers of recent fast-path requests, newest first."""
-        # With a limit of 0, asyncio calls `resume_writing` only when its buffer is empty. That call
-        # thus shows that the operating system has accepted the whole response.
+        # With a limit of 0, asyncio calls `resume_writing` only when its buffer is empty. So that
+        # call tells `response_writer` that the operating system has accepted the whole response.
         transport.set_write_buffer_limits(0)
         self.deadline = self.loop.time() + self.timeouts.header
         client_socket = transport.get_extra_info("socket")
@@ -174,9 +175,12 @@ class HttpConnection(LimitedConnection):
                 )
 
     def _decline_upgrade(self) -> None:
-        """Parses the header of an upgrade request again, without its upgrade fields. Otherwise the
-        parser would treat the body as another protocol. Such requests must be served, because
-        Java's HTTP client offers an upgrade to HTTP/2 (h2c) with every request."""
+        """Serves a request that offers to switch protocols as a plain HTTP/1.1 request. Java's HTTP
+        client makes such an offer, for HTTP/2, with every request.
+
+        The parser would treat the body as data of the other protocol. So this method gives a new
+        parser the same header, without the upgrade fields.
+        """
         method = self.parser.get_method()
         if method == b"CONNECT":
             self.refuse_request(400, "CONNECT is not served")

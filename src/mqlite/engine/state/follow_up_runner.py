@@ -1,10 +1,15 @@
 """Runs *follow-ups*: work that a transaction recorded to be done after its commit.
 
-Sometimes a transaction cannot do a piece of work, because it must not lock the rows that the work
-needs. The transaction then stores a follow-up, as a row with two main fields:
+A transaction postpones work if another transaction has locked a row that the work needs. On
+PostgreSQL, an application's own transaction also postpones work: it may stay open for a long time,
+so its row locks would block consumers.
+
+The transaction stores a follow-up instead, and background maintenance runs it later. A follow-up is
+a row with two main fields:
 
 - `kind` says what to do, such as "make the first message of a FIFO group available to receivers".
-- `name` says which FIFO group, job, or concurrency or rate limit to do it for.
+- `name` identifies what the work concerns: a job, a concurrency or rate limit, or a FIFO group
+  (messages that must be delivered in order).
 
 The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
@@ -37,13 +42,14 @@ LOCK_AND_DELETE: Final = Sql.with_advisory_lock(
     """,
     key=LockKeySpec(parameter_indexes=(), json_list_index=1, kind="named"),
 )
-"""Deletes follow-ups by id, and returns them. Parameters: JSON lists of their ids and lock names.
+"""Deletes follow-ups by id, and returns them. The first parameter is a JSON list of their ids.
 
-On PostgreSQL, the store first takes an advisory lock on each lock name. If another transaction is
-running the same follow-ups, this statement therefore waits until that transaction has ended.
+The second parameter is a JSON list of lock names. On PostgreSQL, the store takes an advisory lock
+on each name before it runs the statement. So the statement waits for any other transaction that is
+running the same follow-ups.
 
-The store reads the lock names from the second parameter, so the SQL has to use that parameter
-somewhere. That is the only purpose of the `length(...)` condition, which is always true.
+The DELETE itself does not need the lock names, but a statement must use every parameter that it is
+given. That is the only purpose of the `length(...)` condition, which is always true.
 """
 
 
@@ -69,9 +75,9 @@ def run_due(
     """Runs up to `limit` due follow-ups, and returns how many. It also tells the store when the
     next one is due.
 
-    Another process may be running follow-ups at the same time. By default, this function then
-    returns 0 and tries again later. A caller that needs the work done before it continues passes
-    `wait_for_lock`. This function then waits for the follow-ups that the other process is running.
+    Another process may be running follow-ups at the same time. By default, this function then asks
+    the store to schedule a retry, and returns 0. With `wait_for_lock`, it waits for the other
+    process instead, so that the work is done when the function returns.
     """
     now: int = yield GET_TIME
     rows = yield Statement(SELECT_EARLIEST, (limit,))
@@ -104,7 +110,7 @@ def _run_follow_ups(rows: Sequence[Row]) -> OperationSteps[None]:
 
     # If job B must run after job A, then A is a *predecessor* of B, and B is a *dependent* of A.
     # First link new jobs to their predecessors. Then unblock or cancel the dependents of jobs that
-    # have ended. Both calls return the messages of the jobs that they canceled, for deletion here.
+    # have ended. Either step may cancel jobs, whose messages must then be deleted.
     new_job_ids = names_by_kind[follow_ups.LINK_TO_PREDECESSORS]
     canceled = yield from workflows.link_to_predecessors(new_job_ids)
     yield from removal.delete_canceled_job_messages(canceled)
@@ -128,7 +134,7 @@ def _check_waits(job_ids: set[str]) -> OperationSteps[None]:
     skips the jobs that it does not concern:
 
     1. If a job was canceled, cancel its children.
-    2. If a job or its parent has nothing left to wait for, resume the waiting job.
+    2. If a job has nothing left to wait for, resume it. Do the same for the job's parent.
     3. If a job was deleted, delete its saved progress and signals.
     """
     canceled = yield from job_propagation.cancel_children(job_ids)

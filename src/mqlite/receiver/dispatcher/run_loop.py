@@ -86,8 +86,8 @@ class Dispatcher:
         self.groups = groups
         """One group for each process that runs handlers."""
         self.lanes = lanes = groups[0].lanes
-        """The first group's lanes, by queue name. The dispatcher uses them to find a queue's
-        settings, and its `reporter`, which reports errors and counts outcomes."""
+        """The first group's lanes, by queue name. Each lane has the queue's settings, and a
+        `reporter` that reports errors and counts outcomes."""
         self._wait_for_queues = wait_for_queues
         self._clock = clock = mq.clock
         self._left_messages_unsettled = False
@@ -182,7 +182,8 @@ class Dispatcher:
         self.stop()
 
     def set_paused(self, group: LaneGroup, paused: bool) -> None:
-        """Pauses receiving for a process that cannot start handlers, or resumes it."""
+        """Pauses or resumes receiving for one group. A group is paused while its process cannot
+        start handlers."""
         group.paused = paused
         self._claimer.timer.wake()
 
@@ -211,8 +212,7 @@ class Dispatcher:
         return batches_by_child or {os.getpid(): self._inflight.active_batches()}
 
     def stop_with_error(self, error: BaseException) -> None:
-        """Stops the dispatcher. Stores the error in `self.error`, unless an earlier error is stored
-        there."""
+        """Stops the dispatcher, and keeps the first error in `self.error`."""
         if self._wait_for_queues and isinstance(error, NotFound):
             return
         with self._error_lock:
@@ -226,7 +226,8 @@ class Dispatcher:
         self.stop_with_error(error)
 
     def on_handle_closed(self) -> None:
-        """Stops with an error, because the application is closing `mq`."""
+        """Stops with the error Closed. Called when the application closes `mq`, the object through
+        which the dispatcher reaches the database."""
         if not self.stopping:
             error = Closed()
             for lane in self.lanes.values():
@@ -271,14 +272,16 @@ class Dispatcher:
     def submit_outcomes(self, batch: Batch, outcomes: Iterable[tuple[Claim, Outcome]]) -> None:
         """Passes each message to the settler, together with its handler's outcome.
 
-        A handler may also settle a message itself, for example by completing it explicitly. That
-        settlement stands, and the outcome given here is ignored.
+        A handler may also settle a message itself, for example by completing it explicitly. The
+        outcome given here is then ignored.
         """
         to_settle = []
         for claim, outcome in outcomes:
-            if claim.settled:  # by the handler itself
+            # The handler has settled the message itself. Still count its attempt in the statistics.
+            if claim.settled:
                 self._heartbeats.record_attempt(batch, claim)
-            if claim.try_begin_settlement():  # the normal case
+            # Normally the message is unsettled, and this call reserves it for the settler.
+            if claim.try_begin_settlement():
                 claim.outcome = outcome
                 self._heartbeats.record_attempt(batch, claim)
                 to_settle.append(claim)
@@ -286,8 +289,8 @@ class Dispatcher:
                 self._resubmit_or_drop(batch, claim, outcome)
             elif claim.reply is not None or (claim.is_dead_lettered and claim.message.reply_to):
                 # The handler has settled the message, but the message's sender still waits for a
-                # reply or for a report of the failure. Pass the claim to the settler, which sends
-                # that response. Settling the message a second time has no effect.
+                # reply, or for a report that the message was dead-lettered. The settler sends that
+                # response. It also settles the message again, which has no effect.
                 to_settle.append(claim)
             else:  # The message is settled, and nothing remains to be sent.
                 batch.lane.reporter.increment_count(claim.outcome.counted_as)
@@ -314,12 +317,13 @@ class Dispatcher:
         self, batches: Sequence[Batch], release_outcome: Outcome = RELEASE_AT_SHUTDOWN
     ) -> None:
         """Returns messages to their queues, because their handlers have not started or will not end
-        in time. A job that has started and must never run twice is rejected instead."""
+        in time. If a job has started and must never run twice, its message is rejected (moved to
+        the dead letters) instead."""
         for batch in self._inflight.end_batches(batches):
             must_not_run_again = batch.at_most_once and batch.began_at is not None
             outcome = _REJECT_AS_INTERRUPTED if must_not_run_again else release_outcome
-            # Take over the right to settle each message from its handler. That fails if the lease
-            # is lost, or if the handler has settled the message or is settling it now.
+            # From now on the dispatcher settles these messages, and the handler must not. Taking a
+            # message fails if its lease is lost, or if the handler has begun to settle it.
             taken_claims = [claim for claim in batch.claims if claim.take_from_handler(outcome)]
             for claim in batch.claims:
                 if claim in taken_claims:
@@ -350,10 +354,11 @@ class Dispatcher:
         if not claims or self.stopping:
             return
         now = self._clock.elapsed()
-        # `claim.deadline` is a cautious estimate of when the lease ends: it counts from the time at
-        # which the receive request was sent. Suppose that the request waited 25 s for a message,
-        # and got a 30 s lease. The estimate then leaves only 5 s. A renewal corrects the estimate,
-        # so renew immediately if less than a quarter is left, even without `auto_renew`.
+        # `claim.deadline` estimates when the lease ends. To be safe, it assumes that the lease
+        # began when the receive request was sent. Suppose that the request waited 25 s for a
+        # message, and then got a 30 s lease. The estimate leaves only 5 s, although 30 s remain. A
+        # renewal corrects the estimate. So if less than a quarter of the lease seems to be left,
+        # renew it now, even if automatic renewal is off.
         expiring_soon = [claim for claim in claims if claim.deadline - now < claim.lease_ms // 4]
         if expiring_soon:
             self.renewer.renew(expiring_soon)

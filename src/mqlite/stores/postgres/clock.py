@@ -18,8 +18,8 @@ _SELECT_TIME: Final = "SELECT (extract(epoch FROM clock_timestamp()) * 100000000
 
 
 class DatabaseClock(SystemClock):
-    """The server's time, extrapolated with this machine's monotonic clock. Until the first
-    measurement it is this machine's time."""
+    """Returns the server's time without a query, by adding an offset to this machine's monotonic
+    clock. Until `measure` is first called, the offset gives this machine's own time."""
 
     def __init__(self) -> None:
         self._offset_ns = time.time_ns() - time.monotonic_ns()
@@ -33,9 +33,11 @@ class DatabaseClock(SystemClock):
         """Measures the server's time over an autocommit connection, and adjusts the clock.
 
         The server reads its clock at some unknown point during the round trip. So a sample gives
-        only a range for the offset, from `max_offset_ns - round_trip_ns` to `max_offset_ns`. The
-        current offset is kept if it lies within that range. Otherwise it is set to the middle of
-        the narrowest range.
+        only a range for the offset. For example, a query is sent at monotonic time 100, returns at
+        110, and reports the server time 5000. The offset is then between 4890 and 4900.
+
+        The offset changes only if it is outside the measured range, and then moves to the middle of
+        that range. The middle is only a guess, and can be far off if the round trip was slow.
         """
         samples = []
         for _ in range(_MAX_SAMPLES):
@@ -44,11 +46,11 @@ class DatabaseClock(SystemClock):
             round_trip_ns = time.monotonic_ns() - sent_at
             max_offset_ns = server_time - sent_at
             samples.append((round_trip_ns, max_offset_ns))
+            # The first call takes all samples. Later calls stop once a sample confirms the offset.
             if self._measured and max_offset_ns - round_trip_ns <= self._offset_ns <= max_offset_ns:
                 return
         self._measured = True
-        round_trip_ns, max_offset_ns = min(samples)  # the fastest round trip has the smallest error
-        # In a busy process even the narrowest range is wide, and its middle may be far off. So keep
-        # the initial offset, from this machine's clock, if it lies within the range.
+        # Use the sample with the fastest round trip, because its range is the narrowest.
+        round_trip_ns, max_offset_ns = min(samples)
         if not max_offset_ns - round_trip_ns <= self._offset_ns <= max_offset_ns:
             self._offset_ns = max_offset_ns - round_trip_ns // 2

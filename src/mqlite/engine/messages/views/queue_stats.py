@@ -44,17 +44,18 @@ SELECT_OLDEST_CANDIDATES: Final = {
      WHERE queue_id = ? AND state = 'active' AND head = 1 ORDER BY priority DESC, sort_at, seq LIMIT 1
     """)
 }
-"""Statements that find the oldest active or locked message without scanning the queue.
+"""Statements that find the oldest message that is active (waiting for a receiver) or locked (held
+by a receiver), without scanning the queue.
 
 Each statement selects the enqueue time of one candidate, and `stats` takes the earliest time.
 
 No single index covers all of these messages. Active messages are split between two indexes, and
 locked messages are in a third. Each index supplies the message with the lowest sequence number.
 
-For a job, the lowest sequence number does not always mean the earliest enqueue time. If a job had
-to wait for other jobs, its enqueue time is reset when the wait ends. So the statement "next job"
-adds a fourth candidate: the message that would be delivered next, if that message is a job. There,
-`head = 1` excludes messages that must wait for an earlier message.
+A message with a lower sequence number is normally older, but a job can be an exception. If a job
+had to wait for other jobs, its enqueue time is reset when the wait ends. So the statement "next
+job" adds a fourth candidate: the message that would be delivered next, if that message is a job.
+Its condition `head = 1` excludes messages that must wait for an earlier message.
 """
 
 COUNT_QUEUES: Final = Sql.no_lock(

@@ -18,7 +18,7 @@ from mqlite.stores.sqlite.write.wal_tracker import WalTracker
 
 
 class CheckpointSchedule:
-    """Detects a quiet database by comparing the number of commits from one tick to the next."""
+    """Compares the commit counts from one tick to the next, to decide when to checkpoint."""
 
     def __init__(
         self, checkpointer: Checkpointer, wal: WalTracker, shared_state: SharedMemoryState
@@ -26,11 +26,11 @@ class CheckpointSchedule:
         self._checkpointer = checkpointer
         self._wal = wal
         self._shared_state = shared_state
-        self._commits_at_last_check = 0
-        self._own_commits_at_last_check = 0
+        self._commits_at_last_tick = 0
+        self._own_commits_at_last_tick = 0
         self._checkpoints_at_last_commit = 0
-        """The value of `CHECKPOINT_COUNT` at the last tick that found a new commit. That counter is
-        in shared memory, so it includes the checkpoints of other processes."""
+        """How many checkpoints all processes together had finished at the last tick that found a
+        new commit."""
 
     def checkpoint_if_due(self) -> TransactionPlan[None]:
         """Runs one tick, which starts a checkpoint if necessary.
@@ -39,14 +39,14 @@ class CheckpointSchedule:
         """
         commits = self._wal.commit_count  # also counts the commits of other connections
         own_commits = self._wal.own_commit_count
-        is_quiet = commits == self._commits_at_last_check
-        # A worker without jobs still commits an occasional heartbeat. So this process counts as
-        # idle if it has committed at most once since the previous tick.
-        this_process_is_idle = own_commits - self._own_commits_at_last_check <= 1
-        others_have_written = commits != own_commits
-        only_others_write = this_process_is_idle and others_have_written
-        self._commits_at_last_check = commits
-        self._own_commits_at_last_check = own_commits
+        is_quiet = commits == self._commits_at_last_tick
+        # This process counts as idle if it has committed at most once since the previous tick. One
+        # commit is allowed because even a worker without jobs commits an occasional heartbeat.
+        this_process_is_idle = own_commits - self._own_commits_at_last_tick <= 1
+        others_have_ever_committed = commits != own_commits
+        only_others_write = this_process_is_idle and others_have_ever_committed
+        self._commits_at_last_tick = commits
+        self._own_commits_at_last_tick = own_commits
 
         self._notice_other_processes_checkpoints(commits, is_quiet=is_quiet)
         if commits != self._wal.commit_count_at_checkpoint:
@@ -56,8 +56,8 @@ class CheckpointSchedule:
         yield from ()
 
     def _notice_other_processes_checkpoints(self, commits: int, *, is_quiet: bool) -> None:
-        """Avoids repeating another process's checkpoint. If any process has finished a checkpoint
-        since the last commit, this method records that all commits have been copied."""
+        """Records that all commits have been copied, if any process has finished a checkpoint since
+        the last commit. This process then does not repeat that checkpoint."""
         checkpoints = self._shared_state.numbers[CHECKPOINT_COUNT]
         if not is_quiet:
             self._checkpoints_at_last_commit = checkpoints
@@ -69,16 +69,19 @@ class CheckpointSchedule:
     ) -> None:
         """Runs a checkpoint if the database is quiet or the WAL is large."""
         if is_quiet and self._checkpointer.would_block_others_for_long():
-            # The threads of this process compete for the GIL, so a checkpoint would be slow and
-            # would keep other processes from writing. Flush the WAL to disk instead, which needs no
-            # lock. The commits are then as durable as after a checkpoint, so treat them as copied.
+            # Other processes use the database, and this process has busy threads that compete for
+            # the GIL. A checkpoint would be slow here, and would block the other processes. So only
+            # flush the WAL to disk, which needs no lock. The flush makes the commits as durable as
+            # a checkpoint would, so record that they need no checkpoint.
             sync_wal(self._checkpointer.wal_path)
             self._wal.commit_count_at_checkpoint = commits
         elif is_quiet or self._checkpointer.is_checkpoint_urgent():
             if only_others_write:
-                # Avoid the write lock, because holding it can make other connections fail: if their
-                # transaction has already read, SQLite refuses its write instead of waiting.
-                # `may_block_them` allows the lock as a last resort, if the WAL becomes very large.
+                # Checkpoint without the write lock, because holding it can make other connections
+                # fail: if a transaction has already read, SQLite refuses its write instead of
+                # waiting for the lock.
+                # But if the other connections never pause, such a checkpoint cannot catch up with
+                # them. `may_block_them` then allows taking the lock once the WAL is very large.
                 self._checkpointer.checkpoint_beside_other_writers(may_block_them=not is_quiet)
             else:
                 self._checkpointer.checkpoint()

@@ -75,8 +75,10 @@ class Committer:
     """Runs operations, commits them, and publishes their effects. It is not thread-safe, so a
     caller must hold the lock of the connection (`Writer.mutex`).
 
-    An operation that adds messages is a *send*. Only a send has a nonzero `estimated_bytes`. On a
-    nearly full disk, sends are refused first, so that consumers can still empty the queues.
+    A *send* is an operation that adds messages, and a *receive* is an operation that leases
+    messages to a consumer. `operation.estimated_bytes` is the disk space that a send needs, and is
+    0 for all other operations. On a nearly full disk, sends are refused first, so that consumers
+    can still empty the queues.
 
     Some private methods return a sentinel in place of the operation's result:
 
@@ -105,16 +107,16 @@ class Committer:
         self._shared_state = coordinator.shared_state
         self._file_monitor = file_monitor
         self._reserve = reserve
-        """Keeps disk space free so that consumers can still write on a nearly full disk. It
-        subtracts each send's size from the remaining space, and refuses a send that does not
-        fit."""
+        """Keeps disk space free so that consumers can still write on a nearly full disk. Its method
+        `charge_send` subtracts a send's size from the remaining space, and raises if the send does
+        not fit."""
         self._clock = clock
 
         def earliest_due_time(kind: str) -> int:
             """Returns when background work of this kind, such as expiring leases, is next due."""
-            # `due_times` caches these times, but a commit by another connection may have added
-            # earlier work. So the cached times are valid only if no such commit has been detected
-            # since they were last invalidated.
+            # `due_times` caches these times. A commit by another connection may add work that is
+            # due earlier, so do not trust the cache if such a commit has been detected since the
+            # cache was last reset.
             due_times_are_current = (
                 external_commits.detection_count_at_invalidation == external_commits.detection_count
             )
@@ -142,9 +144,9 @@ class Committer:
         self.on_retry: Callable[[], None] = lambda: None
         """Called for each retry, to count it in the metrics."""
         self.release_write_lock = connection.rollback
-        """Rolls back a transaction that an exception left open, which would block other processes.
-        This is a single call into C, so a signal handler cannot interrupt it. The next
-        `finish_interrupted_attempt` does the remaining cleanup."""
+        """Call this if an exception has left a transaction open, which would block other processes.
+        It is the connection's own `rollback`, written in C, so a signal handler cannot interrupt
+        it. The next `finish_interrupted_attempt` does the remaining cleanup."""
 
         # How far the current attempt got.
         self._attempt_in_progress = False
@@ -207,9 +209,11 @@ class Committer:
                 return self.recheck_leases(result)
 
     def run_nonblocking(self, operation: Operation[T]) -> T:
-        """Runs and commits one operation, or raises WouldWait rather than wait for lock or disk."""
-        # A checkpoint copies the write-ahead log into the database file. After a complete
-        # checkpoint, the next commit restarts the log, and must wait for the disk to do so.
+        """Runs and commits one operation. Raises WouldWait if the operation would have to wait for
+        the write lock or for the disk."""
+        # SQLite appends commits to its write-ahead log (WAL), and a *checkpoint* copies them into
+        # the database file. The first commit after a checkpoint starts the WAL again from the
+        # beginning, and must wait for the disk to do so.
         commit_restarts_wal = self.wal.commit_count == self.wal.commit_count_at_checkpoint
         if commit_restarts_wal or self.wal.is_syncing or self._reserve.needs_checkpoint:
             raise WouldWait
@@ -236,8 +240,8 @@ class Committer:
         if (
             operation.try_without_write_lock
             and not needs_space_check
-            # A receive (an operation with a `claim_queue_name`) needs a transaction to lease
-            # messages. So skip this shortcut if its queue probably has messages.
+            # Only a receive has a `claim_queue_name`. If that queue probably has messages, the
+            # receive will need a transaction to lease them, so do not try without one.
             and not (operation.claim_queue_name and self._consume_messages_expected_hint(operation))
         ):
             result = self._run_without_transaction(operation)
@@ -271,9 +275,10 @@ class Committer:
         The name cache is validated in one of two ways:
 
         - For most operations, an extra query validates the cache before the operation runs.
-        - A send normally saves that query: its INSERT has a condition that makes it write nothing
-          if the cache is stale. The query runs afterwards, and only if the send failed or wrote
-          nothing. If the cache was stale, the send runs again with an empty cache.
+        - A send normally avoids that query, because its INSERT writes nothing if the cache is
+          stale. So a send that has written rows has also validated the cache. If the send fails or
+          writes nothing, the query runs afterwards. If the query finds the cache stale, the cache
+          is cleared and the send runs again.
         """
         is_send = operation.estimated_bytes != 0
         # A send's INSERT takes the write lock, so give way to a process that has waited longer.
@@ -285,6 +290,7 @@ class Committer:
             changes_before = self._connection.total_changes
             self._autocommit_runner.is_send = is_send
             try:
+                # `needs_verification` is true if the cache is already suspected to be stale.
                 if not is_send or self._name_cache.needs_verification:
                     self.external_commits.validate_name_cache()
                 self._changes_before_autocommit = changes_before
@@ -337,9 +343,11 @@ class Committer:
         """Runs an operation in a transaction that it may share with others. If the operation fails,
         only its own writes are undone.
 
-        Undoing several statements needs a savepoint, whereas SQLite undoes a single failed
-        statement automatically. Raises TransactionLost if the whole transaction must be rolled
-        back.
+        SQLite undoes a single failed statement automatically. To undo several statements, this
+        method needs a savepoint. The savepoint is named `member`, because the operation is one
+        member of the group that shares the transaction.
+
+        Raises TransactionLost if the whole transaction must be rolled back.
         """
         if operation.estimated_bytes:
             self._reserve.charge_send(operation.estimated_bytes)
@@ -390,9 +398,8 @@ class Committer:
     def finish_interrupted_attempt(self) -> None:
         """Publishes the last attempt's effects if it has committed, and otherwise rolls it back.
 
-
-        Call it after an exception. The interrupted attempt may belong to another thread, which used
-        the connection earlier.
+        Call this method after an exception. It also cleans up after another thread that was
+        interrupted while using the connection.
         """
         changes_before = self._changes_before_autocommit
         # If rows have changed outside a transaction, the statement has autocommitted.
@@ -485,9 +492,9 @@ class Committer:
             return BUSY
         self._start_attempt()
         has_other_processes = self._shared_state.numbers[OTHER_PROCESS_JOINED]
-        # Other processes wait while this thread holds the write lock, and this thread may in turn
-        # wait for Python's GIL. A shorter thread switch interval gets it the GIL sooner. A broker
-        # (`is_server`) keeps the normal interval.
+        # Other processes wait while this thread holds the write lock, so this thread should not
+        # wait long for Python's GIL. Make Python switch threads more often until the transaction
+        # ends. mqlite's server (`is_server`) keeps the normal interval.
         if has_other_processes and not self._coordinator.is_server:
             self._gil_switch_interval.shorten()
         try:
@@ -527,8 +534,8 @@ class Committer:
             self.lock_wait.end_wait()
 
     def _commit(self, write_units: int = 1) -> None:
-        """Commits the open transaction. `write_units` estimates how much it adds to the write-ahead
-        log: one unit, plus one for each `BYTES_PER_WRITE_UNIT`."""
+        """Commits the open transaction. `write_units` is a rough measure of how much the commit
+        adds to the write-ahead log: 1 for a small commit, and more for a large send."""
         if self._file_monitor.problem:
             self._file_monitor.raise_if_lost()
         self._space_guard.check_growth_before_commit()

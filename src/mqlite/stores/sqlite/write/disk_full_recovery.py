@@ -4,8 +4,9 @@ There are two ways to get space:
 
 - SQLite appends commits to its write-ahead log (WAL). A *checkpoint* copies them to the database
   file, after which the WAL can be reused or truncated.
-- The *reserve* is a file whose only purpose is to occupy space, which mqlite releases when the disk
-  is full. That space lets consumers drain the queues, so mqlite never releases it for a send.
+- The *reserve* is a file whose only purpose is to occupy space. On a full disk, mqlite releases
+  that space so that consumers can still finish messages. mqlite never releases it for a *send*, an
+  operation that adds messages.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ class SpaceReclaimer(Protocol):
     """Frees disk space. `DiskSpaceManager` implements this for a database file."""
 
     def free_disk_space(self, *, for_send: bool) -> bool:
-        """Checkpoints and, unless `for_send` is set, releases the reserve. Returns whether a retry
-        is worthwhile."""
+        """Runs a checkpoint. Also releases the reserve, unless the space is wanted for a send.
+        Returns whether the failed operation is worth retrying."""
 
     def truncate_wal_to_free_space(self) -> bool:
-        """Returns whether truncating the WAL freed any space."""
+        """Truncates the WAL, and returns whether that freed any space."""
 
 
 class DiskFullRecovery:
@@ -53,8 +54,8 @@ class DiskFullRecovery:
         is_first_failure = failed_attempts == 1
         has_attempts_left = failed_attempts < _MAX_ATTEMPTS
         if is_first_failure:
-            # Treat the WAL as needing a checkpoint, because it may hold commits from before this
-            # process opened the database.
+            # The WAL may hold commits from before this process opened the database, which this
+            # process has not counted. So assume that a checkpoint has something to copy.
             self._wal.assume_uncopied_commits()
         if isinstance(error, GrowthRefused):
             # mqlite itself refused the commit, to protect the space that must stay free. Retry once
@@ -66,8 +67,8 @@ class DiskFullRecovery:
         # SQLite ran out of space.
         if has_attempts_left and self.reclaimer.free_disk_space(for_send=is_send):
             return True
-        # Give up. The failed attempt may have grown the WAL, so truncate the WAL if the disk now
-        # has too little space to restore the reserve.
+        # Give up. The failed attempt may have grown the WAL into the space that the reserve
+        # released. Truncate the WAL in that case, so that the reserve can be restored.
         if not is_send and self._reserve.is_depleted:
             self.reclaimer.truncate_wal_to_free_space()
         return False
