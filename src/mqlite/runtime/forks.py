@@ -4,8 +4,9 @@ Both events make existing locks, threads and connections unusable. gevent's *pat
 standard library's threads with greenlets, which take turns on a single thread.
 
 Modules register functions that reset their state, using `on_fork` and `after_gevent_patch`.
-`reset_if_forked_and_get_pid` runs those functions when needed. Python's own fork hooks do not run
-if a server forks in C, as uWSGI does. So every public entry point of mqlite makes this check too.
+`reset_if_forked_and_get_pid` runs those functions when needed, and Python calls it after each fork.
+But Python does not notice a fork made by C code, such as the web server uWSGI. So every public
+entry point of mqlite also checks for a fork.
 """
 
 from __future__ import annotations
@@ -33,10 +34,11 @@ _after_fork: Final[list[Callable[[], object]]] = []
 _before_patch: Final[list[Callable[[], object]]] = []
 _after_patch: Final[list[Callable[[], object]]] = []
 _reset_locks: Final[dict[object, threading.Lock]] = {}
-"""The locks that let only one thread run the resets, by process id and lock factory.
+"""The locks that let only one thread run the resets, by process id and value of `threading.Lock`.
 
-A forked child needs a new lock, because it could inherit the parent's lock while that is held.
-A new lock is also needed after gevent's patch: waiting for an older lock would block all greenlets.
+That key yields a new lock after each fork or patch. After a fork, the parent's lock might be held
+by a thread that the child does not have. After a patch, waiting for an older lock would block all
+greenlets.
 """
 
 
@@ -77,7 +79,7 @@ def prepare_for_patch(event: Any) -> None:
     """Stops mqlite's threads. gevent calls this function, as a plugin, just before it patches.
 
     Applications often apply the patch while a module is being imported. That import fails if
-    another thread is running at the time.
+    another thread is running during the patch, so mqlite's threads must end first.
     """
     if is_gevent_patched() or not event.will_patch_module("thread"):
         return

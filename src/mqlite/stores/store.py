@@ -1,7 +1,10 @@
 """The base class of the SQLite, PostgreSQL and libSQL stores: their interface and shared lifecycle.
 
-A store runs the engine's operations on one database, each as one transaction. It also runs the
-maintenance passes: recurring background work, such as ending the expired leases on messages.
+The *engine* is the part of mqlite that implements queues in SQL. It defines *operations*, such as
+sending a message. A *store* runs these operations on one database, each as one transaction.
+
+A store also runs the *maintenance passes*, which are recurring background work. For example, one
+pass ends expired leases. A *lease* is a worker's time-limited lock on a message.
 """
 
 from __future__ import annotations
@@ -80,8 +83,8 @@ class Store(ABC):
 
     schema_version: Final = SCHEMA_VERSION
     supports_visit: ClassVar[bool] = False
-    """Whether the store supports the `visit` option, which is for short-lived processes such as CLI
-    commands. With that option, the process runs no maintenance."""
+    """Whether a short-lived process, such as a CLI command, can open the store without running any
+    maintenance. The option that requests this is called `visit`."""
     keeps_leases_on_close = False
     """Whether `close` must let this process's leases expire normally, instead of ending them."""
     merges_operations: ClassVar[bool] = False
@@ -98,8 +101,9 @@ class Store(ABC):
         default_clock: Clock,
         logger: logging.Logger | None,
     ) -> None:
-        """`clock` is a clock that the application has injected, or None to use `default_clock`.
-        With an injected clock, maintenance runs only when `maintain` is called."""
+        """Pass `clock` to control time, for example in a test. With such an *injected* clock,
+        maintenance runs only when `maintain` is called. If `clock` is None, the store uses
+        `default_clock`, and runs maintenance automatically."""
         self.location = location
         self.clock: Clock = clock or default_clock
         self.closing = False
@@ -116,8 +120,8 @@ class Store(ABC):
         )
         """Wakes receivers, records due times and calls listeners after each commit."""
         self.event_listeners = self._effect_publisher.listeners
-        """Listeners for committed message events. They run on any thread, must be quick, and must
-        run no operation."""
+        """The functions to call after a commit, with events such as the delivery of a message. They
+        can be called on any thread. They must be quick, and must not run an operation."""
         self._auto_maintenance = clock is None
         self._pid = forks.reset_if_forked_and_get_pid()
         """The process that opened the store. Other processes must not use it."""
@@ -186,8 +190,8 @@ class Store(ABC):
         self, operation: Operation[Any], waiter: ResultSink, *, is_only_request: bool = False
     ) -> None:
         """Like `run_async`, but needs no asyncio task. The store passes the result or error to
-        `waiter`, on the running event loop. LockContended is passed as a result and not as an
-        error, because the caller is expected to retry.
+        `waiter`, on the running event loop. The store passes LockContended as if it were a
+        result, because the caller is expected to retry.
 
         The store normally waits for other requests that could share the commit. Set
         `is_only_request` if no other request is expected in this iteration of the event loop. The
@@ -216,7 +220,7 @@ class Store(ABC):
     @abstractmethod
     def join_transaction(self, connection: Any) -> JoinedTransaction | AsyncJoinedTransaction:
         """Joins the application's open transaction on the same database. Raises InvalidArgument if
-        there is none, or its library is not supported."""
+        `connection` has no open transaction, or belongs to an unsupported database library."""
 
     @abstractmethod
     def install_maintenance_passes(self, passes: Sequence[MaintenancePass]) -> None:
@@ -236,9 +240,11 @@ class Store(ABC):
 
     @abstractmethod
     def start(self, *, prefer_for_maintenance: bool = False) -> None:
-        """Starts the threads that a process needs to receive, wait or serve, and runs overdue
-        maintenance. A broker sets `prefer_for_maintenance`, so that other processes leave the
-        maintenance to it."""
+        """Starts the store's background threads, and runs overdue maintenance.
+
+        A broker (mqlite's HTTP server) sets `prefer_for_maintenance`, so that other processes leave
+        the maintenance to the broker.
+        """
 
     def delegate_maintenance(self) -> None:  # noqa: B027
         """Leaves periodic maintenance to another process, which is known to run it."""

@@ -1,13 +1,10 @@
 """Saves the progress of a running job, so that a later run of the job can resume from there.
 
-Progress is stored as named checkpoints, which are rows of `mqlite_checkpoints`. They come in
-several kinds, which `_SAVED_STATE_BY_KIND` lists; the plainest kind is itself called "checkpoint".
-Only the worker that holds the lease (the time-limited lock) on the job's message may save one.
+Progress is stored as named *checkpoints*, which are rows of `mqlite_checkpoints`. For example, a
+job can save the result of a *step* (a part of the job), so that a later run skips that step.
 
-A checkpoint can itself make a job fail. Suppose that the job waits for a signal (a value sent to
-the job), and the wait times out. The timeout is stored, so every later run would fail in the same
-way. The worker therefore saves the checkpoint again with the flag `fatal`, which allows a manual
-retry of the job to start the wait afresh.
+Each job is delivered to a worker as a message. The worker holds a *lease* (a time-limited lock) on
+that message while the job runs. Only the worker that holds the lease may save a checkpoint.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -38,19 +35,19 @@ from mqlite.engine.steps import (
 from mqlite.errors import InvalidArgument, Unavailable
 
 _SAVED_STATE_BY_KIND: Final = {
-    "step": "completed",  # the result of a part of the job, which a later run skips
-    "checkpoint": "completed",  # any value that a later run restores; each save replaces it
-    "signal": "completed",  # a signal that the job has received; `save` keeps its value
-    "wait": "timed_out",  # a wait for a signal; saved only when it times out
-    "gather": "failed",  # a wait for child jobs; saved only when it fails
+    "step": "completed",  # the result of a step
+    "checkpoint": "completed",  # any value that the job wants to restore in a later run
+    "signal": "completed",  # a signal (a value sent to the job) that the job has received
+    "wait": "timed_out",  # a wait for a signal; `save` is called only if the wait times out
+    "gather": "failed",  # a wait for child jobs; `save` is called only if the wait fails
 }
-"""The value that `save` writes to the column `state`, for each kind of checkpoint."""
+"""The kinds of checkpoint, each with the value that `save` writes to the column `state`."""
 
 _SELECT_LEASED_TEMPLATE: Final = (
     f"SELECT job_id, expires_at, {{}} FROM mqlite_messages WHERE {settle.HOLDS_LIVE_LEASE}"
 )
-"""Selects a message's job id and expiry time, if the worker still holds its lease. The placeholder
-for a third column lets `CHECK_LEASED` add a function call. The other queries fill in a dummy 0."""
+"""Selects a message's job id and expiry time, if the worker still holds its lease. The `{}` is a
+third column, which is a dummy 0 unless the query needs to call an SQL function."""
 LOCK_LEASED: Final = Sql.for_key_share(_SELECT_LEASED_TEMPLATE.format("0"))
 """Checks the lease and locks the message's row. Until the commit, the lease can still be renewed,
 but no other worker can receive the message."""
@@ -61,7 +58,7 @@ CHECK_LEASED: Final = Sql.no_lock(
     ),
 )
 """Checks the lease without locking the message, for use inside an application's own transaction.
-Such a transaction may stay open for a long time, so it must not hold that lock.
+Such a transaction may stay open for a long time, so it must not lock the message's row.
 
 Without the lock, the worker could lose the lease before the commit. So `set_config` stores the
 lease in a PostgreSQL session variable, and a trigger checks the lease again at the commit.
@@ -75,7 +72,7 @@ _SAVE_TEMPLATE: Final = """
     RETURNING id
 """
 """Inserts or updates a checkpoint. A stored step is never overwritten, and then no row is returned.
-A signal keeps its stored value, because a sender may just have replaced it."""
+A signal keeps its stored value, because a client may just have sent a newer value."""
 SAVE: Final = Sql.write(_SAVE_TEMPLATE.format("VALUES (?, ?, ?, ?, ?, ?, ?)"))
 _ROW_IF_LEASED: Final = f"""
     SELECT ?, ?, ?, ?, ?, ?, job_id FROM mqlite_messages
@@ -89,10 +86,10 @@ SAVE_IF_LEASED: Final = Sql.write(
 )
 """Checks the lease and saves the checkpoint in one round trip.
 
-It handles only the usual case. It saves nothing if the message has a time to live, has no job, or
-is locked by another transaction.
+This statement handles only the usual case. It saves nothing if the message has a time to live, is
+not a job, or is locked by another transaction.
 
-On PostgreSQL, an earlier attempt of the job may still have a transaction open that blocks the
+On PostgreSQL, an earlier run of the job may still have a transaction open that blocks the
 insert. The `set_config` call limits the wait for that transaction to 50 ms.
 """
 
@@ -107,6 +104,10 @@ def save(
 ) -> OperationSteps[bool]:
     """Saves a checkpoint for the job of the message `seq`, which is leased with `token`. Also
     clears the job's time to live, so that a job with saved progress does not expire.
+
+    Set `fatal` if the checkpoint is a wait that made the job fail, for example by timing out. A
+    manual retry of the job resets such waits. Otherwise the retried job would read the stored
+    timeout, and fail again.
 
     Returns False if the checkpoint is a step that was already stored. Raises InvalidArgument,
     NotFound, LockLost.
@@ -143,8 +144,8 @@ def save(
     saved_rows = yield Statement(SAVE, (*checkpoint_params, job_id))
     if expires_at:
         if in_app_transaction:
-            # Clearing the time to live would lock the message, so leave a note (a follow-up) to do
-            # that after the commit.
+            # Clearing the time to live would lock the message, which the application's
+            # transaction must not do. Record a follow-up task that clears it after the commit.
             yield from follow_ups.record(follow_ups.CHECK_WAITS, names=[job_id])
         else:
             yield ExecuteMany(waits.CLEAR_TTL, [(json.dumps([seq]),)])

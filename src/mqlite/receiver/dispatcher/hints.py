@@ -33,7 +33,7 @@ class QueueHints(ABC):
     receive request.
 
     A `QueueLane` holds the dispatcher's state for one queue. A `Claim` is a message that the
-    dispatcher has received (*claimed*), and now holds a lease on.
+    dispatcher has received (*claimed*), and on which it holds a lease (a time-limited lock).
     """
 
     claim_handle: BaseMQ
@@ -50,8 +50,8 @@ class QueueHints(ABC):
         self._missing_queues: set[str] = set()
         self._canceled_job_ids: frozenset[str] = frozenset()
         self._has_received_jobs = False
-        """Whether any message so far was a job. Other messages cannot be canceled while they are
-        handled, so the watch for cancellations starts with the first job."""
+        """Whether any message so far was a job. Only a job can be canceled while its handler
+        runs, so the watch for cancellations starts with the first job."""
 
     def on_queue_missing(self, lane: QueueLane) -> None:
         """Records that a receive request failed because the lane's queue does not exist."""
@@ -86,8 +86,8 @@ class QueueHints(ABC):
     def _read_cancellations(self, mq: BaseMQ, wait_ms: int) -> None:
         """Updates the ids of canceled jobs, waiting up to `wait_ms` for a change.
 
-        Subclasses need not report this method's errors, because a missed cancellation only wastes
-        the handler's work. The store refuses to renew or complete a canceled job anyway.
+        Subclasses may ignore this method's errors. If the worker misses a cancellation, the handler
+        only does needless work, because the database refuses to complete a canceled job.
         """
         request = CanceledJobs(known=[*self._canceled_job_ids], wait_time_ms=wait_ms)
         if len(self._lanes) == 1 and mq.remote:
@@ -107,9 +107,11 @@ class QueueHints(ABC):
         """Called after a receive request has left its queue empty, or found it missing."""
 
     def forward_unused_wakeups(self) -> None:  # noqa: B027
-        """Passes the hints that this worker has not acted on to another receiver. A new message
-        wakes only one receiver. If that receiver is busy and kept the hint, the message would wait
-        although other receivers are idle."""
+        """Passes the hints that this worker has not acted on to another worker.
+
+        A new message produces a hint for only one worker. If a busy worker kept that hint, the
+        message would wait although other workers are idle.
+        """
 
     @abstractmethod
     def stop_claiming(self) -> None:

@@ -1,8 +1,11 @@
 """Defines `Worker`, the object that the `@workers.worker(queue)` decorator returns.
 
-Despite its name, a `Worker` is not a process. It is the decorated handler function, with added
-methods that send values to the handler's queue. Those methods check each value against the
-handler's declared type, so that the sender gets the error.
+Despite its name, a `Worker` is not a process. It wraps the *handler*: the decorated function, which
+processes the messages of a queue. The `Worker` adds methods that send values to that queue.
+
+The decorator's `type` option declares which type of value the handler expects. The sending methods
+check each value against that type. A wrong value thus fails in the code that sends it, instead of
+failing later in the handler.
 """
 
 from __future__ import annotations
@@ -60,14 +63,15 @@ class CallOptions(MessageFields, total=False):
 
 
 class Worker(partial[Any], Generic[T, P, R_co]):
-    """A declared handler. It can still be called directly, and has methods that send to its
-    `queue`.
+    """A handler function, with added methods that send values to the handler's `queue`.
 
-    It is a `partial` that wraps the handler function, which is its `func`.
+    Calling a `Worker` calls the handler directly. The attribute `func` is the original function.
 
-    Values are sent as JSON. A value raises InvalidArgument if the handler's `type` would reject it,
-    or would change it, for example by dropping a field. `mq` is any handle, including a transaction
-    or an outbox; with an async one, await the result.
+    The methods send values as JSON. They raise InvalidArgument if a value does not fit the
+    handler's `type`, or if decoding would change the value, for example by dropping a field.
+
+    The parameter `mq` is the object to send through, such as an `MQ` or a transaction. If that
+    object is asynchronous, await the method's result.
     """
 
     queue: str
@@ -75,7 +79,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     routed = False
     """Whether the function is a `Router`, which selects a handler for each message."""
     uses_loop = False
-    """Whether the queue needs an event loop, because a handler is a coroutine function."""
+    """Whether the handler, or any handler of a `Router`, is async and so needs an event loop."""
 
     if TYPE_CHECKING:
 
@@ -183,8 +187,8 @@ class Worker(partial[Any], Generic[T, P, R_co]):
         return mq.wait_job(job, timeout=timeout, type=self._result_type)
 
     def _validate_and_encode(self, value: T, mq: Any) -> Any:
-        """Returns the value to send as JSON. Raises if the handler's `type` would reject or change
-        it, or if it is too large for `mq`."""
+        """Returns the value to send as JSON. Raises an error if decoding to the handler's `type`
+        would reject or change the value, or if the value is too large for `mq`."""
         if self._payload_decoder is None:
             return value
         data = to_json(value)
@@ -199,8 +203,8 @@ class Worker(partial[Any], Generic[T, P, R_co]):
 
     @cached_property
     def _result_type(self) -> Any:
-        """The type to decode the handler's results to. None for a batch handler, and if the return
-        annotation is missing or is not a type that JSON can be decoded to."""
+        """The type to decode the handler's results to. None if the handler takes a batch of
+        messages, has no return annotation, or returns a type that JSON cannot be decoded to."""
         if "batch" in self.options:
             return None
         return_type = return_type_of(self.func)

@@ -32,8 +32,8 @@ _IS_WORKING: Final = """
         state NOT LIKE 'idle%' AND wait_event IS DISTINCT FROM 'ClientRead'
         AND wait_event IS DISTINCT FROM 'ClientWrite'))
 """
-"""SQL: whether a session is running a statement, and not waiting for its client. A session whose
-state is hidden counts as working."""
+"""SQL: whether a session is running a statement, and not waiting for its client. If the server does
+not report a session's state, the session counts as working."""
 _IS_OUR_USERS_SESSION: Final = (
     "usename = session_user AND datname = current_database() AND pid <> pg_backend_pid()"
 )
@@ -48,8 +48,8 @@ _SELECT_ANY_WORKING_SESSION: Final = f"""
     SELECT true FROM pg_stat_activity
      WHERE {_IS_OUR_USERS_SESSION} AND {_IS_WORKING} AND coalesce(query_start < {_SECONDS_AGO}, true) LIMIT 1
 """
-"""Selects a row if any session has been working for `$1` seconds. A connection pooler hides which
-session runs our statement, so behind a pooler any long statement may be ours."""
+"""Selects a row if any session has been working for `$1` seconds. A connection pooler, such as
+PgBouncer, hides which session runs our statement. So any long statement may be ours."""
 _END_SESSION: Final = f"""
     SELECT pg_terminate_backend(pid) FROM pg_stat_activity
      WHERE {_IS_OUR_USERS_SESSION} AND pid = $1 AND application_name = $2 AND xact_start IS NOT NULL
@@ -78,7 +78,8 @@ class WatchedConnection(psycopg.Connection[Row]):
 
     open_check_connection: Callable[[WatchedConnection, float], WatchedConnection] | None = None
     """Opens the *check connection*: a second connection to the same server, with the given timeout.
-    On a check connection this attribute is None, so its own calls time out without a check."""
+    A check connection is never checked itself, so this attribute is None there. If a check
+    connection goes silent, its call simply times out."""
     went_silent = False
     """Whether this connection was closed because a call got no response."""
 

@@ -1,12 +1,12 @@
-"""Caches a database's *catalog* (its queues and topics), and notices when another process changes
-the catalog.
+"""Caches a database's *catalog*, which is the list of its queues and topics.
 
-Every change to the catalog stores a new random *catalog version* in the database. The cache is out
-of date if its own version differs from the database's.
+Another process can change the catalog at any time. So every change stores a new random *catalog
+version* in the database. The cache is out of date if its version differs from the database's.
 
-Reading the database's version takes a query, which is too slow for every lookup by name. So a
-process that changes the catalog also copies the new version to shared memory. This copy is the
-*shared version*. A lookup trusts the cache for as long as the shared version stays the same.
+Reading the database's version takes a query, which is too slow to run for every lookup. So a
+process that changes the catalog also copies the new version to shared memory, at the index
+`CATALOG_CHANGE_MARK`. This copy is the *shared version*. A lookup trusts the cache for as long as
+the shared version stays the same.
 """
 
 from __future__ import annotations
@@ -35,12 +35,14 @@ class SqliteNameCache(CatalogCache):
         self.catalog_version: str | None = None
         """The catalog version that the cached entries belong to, or None if that is unknown."""
         self.ready_queue_ids: set[int] = set()
-        """The ids of the queues that probably have new messages. A receiver normally checks for
-        messages before it takes the write lock. For these queues, the receiver skips that check."""
+        """The ids of the queues that probably have new messages. Normally, a receiver checks that
+        a queue has messages before it opens a write transaction. It skips the check for these
+        queues. This set is only an optimization, and is cleared together with the cache."""
         self._shared_state = shared_state
         self._verified_shared_version = 0
         """The shared version at the time when the cache was last checked against the database."""
-        # The base class sets `get_by_name` as an attribute, so a method could not override it.
+        # In the base class, `get_by_name` is an instance attribute and not a method. The only way
+        # to override it is therefore to assign it.
         self.get_by_name = self._get_by_name_if_current
 
     def _get_by_name_if_current(self, name: str) -> Queue | Topic | None:
@@ -77,7 +79,8 @@ class SqliteNameCache(CatalogCache):
         """Copies the catalog version to shared memory, so that other processes verify their caches.
         Call this after committing a change to the catalog."""
         # Shared memory holds integers, and the catalog version is hexadecimal text. If the version
-        # is unknown, write 1: other processes only check whether the number has changed.
+        # is unknown, write the arbitrary number 1. Other processes do not interpret the number,
+        # and only check whether it has changed.
         self._shared_state.numbers[CATALOG_CHANGE_MARK] = int(self.catalog_version or "1", 16)
 
     def clear(self) -> None:

@@ -1,20 +1,24 @@
-"""The SQL that locks a *key*: a text such as the name of a FIFO group or a deduplication id.
+"""The SQL that locks a *key*, so that only one transaction at a time can work with that key.
 
-A key may have no row of its own to lock, so this module locks a substitute until the transaction
-ends. The right substitute depends on who owns the transaction. mqlite's own transactions are short.
-But an application can also call mqlite inside its own transaction, which may stay open for a long
-time, and so must not block unrelated keys.
+A key is a text, such as a deduplication id or the name of a FIFO group (a set of messages that are
+delivered in order). A key may have no row of its own, so this module locks a substitute until the
+transaction ends.
 
-There are three types of lock, and one key can need all three:
+The right substitute depends on who owns the transaction. mqlite's own transactions are short, so
+they may block unrelated keys for a moment. But an application can also call mqlite inside the
+application's transaction, which may stay open for a long time. Such a transaction must not block
+unrelated keys.
 
-- An *engine lock* is an exclusive PostgreSQL advisory lock, chosen by the key's hash. There are
-  only 1,024 engine locks, so unrelated keys can share a lock. For that reason, only mqlite's own
-  transactions take engine locks.
-- A *row lock* locks a row that stands for the key, in the table `mqlite_locks`. It blocks no other
-  key, so an application's transaction may hold it.
-- A *legacy lock* keeps out processes of mqlite 0.2, which may still run during an upgrade. Version
-  0.2 takes this advisory lock in exclusive mode. The current version takes it in shared mode, so
-  its transactions block version 0.2, but do not block each other.
+There are three types of lock. Two are PostgreSQL advisory locks, which lock a number and not a row.
+
+- An *engine lock* is an exclusive advisory lock, chosen by the key's hash. There are only 1,024
+  engine locks, so unrelated keys can share a lock. For that reason, only mqlite's own transactions
+  take engine locks.
+- A *row lock* locks a row that stands for the key, in the table `mqlite_locks`. A row lock blocks
+  no other key, so an application's transaction may hold row locks.
+- A *legacy lock* is the advisory lock that mqlite 0.2 takes for the key, in exclusive mode.
+  Processes of version 0.2 may still run during an upgrade. The current version takes the lock in
+  shared mode, so its transactions block version 0.2, but do not block each other.
 """
 
 from __future__ import annotations
@@ -37,17 +41,18 @@ class KeyLocks(NamedTuple):
         """Returns the locks that these keys need. `kind` says what the keys name, such as FIFO
         groups; see `LockKind`."""
         key_set: frozenset[str] = frozenset(keys)
-        # Only mqlite's own transactions lock these two kinds of key, so an engine lock will do.
+        # An application's transaction never locks keys of the kinds "engine" and "named". So these
+        # keys may share a lock with unrelated keys, and need no row lock.
         if kind in ("engine", "named"):
             return cls(legacy_lock_keys=key_set, engine_lock_keys=key_set)
         row_keys = frozenset(row_lock_key(kind, key) for key in key_set)
-        # A job's unique key needs no legacy lock: a unique index already keeps version 0.2 from
-        # inserting a duplicate.
+        # A "unique" key prevents duplicate jobs. Such a key needs no legacy lock, because a unique
+        # index already keeps version 0.2 from inserting a duplicate.
         if kind == "unique":
             return cls(row_lock_keys=row_keys)
-        # All other kinds need a row lock and a legacy lock. A send to a FIFO group also takes the
-        # engine lock, so that no other transaction changes which message is first in the group.
-        # An application's transaction skips that lock, because it must never hold one.
+        # All other kinds need a row lock and a legacy lock. A send to a FIFO group ("group_send")
+        # also takes the engine lock, so that no other transaction changes which message is first
+        # in the group. An application's transaction must never hold an engine lock, and skips it.
         engine_keys = key_set if kind == "group_send" and not in_app_transaction else frozenset()
         return cls(legacy_lock_keys=key_set, engine_lock_keys=engine_keys, row_lock_keys=row_keys)
 
@@ -76,11 +81,11 @@ def row_lock_key(kind: LockKind, key: str) -> str:
 
 
 _LOCK_NAMESPACE: Final = "'mqlite_messages'::regclass::oid::int4"
-"""PostgreSQL identifies an advisory lock by two integers, and this is the first. It is the object
-id of one of mqlite's tables, so that installations in different schemas have separate locks."""
+"""An advisory lock is identified by two integers: a namespace and a bucket. The namespace is
+the object id of an mqlite table, so that installations in different schemas have separate locks."""
 _BUCKET_COUNT: Final = 1024
-"""The second integer is a bucket, computed from the key's hash. The first 1,024 buckets are the
-legacy locks, and the next 1,024 are the engine locks."""
+"""The number of buckets for each type of advisory lock. A key's hash selects its bucket. Buckets
+0 to 1023 are the legacy locks, and buckets 1024 to 2047 are the engine locks."""
 
 
 def _bucket_sql(key_sql: str) -> str:
@@ -115,7 +120,8 @@ LOCK_ROWS_THEN_ADVISORY: Final = f"""
 """Takes the locks of `LOCK_ROWS`, and then those of `LOCK_ADVISORY`.
 
 The order matters: the wait for a row lock can be long, and holding an engine lock meanwhile would
-block unrelated keys. The WHERE clause is always true, and only forces this order.
+block unrelated keys. The WHERE clause is always true. Its purpose is to make PostgreSQL take the
+row locks first.
 """
 TRY_ENGINE_LOCKS: Final = (
     f"SELECT 1 FROM unnest($1::text[]) AS name WHERE NOT {try_engine_lock_sql('name')}"

@@ -1,9 +1,14 @@
-"""Wakes the waiting receivers of other processes with PostgreSQL's NOTIFY, for example after a
-message was sent.
+"""Wakes the waiters in other processes, using PostgreSQL's NOTIFY.
 
-A *wake-up code* says whom to wake: "7" wakes one receiver of queue 7, and "-7" wakes all waiters on
-the id 7. A thread that has committed only adds its code to a set, so it never waits for the NOTIFY.
-A background thread sends the collected codes in batches.
+A *waiter* is a thread or task that is blocked until something happens. Each waiter waits on an id.
+A receiver waits on the id of its queue. Other waiters wait on the id of a *signal*, which is an
+event such as the end of a job.
+
+A notification carries *wake codes*, which say whom to wake. The code "7" wakes one receiver of
+queue 7. The code "-7" wakes all waiters on the id 7.
+
+A thread that has committed should not have to wait for the NOTIFY. So that thread only adds its
+code to a set, and a background thread sends the collected codes in batches.
 """
 
 from __future__ import annotations
@@ -23,9 +28,9 @@ from mqlite.stores.postgres.notifications.outages import OutageTracker
 
 _SHORTEST_PAUSE_S: Final = 0.002
 _LONGEST_PAUSE_S: Final = 0.02
-"""The sender pauses after each notification, because one costs a commit and reaches every
-listener. Under load the pause doubles from the shortest to the longest, so a single message is
-announced immediately and a stream of messages in batches."""
+"""The sender pauses after each batch, because every NOTIFY costs a commit and wakes the listening
+processes. The first pause is the shortest. While new codes keep arriving, each pause is twice as
+long as the previous pause, up to the longest. Longer pauses make larger batches."""
 
 
 class NotificationSender:
@@ -40,8 +45,8 @@ class NotificationSender:
         stopped: threading.Event,
     ) -> None:
         self.must_interrupt_listener = False
-        """Whether to wake this process's listener, the thread that waits for notifications. A
-        notification on `private_channel` does that."""
+        """Set this to wake the listener, which is this process's thread that waits for
+        notifications. The sender then notifies `private_channel`, on which that thread listens."""
         self.has_work = InterruptibleEvent()
         """Wakes `run`. Set it after setting `must_interrupt_listener` or `stopped`."""
         self._common_channel = common_channel
@@ -62,8 +67,8 @@ class NotificationSender:
             self.has_work.set()
 
     def run(self) -> None:
-        """Sends batches until `stopped` is set. It then sends once more, because the process might
-        exit right after its last commit."""
+        """Sends batches until `stopped` is set. Then sends one last batch, because the process
+        might exit right after its last commit."""
         pause_s = _SHORTEST_PAUSE_S
         consecutive_failures = 0
         while True:
@@ -90,7 +95,7 @@ class NotificationSender:
             self.has_work.wait()
 
     def _send_batch(self, connection: Connection) -> None:
-        """Sends everything that is pending. After a failure, all of it is pending again."""
+        """Sends everything that is pending. If the send fails, keeps it for the next attempt."""
         codes = self._unsent_codes.copy()
         interrupts_listener = self.must_interrupt_listener
         self._unsent_codes -= codes

@@ -1,11 +1,11 @@
-"""Brings a PostgreSQL schema up to date: applies the engine's migrations, and installs mqlite's
+"""Brings a PostgreSQL schema up to date: applies the missing migrations, and installs mqlite's
 triggers and stored functions.
 
 The table `mqlite_ledger` records which migrations have been applied. Several processes may open a
 schema at the same time, so they take an advisory lock before they change the schema.
 
-A migration must also keep out all other writers. For that it takes a second lock, the *catalog
-lock*, exclusively. Every writing transaction holds the catalog lock in shared mode.
+No other transaction may write while a migration runs. So the migrating process also takes the
+*catalog lock*, in exclusive mode. Every writing transaction holds that lock in shared mode.
 """
 
 from __future__ import annotations
@@ -48,20 +48,20 @@ CREATE TABLE IF NOT EXISTS mqlite_ledger (
 CREATE TABLE IF NOT EXISTS mqlite_catalogue (version bigint NOT NULL);
 INSERT INTO mqlite_catalogue SELECT 1 WHERE NOT EXISTS (SELECT 1 FROM mqlite_catalogue);
 """
-"""Creates the ledger, and `mqlite_catalogue`, whose one row counts the changes to queues and
-topics."""
+"""Creates the tables `mqlite_ledger` and `mqlite_catalogue`. The second table has a single row,
+which counts the changes to queues and topics."""
 _DISABLE_TIMEOUTS: Final = "SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0"
 """Turns the timeouts off, because a migration may take long. This process may also have to wait
 while another process migrates."""
 
-# Makes two changes:
+# An older release of mqlite may use the schema at the same time as this release. The older release
+# locks differently, so it cannot safely delete a queue or change a queue's delivery order. The SQL
+# below installs the *old version trigger*, which refuses those changes from an older release.
 #
-# - It installs the "old version trigger". This trigger keeps an older release of mqlite from #
-# deleting a queue, or from changing the order in which a queue delivers messages.
-# - It gives `mqlite_catalogue` a replica identity. The table has no primary key, so the server
-#   would otherwise refuse to update it under logical replication.
+# The SQL also gives `mqlite_catalogue` a replica identity. That table has no primary key, so under
+# logical replication the server would otherwise refuse to update the table.
 #
-# Neither change is recorded as a migration, so that an older release can still open the schema.
+# This SQL is not recorded as a migration, so that an older release can still open the schema.
 _INSTALL_OLD_VERSION_TRIGGER: Final = f"""
 SET LOCAL lock_timeout = {catalog_lock.EXCLUSIVE_WAIT_MS};
 ALTER TABLE mqlite_catalogue REPLICA IDENTITY FULL;
@@ -97,8 +97,9 @@ def migrate(
 
     If no migration is missing, the database role needs no privilege to change the schema.
 
-    An interrupted `mqlite copy` leaves its target schema incomplete, so such a schema is normally
-    refused. `allow_unfinished_copy` accepts the schema, so that the copy can be resumed.
+    The command `mqlite copy` copies one database into another. If the command is interrupted, its
+    target is incomplete, and this function refuses that target. Set `allow_unfinished_copy` to
+    accept the target, so that the copy can be resumed.
 
     Raises SchemaMismatch, and psycopg's errors.
     """
@@ -123,8 +124,8 @@ def migrate(
             ) from error
         except InsufficientPrivilege as error:
             if tables_and_trigger_are_current:
-                # Only the stored function `mqlite_send` is not current, probably because another
-                # release of mqlite installed it. The schema is still usable.
+                # Only mqlite's stored function differs, probably because another release installed
+                # it. mqlite can still use the schema, so do not fail.
                 return ()
             raise SchemaMismatch(
                 f"the schema of {location} is not up to date, and this role may not change it: run"
@@ -162,8 +163,8 @@ def _apply_missing(
     # Read the ledger again, because another process may have migrated while we waited for the lock.
     missing = _missing_migrations(connection, location)
     if missing:
-        # First lock out all writers. They lock the tables in any order, so the migration could
-        # otherwise deadlock with them.
+        # Take the catalog lock first. Other transactions lock the tables in any order, so without
+        # the catalog lock the migration could deadlock with those transactions.
         connection.execute(
             f"SET LOCAL lock_timeout = {catalog_lock.EXCLUSIVE_WAIT_MS}; {catalog_lock.LOCK_EXCLUSIVE}"
         )

@@ -1,8 +1,12 @@
 """Detects that the files of an open database were truncated or overwritten outside SQLite.
 
-SQLite does not notice this, and keeps writing to the damaged files. But SQLite changes the database
-file only in a checkpoint, which copies frames (changed pages) from the write-ahead log (WAL). It
-records both frames and checkpoints in the WAL index, the `-shm` file. So a change that this index
+SQLite does not notice such damage, and keeps writing to the files. This module can notice it,
+because SQLite changes the files in a predictable way:
+
+1. A commit appends *frames* (changed pages) to the write-ahead log (WAL).
+2. Later, a *checkpoint* copies the frames to the database file. Nothing else changes that file.
+
+SQLite records both steps in the *WAL index*, which is the `-shm` file. So a change that the index
 does not explain came from outside. See https://www.sqlite.org/walformat.html for the formats.
 """
 
@@ -17,7 +21,8 @@ from typing import Final, NamedTuple
 from mqlite.stores.sqlite.inode import InodeLock, file_identity
 
 DATABASE_SUFFIX: Final = ""
-"""Files are identified by what their name adds to the database's name."""
+"""This module refers to each file by the suffix that follows the database's name. The database file
+itself has no suffix."""
 WAL_SUFFIX: Final = "-wal"
 
 # The layout of the database file's header.
@@ -41,7 +46,8 @@ _FRAME_SALTS_OFFSET: Final = 8
 
 
 class _CheckpointProgress(NamedTuple):
-    """Changes whenever a checkpoint begins or advances, or the WAL restarts."""
+    """How far SQLite has got with copying the WAL to the database file. The value changes whenever
+    a checkpoint begins or advances, or the WAL restarts."""
 
     salts: bytes
     """Random values that SQLite writes into the WAL's header and into each frame. They change when
@@ -81,17 +87,18 @@ class OverwriteDetector:
     def __init__(
         self, database_file: InodeLock, wal_index_file: InodeLock | None, wal_path: Path
     ) -> None:
-        """The two `InodeLock`s serve only as open files to read from. Opening and closing those
-        files again would drop SQLite's own locks on them. Raises OSError."""
+        """Each `InodeLock` is an already open file, which the detector only reads. The detector
+        must not open those files itself, because closing a file drops all of the process's locks
+        on the file, including SQLite's locks. Raises OSError."""
         self._database_file = database_file
         self._wal_index_file = wal_index_file
         self._wal_path = wal_path
         self._wal_identity = file_identity(wal_path)
         self._previous_header = database_file.read(_DATABASE_HEADER_BYTES, offset=0)
         self._previous_wal: _WalState | None = None
-        """From the last check that could read the WAL index consistently."""
+        """The WAL's state at the last check that could read the WAL index consistently."""
         self._previous_fingerprint: _DatabaseFingerprint | None = None
-        """From the same check, or None if a checkpoint was unfinished then."""
+        """The database file's fingerprint at that check. None if a checkpoint was unfinished."""
 
     def find_overwritten_file_suffix(self) -> str | None:
         """Returns `DATABASE_SUFFIX` or `WAL_SUFFIX` if that file is damaged, and otherwise None."""
@@ -134,13 +141,13 @@ class OverwriteDetector:
             _WAL_HEADER_SALTS_OFFSET,
             wal.offset_of(wal.frame_count) + _FRAME_SALTS_OFFSET,
         }
-        # New writes may have extended a truncated WAL again. So also test the frame that was the
-        # last one at the previous check.
+        # New writes may have extended a truncated WAL again, leaving a gap in the middle. To find
+        # such a gap, also test the frame that was the last frame at the previous check.
         previous = self._previous_wal
         if previous is not None and previous.progress.salts == salts and previous.frame_count:
             salt_offsets.add(wal.offset_of(previous.frame_count) + _FRAME_SALTS_OFFSET)
-        # A failure to open the WAL is no evidence of damage. Closing it is safe, because SQLite
-        # holds no locks on it.
+        # A failure to open the WAL is no evidence of damage. Closing the WAL is safe, because
+        # SQLite holds no locks on that file.
         with suppress(OSError), open(self._wal_path, "rb", buffering=0) as file:
             if file_identity(file.fileno()) != self._wal_identity:
                 return True  # another file has replaced the WAL, which `presence.py` reports

@@ -4,7 +4,9 @@ A process waits on a *channel*: a number that stands for an event. For example, 
 for a new message in that queue. Channels are hashed into a fixed number of *buckets*.
 
 The processes share a table of flags in memory. The table has a row for each bucket and a column for
-each process. The number of a process's column is its *slot*. A wake-up takes three steps:
+each process. The number of a process's column is called the process's *slot*.
+
+A wake-up takes three steps:
 
 1. The waiting process sets its flag in the channel's bucket to `_ARMED`.
 2. Another process commits a change for the channel. That process changes each armed flag in the
@@ -47,11 +49,11 @@ OUTBOX_BUCKET: Final = 0
 """An application can add messages to a queue inside its own transaction (the outbox pattern). This
 bucket is signaled just before such a transaction commits."""
 BUCKET_BY_DUE_KIND: Final = {kind: bucket for bucket, kind in enumerate(DUE_KINDS, start=1)}
-"""One bucket for each kind of timed maintenance work, such as expiring leases. The bucket is
-signaled when such work will soon be due."""
+"""The bucket for each kind of timed maintenance work, such as ending expired leases (locks on
+messages). A bucket is signaled when work of its kind will soon be due."""
 _FIXED_BUCKET_COUNT: Final = 1 + len(BUCKET_BY_DUE_KIND)
-"""How many buckets are reserved for the outbox and for maintenance. A listening process always
-keeps its flags in these buckets armed. Channels are hashed into the remaining buckets."""
+"""How many buckets are reserved for the outbox and for maintenance. Every process that receives
+wake-ups keeps its flags in these buckets armed. Channels are hashed into the remaining buckets."""
 
 _IDLE, _ARMED, _SIGNALED = range(3)
 _ARMED_BYTE: Final = bytes([_ARMED])
@@ -110,10 +112,11 @@ class WakeupSender:
                 self._get_socket(_socket.AF_UNIX).sendto(b"!", path)
             elif 0 < address < 2**16:
                 self._get_socket(_socket.AF_INET).sendto(b"!", (_LOOPBACK, address))
-        except OSError as error:  # the process has ended or is busy
-            # Ignore a failed send, but not an OSError from one of the application's signal
-            # handlers, such as a TimeoutError. `reraise_if_interrupt` re-raises every error that
-            # has no `errno`. Python's "path too long" error also has none, so exclude that error.
+        except OSError as error:
+            # A failed send is harmless: the other process has ended, or will find its flag later.
+            # But an OSError can also come from a signal handler of the application, and must then
+            # be re-raised. `reraise_if_interrupt` recognizes such an error by its missing `errno`.
+            # Python's "path too long" error has no `errno` either, but is only a failed send.
             path_is_too_long = error.args and "too long" in str(error)
             if not path_is_too_long:
                 reraise_if_interrupt(error)
@@ -204,9 +207,10 @@ class WakeupListener:
     def is_only_waiter(self, channel: int) -> bool:
         """Whether no other process waits on this channel's bucket.
 
-        A process that dies leaves its flags set, so the flags alone would count dead processes.
-        Shared memory also records which processes may hold leases on messages (*lease holders*),
-        and that record is cleared after a process has died. So only lease holders count here.
+        A process that dies leaves its flags set, so a flag does not prove that its owner is alive.
+        This method therefore counts a process only if shared memory also marks that process as a
+        *lease holder*: a process that may have locked messages. Unlike the flags, that mark is
+        cleared after the process has died.
         """
         row_start = _ROW_OFFSETS[bucket_of(channel)]
         flags = self._shared_state.memory[row_start : row_start + MAX_PROCESS_SLOTS].rstrip(b"\0")
@@ -243,7 +247,7 @@ class WakeupListener:
 
     def close(self, *, remove_address: bool = False) -> None:
         """Closes the socket. With `remove_address`, also removes the slot's address and socket
-        file. Pass that option only while this process still owns the slot."""
+        file. Set `remove_address` only while this process still owns the slot."""
         if self._socket is not None:
             self._socket.close()
             if remove_address:
