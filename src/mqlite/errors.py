@@ -1,9 +1,10 @@
 """The exceptions of mqlite, with one class for each kind of failure.
 
-The handle that `mqlite.open` returns and the HTTP clients raise the same classes, so error handling
-written for one works with the other.
+A program uses mqlite through a *handle*. The handle either opens the database directly
+(`mqlite.open`), or is an HTTP client of the *broker*, mqlite's server. Both kinds of handle raise
+the same exceptions, so the same error handling works for both.
 
-A class's `code` is the broker's error code, and `status` its HTTP status.
+When the broker reports an error, its response has the class's `code` and the HTTP status `status`.
 """
 
 from __future__ import annotations
@@ -27,11 +28,12 @@ class MqliteError(Exception):
 
 
 class CallFailed(MqliteError):
-    """The message of a `call` was dead-lettered, or its reply cannot be decoded."""
+    """`call` sent a message and waited for the reply, but got no usable reply. Either the message
+    was dead-lettered, or the reply cannot be decoded."""
 
 
 class JobFailed(MqliteError):
-    """The awaited `job` failed or was canceled."""
+    """The caller waited for a job, but the job failed or was canceled. `job` is that job."""
 
     def __init__(self, job: Job) -> None:
         super().__init__(job)
@@ -82,15 +84,18 @@ class NotFound(MqliteError):
 
 
 class Unsupported(MqliteError):
-    """The broker does not know this operation, or refuses the method used for it."""
+    """The broker does not know this operation, or refuses the request's HTTP method."""
 
     code = "unimplemented"
     status = 405
 
 
 class DedupConflict(MqliteError):
-    """Within the dedup window, the same `message_id` was used with another body; or an
-    `idempotency_key` was used with another message."""
+    """An id that is used to detect duplicates was reused for different content.
+
+    Either a `message_id` was reused with a different body within the queue's deduplication window,
+    or an `idempotency_key` was reused for a different message.
+    """
 
     code = "already_exists"
     status = 409
@@ -119,21 +124,24 @@ class Paused(MqliteError):
 
 
 class Finished(MqliteError):
-    """The delivery is completed, canceled or dead-lettered: there is nothing left to cancel."""
+    """The message cannot be canceled, because it has already been completed, canceled or
+    dead-lettered."""
 
     code = "finished"
     status = 409
 
 
 class KeyConflict(MqliteError):
-    """An access key with this id or token already exists. Its token cannot be shown again."""
+    """An access key with this id or secret token already exists. mqlite cannot show the existing
+    key's token again."""
 
     code = "key_conflict"
     status = 409
 
 
 class LockLost(MqliteError):
-    """The lock token does not hold a live lease on the message."""
+    """The receiver no longer has the exclusive right to handle the message (its lease). For
+    example, the lease has expired, which makes the receiver's lock token invalid."""
 
     code = "lock_lost"
     status = 409
@@ -147,14 +155,16 @@ class QueueNotEmpty(MqliteError):
 
 
 class QueueChanged(MqliteError):
-    """The queue was recreated, and no longer has the given `generation`."""
+    """The queue was deleted and created again under the same name, so its `generation` differs
+    from the one that the caller passed."""
 
     code = "queue_changed"
     status = 409
 
 
 class VersionConflict(MqliteError):
-    """The schedule or stored value no longer has the given version."""
+    """The schedule or stored value has changed, so its version differs from the one that the caller
+    passed."""
 
     code = "version_conflict"
     status = 409
@@ -200,29 +210,32 @@ class Closed(Unavailable):
 
 
 class OutcomeUnknown(MqliteError):
-    """The write was sent but its acknowledgement was lost: it may or may not have been applied.
-    Check before retrying; for a publish, the error names the message ids to pass to
-    `get_message`."""
+    """A write was sent but its acknowledgement was lost, so the write may or may not have happened.
+
+    Find out whether it happened before you retry. After a publish, the error's text lists the ids
+    of the messages, which you can look up with `get_message`.
+    """
 
     code = "outcome_unknown"
     status = 503
 
 
 class DatabaseLocked(MqliteError):
-    """Another process has this database file open exclusively, or has it open under another file
-    name."""
+    """The database cannot be used because of how another process has opened it. For example, that
+    process has exclusive access, or has opened the same file under a different name."""
 
     by_same_name = False
     """Whether the other process has opened the file under the same name."""
 
 
 class SchemaMismatch(MqliteError):
-    """The file's schema is newer, altered, incomplete, or another program's."""
+    """The database's tables are not the ones that this version of mqlite expects. They may come
+    from a newer version or another program, or may be altered or incomplete."""
 
 
 class InTransaction(MqliteError):
-    """The calling context has an open transaction on this handle, and the call is not made through
-    that transaction."""
+    """The call conflicts with a transaction that is still open. For example, inside an
+    `mq.transaction()` block, call the transaction's methods instead of the methods of `mq`."""
 
 
 class TransactionClosed(MqliteError):

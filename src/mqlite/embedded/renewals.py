@@ -1,9 +1,12 @@
 """Keeps a worker's leases alive while another transaction holds the SQLite file's write lock.
 
-A worker must renew the leases on its messages regularly, but cannot write a renewal without that
-lock. So the store postpones expiry instead: it records in shared memory that no process may expire
-any worker's lease for the next few seconds. A read, which needs no write lock, then finds out which
-leases the worker still holds.
+A *lease* is a worker's exclusive right to handle a message for a limited time. The worker must
+renew its leases regularly, but writing a renewal needs the write lock. If the lock is not
+available, this module does two things that need no write lock:
+
+1. It *postpones expiry*. The store records in shared memory that no process may expire any worker's
+   lease for the next few seconds.
+2. It reads the database to find out which leases the worker still holds.
 """
 
 from __future__ import annotations
@@ -27,9 +30,11 @@ _LOCK_TIMEOUT_WHILE_POSTPONED_S: Final = 0.01
 
 
 def can_postpone(store: Store, request: RenewBatch) -> bool:
-    """Whether expiry can be postponed for this request. The store must support it, and all leases
-    must belong to a worker, because a postponement does not protect the leases of other
-    receivers."""
+    """Whether expiry can be postponed for this request.
+
+    The store must support postponing, and every lease must belong to a worker. A postponement does
+    not protect the leases of an application that calls `receive` itself.
+    """
     tokens = [item.lock_token for item in request.messages]
     return store.can_postpone_expiry and bool(tokens) and all(map(is_worker_token, tokens))
 

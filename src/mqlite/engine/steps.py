@@ -7,8 +7,10 @@ out each step and sends back its result:
     rows = yield Statement(sql, (now,))
 
 The operation itself does no I/O and reads no clock, so the same code serves every store, and both
-sync and async callers. It can also yield *effects*: announcements, such as `MessagesReady`, that
-the store publishes after the commit. A `TransactionPlan` strings several operations together.
+sync and async callers. An operation can also yield *effects*: announcements, such as
+`MessagesReady`, that the store publishes after the commit.
+
+Work that needs several transactions is a `TransactionPlan`: a generator that yields operations.
 """
 
 from __future__ import annotations
@@ -95,9 +97,9 @@ MAX_ROWS_PER_INSERT: Final = 64
 class InsertSingleMessage(_Step, frozen=True):
     """Inserts one message with a single statement. The result is the message's sequence number.
 
-    A single statement is atomic, so the store needs no explicit transaction for this step. An
-    operation may yield this step only last, and only after `RunsWithoutWriteLock` has returned
-    true.
+    A single statement is atomic, so the store needs no explicit transaction for this step. The step
+    must be the operation's last step. The operation must first yield `RunsWithoutWriteLock`, and
+    may use this step only if the result is true.
     """
 
     row: Row
@@ -105,9 +107,9 @@ class InsertSingleMessage(_Step, frozen=True):
     has_separate_payload: bool
     """Whether to store the body and properties in a row of their own."""
     fifo_group: str | None
-    """The message's FIFO group, if any. The messages of a group are received in order. If an
-    earlier message of the group blocks the new message, the store drops the operation's
-    `MessagesReady` effect."""
+    """The message's FIFO group, if any. The messages of a group are received in order, so the
+    new message may have to wait behind an earlier message. In that case the store does not publish
+    the operation's `MessagesReady` effect."""
     job_id: str = ""
     """The id of the job that is inserted together with the message, or "" if there is no job."""
     job_subject: str = ""
@@ -179,12 +181,12 @@ class InAppTransaction(_Step, frozen=True):
 
 
 class FollowUpsExpected(_Step, frozen=True):
-    """Checks whether follow-ups may be waiting to run, because an application's transaction has
-    recently recorded some through this store."""
+    """Checks whether follow-ups (see `InAppTransaction`) may be waiting to run. The result is true
+    if an application's transaction has recently recorded a follow-up through this store."""
 
 
 class GetProcessMark(_Step, frozen=True):
-    """Gets the *process mark*: a text that identifies this process.
+    """Gets the *process mark*: a string that identifies this process.
 
     A process that receives a message holds a lease on the message, and the lease's token includes
     the mark. If the process dies, the store can therefore find and end its leases. The result is ""
@@ -277,7 +279,7 @@ class MergeSpec(msgspec.Struct, frozen=True, gc=False):
 
 
 class Operation(msgspec.Struct, Generic[T], eq=False):
-    """One transaction of limited size. Any store can run it, and run it again if necessary."""
+    """One transaction of limited size. A store may run the operation again after a failure."""
 
     name: str
     create_steps: Callable[[], OperationSteps[T]]
@@ -286,9 +288,10 @@ class Operation(msgspec.Struct, Generic[T], eq=False):
     """Roughly how many bytes the operation adds to the database. The store limits the total size of
     the operations that are waiting to run."""
     is_settlement: bool = False
-    """Whether the operation is a *settlement*, such as completing or rejecting a message. A few
-    other urgent operations, such as renewing a lease, also set this flag. The store reserves part
-    of its capacity for settlements, so that a flood of sends cannot block them."""
+    """Whether the operation is a *settlement*: it reports the outcome of a received message, for
+    example by completing the message. The store reserves part of its capacity for settlements, so
+    that a flood of sends cannot block them. A few other urgent operations, such as renewing a
+    lease, set this flag to get the same protection."""
     read_only: bool = False
     not_idempotent: bool = False
     """Marks a settlement that must not run twice. Other settlements are safe to retry."""

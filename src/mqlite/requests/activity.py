@@ -1,7 +1,9 @@
 """Requests for operators: workers, attempts, failure groups and statistics by task.
 
-The functions validate their arguments and build the requests. `requests/base.py` makes them methods
-of `MQ` and `AsyncMQ`. A generator function yields each request, and is sent that request's result.
+Each class describes a request, and `Request[X]` means that its result is an `X`. The functions
+below validate their arguments and build the requests. Users call these functions as methods of `MQ`
+and `AsyncMQ`, so each docstring describes the method. A function that may need several requests is
+a generator: it yields each request, and gets the result back.
 """
 
 from __future__ import annotations
@@ -38,8 +40,8 @@ class Heartbeat(Request[HeartbeatReply]):
     draining: bool = False
     stopped: bool = False
     batch: JsonSafeCount = 0
-    """The serial number of `samples`. Samples with the same number are added only once, so a retry
-    is safe."""
+    """A serial number for this list of `samples`. A retried heartbeat repeats the number, so that
+    its samples are not counted twice."""
     samples: list[TaskSample] = []
     """The worker's task statistics since its last report."""
 
@@ -55,8 +57,9 @@ class DrainWorker(Request[None]):
 class ListAttempts(Request[list[JobAttempt]]):
     """Lists the attempts of the job with this `id`, or of the message `seq_number` in `queue`.
 
-    `uncounted` adds the runs that did not count as attempts, such as snoozes. They are left out by
-    default, because clients of earlier releases cannot decode their outcomes.
+    Some runs of a job do not count as attempts, such as a run in which the job postpones (snoozes)
+    itself. These runs are listed only if `uncounted` is true, because clients of earlier releases
+    cannot decode them.
     """
 
     id: str = ""
@@ -82,15 +85,18 @@ class ListTaskStats(Request[list[TaskStats]]):
 
 
 def list_workers() -> Request[list[WorkerInfo]]:
-    """List the workers with their running jobs, sorted by host and process. A worker is `dead`
-    after 30 seconds without a heartbeat, and is removed after 5 minutes. If there are more than
-    10,000, those with the latest heartbeats are returned."""
+    """List the workers with their running jobs, sorted by host and process.
+
+    A worker is reported as `dead` after 30 seconds without a heartbeat, and is removed from the
+    list after 5 minutes. If there are more than 10,000 workers, only the 10,000 with the latest
+    heartbeats are returned.
+    """
     return ListWorkers()
 
 
 def drain_worker(worker: WorkerInfo | str) -> Request[None]:
-    """Tell a worker to finish its running jobs and exit. It is notified at its next heartbeat,
-    within 5 seconds. Raises NotFound."""
+    """Tell a worker to finish its running jobs and exit. The worker gets this request with its
+    next heartbeat, within 5 seconds. Raises NotFound."""
     id_ = worker.id if isinstance(worker, WorkerInfo) else checks.validate_text(worker, "worker")
     return DrainWorker(id=id_)
 
@@ -98,10 +104,14 @@ def drain_worker(worker: WorkerInfo | str) -> Request[None]:
 def attempts(
     job: JobRef = "", *, queue: str = "", seq_number: int = 0
 ) -> RequestGenerator[list[JobAttempt]]:
-    """List the attempts of a job, or of the message `seq_number` in `queue`, oldest first. Each has
-    its worker, waiting and running time, error and traceback. For a job, the list includes the
-    runs that did not count as attempts. The latest 100 such runs and the latest 100 failures
-    are kept. Raises NotFound."""
+    """List the attempts of a job, or of the message `seq_number` in `queue`, oldest first.
+
+    Each attempt has its worker, waiting time, running time, error and traceback. Only the latest
+    100 failed attempts are kept.
+
+    For a job, the list also includes up to 100 of the latest runs that did not count as attempts,
+    such as a run in which the job snoozed itself. Raises NotFound.
+    """
     request = ListAttempts(
         id=resolve_job_id(job, "job"),
         queue=checks.validate_text(queue, "queue"),
@@ -116,8 +126,13 @@ def failure_groups(
     queue: str = "", *, task: str = "", fresh: bool = False
 ) -> Request[list[FailureGroup]]:
     """List failed and retrying jobs and messages, grouped by task, exception type and location.
-    Returns the 1,000 largest groups, and a last group without an `id` that sums up the rest. Counts
-    above 20,000 may be up to a minute old, unless `fresh` is true. Raises NotFound."""
+
+    Returns the 1,000 largest groups. If there are more groups, one extra group without an `id` sums
+    up the rest.
+
+    Counting is slow in a large database. If more than 20,000 rows had to be counted, the result is
+    cached for up to a minute. Pass `fresh=True` to count again. Raises NotFound.
+    """
     return ListFailureGroups(
         queue=checks.validate_text(queue, "queue"),
         task=checks.validate_text(task, "task"),
@@ -128,9 +143,15 @@ def failure_groups(
 def task_stats(
     queue: str = "", *, window: Duration = "1h", fresh: bool = False
 ) -> Request[list[TaskStats]]:
-    """Return statistics for each task: its counts by state, and its throughput, failure rate and
-    percentiles of waiting and running time in the last `window`, which is at most 7 days. Counts
-    above 20,000 may be up to a minute old, unless `fresh` is true. Raises NotFound."""
+    """Return statistics for each task.
+
+    The statistics include the number of jobs in each state. They also include the throughput, the
+    failure rate, and percentiles of the waiting and running times. These measurements cover the
+    last `window`, which is at most 7 days.
+
+    Counting is slow in a large database. If more than 20,000 rows had to be counted, the result is
+    cached for up to a minute. Pass `fresh=True` to count again. Raises NotFound.
+    """
     window_ms = checks.to_positive_ms(window, "window")
     if window_ms > MAX_STATS_WINDOW_MS:
         raise InvalidArgument("window must be at most 7 days")

@@ -119,6 +119,7 @@ def _awaited_child_ids(mq: Embedded, blocked_job: Job) -> list[str]:
     """Returns the ids of the unfinished child jobs for which this job waits."""
     if blocked_job.waiting_for:  # the job waits for its dependencies, not for children
         return []
+    # A job records each wait for its children as a named step.
     waiting_step = mq.do(ListSteps(id=blocked_job.id, limit=1)).waiting
     if not waiting_step:
         return []
@@ -150,7 +151,8 @@ class InlineConnection(AppConnection):
         super().__init__(mq)
         self.embedded = mq
         self.held_jobs = HeldJobs(mq)
-        """Holds back the jobs that were enqueued in a SQLAlchemy transaction, until it commits."""
+        """Keeps the jobs that the test enqueues in a SQLAlchemy transaction. They reach their
+        queues only after that transaction commits."""
         self._app = app
         self._raise_errors = raise_errors
         self._run_lifecycle_hooks = run_hooks
@@ -160,7 +162,8 @@ class InlineConnection(AppConnection):
         self._attempt_errors: list[BaseException] = []
         """The exceptions of the current attempt. They are collected only with `raise_errors`."""
         self._last_job_id = ""
-        """The id of the job that ran last, or "" if that was a plain message or none has run."""
+        """The job id of the message that ran last. It is "" if that message was not a job, or if
+        nothing has run yet."""
 
     def enqueue(self, new_jobs: list[OutJob], queue_names: Collection[str], on: Any) -> list[Job]:
         if not self.held_jobs.should_hold(on):
@@ -293,7 +296,7 @@ class InlineConnection(AppConnection):
 
     @asynccontextmanager
     async def _running_async_hooks(self) -> AsyncIterator[None]:
-        """Runs async start and stop hooks around the block, unless an outer block already does.
+        """Runs the app's async start and stop hooks around the block, except in a nested block.
 
         Resources that a hook opens belong to one event loop, so the hooks must run in the jobs'
         loop.
@@ -344,8 +347,8 @@ class InlineConnection(AppConnection):
         workers.hooks = Hooks()
         workers.hooks.around = [self._record_job, *self._app._hooks.around]
         if self._raise_errors:
-            # Collect the errors of every handler. Called without queue names, `limit` only
-            # overrides the handlers' options.
+            # Set the `on_error` option of every handler, to collect the errors. Despite its name,
+            # `limit` restricts nothing here, because it gets no queue names.
             workers.limit(on_error=lambda error, _: self._attempt_errors.append(error))
         handlers = workers.prepare() if self._app.queues else []
         return [InlineRunner(mq, handler, AsyncEmbedded(mq.opened)) for handler in handlers]

@@ -1,10 +1,11 @@
 """A fast path that completes plain jobs, with a single statement on PostgreSQL.
 
-Each job has a row in `mqlite_jobs`, and a message that delivers the job to a worker. The two share
-a sequence number, `seq`. The worker holds a lease on the message, and proves it with a lock token.
+Each job has a row in `mqlite_jobs`, and a message that delivers the job to a worker. The job and
+its message have the same sequence number, `seq`. While the worker runs the job, it holds a *lease*
+on the message: the pair of `seq` and a secret lock token.
 
-A job is *plain* if completing it affects only those two rows. `settle_batch.py` tries this module
-first, and completes all other jobs by a slower, general path.
+A job is *plain* if completing it affects no other job or message. Most jobs are plain. The caller
+tries this module first, and completes the remaining jobs by a slower, general path.
 
 Completing a plain job takes three writes:
 
@@ -12,9 +13,9 @@ Completing a plain job takes three writes:
 2. Delete its message.
 3. Store a *receipt*, a record by which a retry of the same request is recognized.
 
-On PostgreSQL, the statement `COMPLETE` does all three writes. On other databases it does only the
-first, and the function `complete` adds statements for the other two. That function is a generator:
-it yields each statement to the store (the database backend), which runs it.
+The entry point is the generator `complete`. It yields SQL statements to the store (the database
+backend), which runs them. On PostgreSQL, the statement `COMPLETE` does all three writes. On other
+databases, `COMPLETE` only marks the job, and two more statements follow.
 """
 
 from __future__ import annotations
@@ -45,10 +46,10 @@ from mqlite.types.messages import Lease
 #       The attempt summary says which worker ran the job, and for how long.
 #   ?2  the queue id
 #   ?3  the current time
-#   ?4  normally 1. A completed job keeps its arguments only if its column `keep_arguments` equals
-#       this value. When disk space is low, the value is -1, so that no job keeps its arguments.
+#   ?4  1 if the disk has space to keep the arguments of completed jobs, and otherwise -1
 #
-# No-ops such as `+ 0` and `|| ''` keep the planner from choosing a worse index.
+# `column + 0` and `column || ''` do not change a value. They stop the query planner from using an
+# index on that column, because looking the rows up by `seq` is faster.
 
 _IS_PLAIN_JOB: Final = """
     forget_at + 0 = 0 AND limit_key || '' = '' AND followed + awaited + parked_in = 0
@@ -65,8 +66,13 @@ _IS_PLAIN_MESSAGE: Final = f"""
     m.queue_id = ?2 AND m.state || '' = 'locked' AND {lease_is_live_sql("?3", "m.")}
     AND m.line IS NULL AND m.payload_id IS NULL AND m.failure_count = 0 AND m.dead_lettered_at = 0
 """
-"""The SQL condition that the message `m` has a valid lease in the queue, and has no FIFO group
-(`line`), separately stored body (`payload_id`) or earlier failure."""
+"""The SQL condition that the message `m` can simply be deleted. All of these must be true:
+
+- The message is in the queue `?2`, and its lease is still valid.
+- The message is in no FIFO group (`line`), so no other message waits behind it.
+- The message's body is not stored in a separate row (`payload_id`).
+- The message has never failed or been dead-lettered.
+"""
 
 
 def _set_completed_sql(*, result: str, attempt_summary: str) -> str:
@@ -88,7 +94,7 @@ _SET_COMPLETED: Final = _set_completed_sql(
     attempt_summary="json_extract(lease.value, '$[2]')",
 )
 
-# On PostgreSQL, these read the three parts of the current row's entry in `?1`.
+# These PostgreSQL expressions look up a row's `seq` in `?1`, and return one part of the entry.
 _PG_TOKEN: Final = "((SELECT ?1::text::jsonb) -> seq::text ->> 0)"
 _PG_RESULT: Final = "((SELECT ?1::text::jsonb) -> seq::text ->> 1)"
 _PG_ATTEMPT_SUMMARY: Final = "((SELECT ?1::text::jsonb) -> seq::text ->> 2)"
@@ -145,9 +151,12 @@ COMPLETE: Final = Sql.write(
 )
 """Completes the plain jobs among the given leases, and returns their sequence numbers and ids.
 
-In the PostgreSQL version, `ended` marks the jobs as completed, `gone` deletes their messages, and
-`noted` stores the receipts. A receipt's `digest` identifies the request. The SQL must compute the
-same value as the Python function `receipts.digest`.
+The PostgreSQL version has one named subquery for each of the three writes:
+
+1. `ended` marks the jobs as completed.
+2. `gone` deletes their messages. It also computes each `digest`, the value by which a receipt
+   identifies its request. This value must equal the result of the function `receipts.digest`.
+3. `noted` stores the receipts.
 """
 
 _TOKEN_INDEX: Final = 0
@@ -161,10 +170,12 @@ def complete(
     reports: Mapping[int, AttemptReport],
     now: int,
 ) -> OperationSteps[list[Lease]]:
-    """Completes the plain jobs whose result is absent or short, and returns their leases.
+    """Completes the plain jobs among `leases`, and returns the leases of the completed jobs.
 
-    `results` has the jobs' return values. `reports` has, by sequence number, the workers' reports
-    from which the attempt summaries are made.
+    `results` has the jobs' return values. A job is left to the general path if its return value
+    cannot be embedded in the JSON parameter `?1`, for example because the value is too long.
+
+    `reports` maps a job's sequence number to the worker's report on how the job ran.
     """
     entries = {}
     for seq, token in leases:

@@ -35,9 +35,12 @@ SELECT_ATTEMPT: Final = Sql.with_advisory_lock(
     """,
     key=LockKeySpec(parameter_indexes=(0, 1), kind="engine"),
 )
-"""Finds an unexpired record. On PostgreSQL it first takes an advisory lock on the queue id and
-attempt id, so that a retry waits for the first request. The kind "engine" marks a lock that only
-mqlite's own short transactions take."""
+"""Finds an unexpired record.
+
+On PostgreSQL, the store first locks the first two parameters: the queue id and the attempt id. A
+retry therefore waits until the original receive has finished. `kind="engine"` says that only
+mqlite's own transactions take this lock, and never an application's transaction.
+"""
 SELECT_STILL_LOCKED: Final = Sql.no_lock(f"""
     SELECT {columns.CLAIM_COLUMNS} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'
@@ -69,10 +72,11 @@ class ReceiveAttempt(msgspec.Struct, array_like=True):
     receiver, so the messages are not returned.
     """
     locked: list[Lease] = []
-    """The sequence number and lock token of each leased message."""
+    """The sequence number and lock token of each message, if the receive leased the messages
+    instead of deleting them."""
     taken: list[DeletedMessage] = []
-    """The messages of a receive-and-delete. They are stored whole, because their rows no longer
-    exist."""
+    """The messages, if the receive used the mode "receive_and_delete". That mode deletes the
+    messages' rows, so the record must keep complete copies."""
 
 
 _encode: Final = msgspec.msgpack.encode
@@ -83,8 +87,8 @@ def _decode(mode: ReceiveMode, encoded: bytes) -> ReceiveAttempt:
     try:
         return _decoder.decode(encoded)
     except msgspec.ValidationError:
-        # Old versions stored a bare list, without a batch id. That must stay readable, because the
-        # restart for an upgrade is exactly when clients retry their receives.
+        # Old versions of mqlite stored only a list of messages. Such records must stay readable:
+        # an upgrade restarts the server, which makes clients retry their interrupted receives.
         if mode == "receive_and_delete":
             messages = msgspec.msgpack.decode(encoded, type=list[MessageData])
             deleted = [
@@ -105,7 +109,7 @@ def replay_attempt(
     Messages that are no longer leased with the same token are left out. Raises InvalidArgument if
     the earlier receive used another mode.
     """
-    # Old versions stored a long attempt id under another key, so try each.
+    # Old versions of mqlite stored long attempt ids in a different form, so try each form.
     for key in possible_index_keys(attempt_id):
         rows = yield Statement(SELECT_ATTEMPT, (queue.id, key, now))
         if rows:

@@ -9,8 +9,8 @@ The `Settler` processes a claim in these stages:
 1. `schedule_settlement` queues the claim.
 2. If more handlers are about to finish, the settler waits a few milliseconds so that it can send
    their outcomes together. This wait is the *batch window*.
-3. The settler sends the outcome. Completions and releases without a delay are sent in batches, and
-   other outcomes one at a time.
+3. The settler sends the outcome. It sends completions in batches, and also releases that return
+   their messages immediately. It sends all other outcomes one at a time.
 4. After a transient error, the settler retries until the message's lease ends.
 """
 
@@ -94,8 +94,8 @@ class Settler:
         self._timer.wake()
 
     def schedule_settlement(self, claims: Sequence[Claim]) -> None:
-        """Schedules claims to be settled with their `outcome`. The calling code must have acquired
-        the right to settle each, with `Claim.try_begin_settlement`."""
+        """Schedules claims to be settled with their `outcome`. The caller must first succeed with
+        `Claim.try_begin_settlement` for each claim, so that no claim is settled twice."""
         self._new_claims.extend(claims)
         # While a batch is being collected, the timer is already set for the end of its window.
         if claims and (not self._batch_window_end_s or len(self._new_claims) >= _FLUSH_SIZE):
@@ -103,7 +103,7 @@ class Settler:
 
     def drop_without_settling(self, claim: Claim) -> None:
         """Stops tracking a claim that has no outcome to send, for example because its lease has
-        expired. A canceled job is released first."""
+        expired. If the claim is a canceled job, `_release_canceled_job` runs first."""
         if claim.canceled:
             self._pending_requests.append(partial(self._release_canceled_job, claim))
             self._timer.wake()
@@ -114,8 +114,9 @@ class Settler:
         """Tells the database that this worker has stopped running a canceled job, by sending a
         release.
 
-        A job that is canceled while running loses its lease, but still counts toward its
-        concurrency limit. Without the release, it would do so until the lease's deadline.
+        A job that is canceled while running loses its lease. But the job's handler may still be
+        running, so the job still counts toward its concurrency limit. The release ends that.
+        Without the release, the job would count until the lease's original deadline.
         """
         with suppress(MqliteError):
             self._send_releases([claim])
@@ -157,8 +158,8 @@ class Settler:
         enough claims have been collected, or the worker is stopping."""
         end_s = self._batch_window_end_s
         new_claims = self._new_claims
-        # A claim's `lane` is the worker's state for that queue. If the lane has received messages
-        # that still wait for a handler, more outcomes will follow soon.
+        # A claim's `lane` holds the worker's state for the claim's queue. If the lane has received
+        # messages that still wait for a handler, more outcomes will follow soon.
         if not end_s and new_claims and has_prefetched(new_claims[0].lane):
             end_s = now_s + _BATCH_WINDOW_S
         is_open = now_s < end_s and len(new_claims) < _FLUSH_SIZE and not self._stopped

@@ -2,18 +2,18 @@
 
 A job with a limit names a *limit key*, such as a customer's id. Jobs with the same key share a
 number of *slots*, and a job needs a slot to run. A concurrency limit of 2, for example, means two
-slots. A due job without a slot *waits*: workers cannot *claim* (receive) its message. Free slots go
-to the waiting jobs by priority and then by age. A job that has a slot is a *holder*, and workers
-can claim it.
+slots.
 
-Until a worker claims it, a holder is *unstarted*. An unstarted holder can lose its slot to:
+A worker starts a job by *claiming* (receiving) the job's message from a queue. Until then, a job
+that is due is in one of these states:
 
-- A waiting job of higher priority.
-- A *standby*, which is a job in another queue that workers may try to claim although it has no
-  slot. Without standbys, a slot could sit unused in a queue whose workers are all busy.
+- A *waiting* job has no slot, so its message is hidden from workers. Free slots go to the waiting
+  jobs by priority and then by age.
+- An *unstarted holder* has a slot, and workers can claim it. Until a worker does so, the job can
+  still lose its slot to another job.
 
-A job is *skipped* if another transaction has locked its message, so that we cannot change the job
-now. Each key lists such jobs in `skipped_seqs`. A job's `seq` is its message's sequence number.
+Another transaction may have locked a job's message. This module does not wait for such a lock. It
+*skips* the job, and adds the job's `seq` (its sequence number) to the key's `skipped_seqs`.
 
 The generators here yield SQL for the store to run, and get the resulting rows back.
 """
@@ -40,20 +40,21 @@ def assign_slots(
 
     1. Free slots go to the waiting jobs.
     2. Unstarted holders lose their slots to waiting jobs of higher priority.
-    3. If a key has jobs in several queues, some of its waiting jobs become standbys.
+    3. If a key has jobs in several queues, those queues compete for the slots; see `_add_standbys`.
 
     A job that had to wait for its slot gets a new position in its queue, so that one key's backlog
     does not delay all other jobs. `newly_due_seqs` are the jobs that have only just become due.
     They have not waited, so they keep their positions.
 
-    If this function is called during a worker's claim, `claiming_queue_id` is the queue that the
-    worker claims from, and step 2 is left out. Otherwise `claiming_queue_id` is 0.
+    `claiming_queue_id` is normally 0. If a worker's claim calls this function, it passes the id of
+    the queue that the worker claims from. Step 2 is then left out.
     """
     if not (key_names := sorted({*limit_keys})):
         return
     if (yield IN_APP_TRANSACTION):
         # We are inside a transaction of the application, which may stay open for a long time. Do
-        # not lock the keys for that long. Record a follow-up, which does the work after the commit.
+        # not lock the keys for that long. Instead record a *follow-up*: a request to call this
+        # function again after the commit.
         yield from follow_ups.record(follow_ups.ASSIGN_SLOTS, key_names)
         return
     keys = yield from slot_queries.lock_limit_keys(key_names)
@@ -94,9 +95,9 @@ def _fill_free_slots(
         chosen: list[tuple[LimitKeyState, WaitingJob]] = []
         for key, rows in zip(rows_to_read, row_lists, strict=True):
             jobs = [job for job in starmap(WaitingJob, rows) if job.seq not in key.skipped_seqs]
-            # If the query returned as many rows as we asked for, more jobs may be waiting. Hold
-            # back the last job until the next round. That keeps `next_waiting_job` set; None would
-            # wrongly mean that no job is waiting.
+            # If the query returned as many rows as we asked for, more jobs may be waiting, and the
+            # loop must continue. It continues only if `next_waiting_job` is set. So leave the last
+            # job for the next round, even if that job would fit.
             more_may_wait = len(rows) == rows_to_read[key]
             admitted = key.jobs_that_fit(jobs[:-1] if more_may_wait else jobs)
             chosen += [(key, job) for job in admitted]
@@ -144,9 +145,12 @@ def _add_standbys(
     """Lets the queues that share a limit key compete for the slots of unstarted holders.
 
     Suppose that the only slot belongs to a job in queue A, whose worker is busy. The worker of
-    queue B is idle, but B's jobs have no slot. So this function makes B's first waiting job a
-    standby, and sets the `standby` flag on its message. When a worker tries to claim a message with
-    that flag, `standbys.reassign_slots` runs first. It can move the slot from A's job to B's job.
+    queue B is idle, but B's jobs have no slot. The slot would sit unused.
+
+    So this function makes B's first waiting job a *standby*: a job that workers can see although it
+    has no slot. The job's message gets the `standby` flag. When a worker tries to claim a flagged
+    message, the claim first calls `standbys.reassign_slots`. That function can move the slot from
+    A's job to B's job.
     """
     unstarted_lists = yield from slot_queries.select_unstarted_jobs(keys)
     holders_by_key = {key: jobs for key, jobs in zip(keys, unstarted_lists, strict=True) if jobs}
@@ -157,16 +161,18 @@ def _add_standbys(
     standbys = []
     for key, job in first_waiting:
         slots_in_other_queues = len(holders_by_key[key]) - holder_counts[key, job.queue_id]
-        # Could this job run if it got the slots from the other queues? Not always, because jobs
-        # with the same key can have different limits. If this job allows 1 slot and 3 are in use,
-        # `free_slot_count` is -2, and the job needs all 3 to be freed.
+        # Make the job a standby only if the slots from the other queues would let it run. Jobs with
+        # the same key can have different limits. Suppose that this job's limit is 1, and 3 slots
+        # are taken. Then `free_slot_count` is -2, and the job can run only if all 3 are freed.
         if slots_in_other_queues and key.free_slot_count(job) + slots_in_other_queues > 0:
             standbys.append((key, job))
     yield from slot_changes.activate_messages(standbys, newly_due_seqs, as_standbys=True)
 
-    # One worker may serve both A and B, and prefer B. So set the flag on the holders too. Trying to
-    # claim A's job then also runs `reassign_slots`, which can move the slot to B's job. Leave out
-    # the holders in `claiming_queue_id`, because the current claim is about to take them.
+    # Flag the holders' messages too. A worker that serves both queues may be configured to prefer B
+    # over A. If that worker tries to claim A's job, the flag makes the claim call `reassign_slots`,
+    # which moves the slot to the preferred job in B.
+    #
+    # Holders in `claiming_queue_id` need no flag, because the current claim is about to take them.
     keys_with_standby = {key for key, _ in standbys}
     seqs_to_flag = [
         job.seq

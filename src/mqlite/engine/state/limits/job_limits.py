@@ -1,11 +1,14 @@
 """Lets waiting jobs run when other jobs stop counting against a concurrency or rate limit.
 
-Jobs with the same *limit key* share a limit, such as "5 at a time" or "5 per minute". Either limit
-has 5 *slots*, and a job needs a slot for each attempt. `admission.py` gives free slots to jobs, and
-this module takes the slots back.
+A job with a limit names a *limit key*, such as a customer's id. Jobs with the same key share a
+number of *slots*, and a job needs a slot for each attempt to run. `admission.py` gives free slots
+to jobs, and this module takes the slots back.
 
-After an attempt, the slot stays unavailable for the limit's *period*, which is in the column
-`per_ms`. The period is 0 for "5 at a time", and one minute for "5 per minute".
+After an attempt, the slot stays unavailable for the limit's *period*, which is stored in the column
+`per_ms`. For example:
+
+- The concurrency limit "2 at a time" has 2 slots and a period of 0.
+- The rate limit "5 per minute" has 5 slots and a period of one minute.
 
 A slot that is not free is a row of `mqlite_slots`. Its column `seq` is the sequence number of the
 job that has the slot. Its column `free_at` is the time at which the slot *expires*, and can be
@@ -51,9 +54,10 @@ The period starts when the attempt ends, not when the job gets its slot. Otherwi
 workers were down, "5 per minute" would admit 5 more jobs every minute. Workers that came back an
 hour later could then start 300 jobs at once.
 
-A job that never started does not count against the limit, so its slot expires immediately. The
-column `attempts` holds the job's delivery count from when the job got the slot. If the count is
-still the same, no worker has received the job since.
+The CASE handles a job that got a slot but never started. Such a job does not count against the
+limit, so its slot expires immediately. To detect such a job, the statement compares two counts of
+how often workers have received the job: `attempts` is the count when the job got the slot, and
+`delivery_count` is the count now.
 """
 _SLOT_OF_LISTED_JOB: Final = "seq IN (SELECT value FROM json_each(?)) AND seq IS NOT NULL"
 PUT_SLOTS_ON_HOLD: Final = Sql.write(f"""
@@ -64,8 +68,11 @@ PUT_SLOTS_ON_HOLD: Final = Sql.write(f"""
              WHERE m.seq = mqlite_slots.seq AND {held_by_worker_sql("m.")}) IS NOT NULL
     RETURNING seq, free_at
 """)
-"""Puts a job's slot on hold if a worker has the job's lease. The slot then expires one period after
-the lease ends. Parameter: the sequence numbers."""
+"""Puts the slots of canceled jobs on hold, if a worker is still running those jobs.
+
+A worker's *lease* is its right to run a job until the time `locked_until`. The slot expires one
+period after that time. Parameter: the sequence numbers.
+"""
 # The next two statements use `free_at + 0 > 0` to test that `free_at` is set. The `+ 0` keeps the
 # query planner from using the index on `free_at`, so that it looks the rows up by `seq`.
 EXTEND_HOLD: Final = Sql.write(
@@ -104,10 +111,10 @@ def vacate_slots(limit_key_by_seq: Mapping[int, str]) -> OperationSteps[None]:
 def hold_running_and_return_rest(
     limit_key_by_seq: Mapping[int, str],
 ) -> OperationSteps[dict[int, str]]:
-    """Takes canceled jobs, and puts a job's slot on hold if a worker is still running the job.
+    """Handles jobs that have just been canceled. Puts the slots of the running jobs on hold.
 
     Returns the limit keys of the jobs that are not running, by sequence number. The caller must
-    pass them to `vacate_slots`.
+    pass this result to `vacate_slots`.
     """
     if not (seqs := [seq for seq, key in limit_key_by_seq.items() if key]):
         return {}
@@ -125,8 +132,8 @@ def extend_slots_on_hold(seqs: Sequence[int], until: int) -> OperationSteps[None
 
 
 def vacate_slots_on_hold(seqs: Sequence[int]) -> OperationSteps[None]:
-    """Vacates the slots of these jobs if they are on hold. Call it when their worker has stopped
-    them."""
+    """Vacates the slots of canceled jobs, once their worker has stopped running the jobs. Slots
+    that are not on hold are unchanged."""
     if seqs:
         rows = yield Statement(SELECT_ON_HOLD, (json.dumps(seqs),))
         yield from vacate_slots(dict(rows))
@@ -139,7 +146,7 @@ def free_slots(max_slots: int = CHUNK_ROWS) -> OperationSteps[int]:
     rows = yield Statement(SELECT_NEXT_TO_EXPIRE, (max_slots,))
     expired_slot_keys = [limit_key for limit_key, free_at in rows if free_at <= now]
     if expired_slot_keys and not (yield from follow_ups.try_lock_maintenance_pass()):
-        return 0  # another process holds the maintenance lock
+        return 0  # another process is doing this maintenance work
     yield from admission.assign_slots(expired_slot_keys)
     if future_expiries := [free_at for _, free_at in rows if free_at > now]:
         yield WorkDue(LIMIT_SLOT_DUE, min(future_expiries))

@@ -1,21 +1,24 @@
 """Takes a transaction's locks, and sets its lock timeout, so that deadlocks are rare and short.
 
-Before some statements, the transaction must lock a *key*: a name, such as that of a FIFO group. A
-key may have no row of its own to lock. So the transaction takes other locks, such as these two:
-
-- A *row lock*, on a row of the table `mqlite_locks` that stands for the key.
-- An *engine lock*, which is an exclusive PostgreSQL advisory lock on the key's hash.
-
 A transaction either runs one of mqlite's *operations*, such as a send, or belongs to the
 application. mqlite can restart an operation, but not an application's transaction.
+
+Some statements need exclusive use of a *key*: a name, such as the name of a FIFO group. PostgreSQL
+cannot lock a name directly, so the transaction locks a substitute. `KeyLocks` chooses the
+substitutes for each key. Two types matter here:
+
+- A *row lock* locks a row of the table `mqlite_locks` that stands for the key.
+- An *engine lock* is a PostgreSQL advisory lock on the key's hash. Unrelated keys can share an
+  engine lock, so only operations, which are short, take engine locks.
 
 There are two rules against deadlocks:
 
 1. A transaction that holds an engine lock never waits for another key. Suppose that an operation
-   holds the key A, and finds that B is taken. It restarts in a new transaction, which first locks
-   both A and B, in a fixed order. These are that transaction's *initial locks*.
-2. If a statement might deadlock while it waits for a row, it gets a short lock timeout. The
-   operation is then retried.
+   holds the key A, and finds that the key B is taken. The operation restarts in a new transaction,
+   which begins by locking both A and B, in a fixed order. Locks that a transaction takes at its
+   beginning are its *initial locks*.
+2. If a statement might deadlock while it waits for a row, the statement gets a short lock timeout.
+   If the timeout expires, the operation is retried.
 """
 
 from __future__ import annotations
@@ -53,8 +56,8 @@ slow these statements down, so they are turned off too.
 
 
 class RestartWithLocks(Exception):
-    """The operation holds locks, and needs one that another transaction holds. Waiting could
-    deadlock, so the operation must restart, and take all of `locks` at its beginning."""
+    """The operation must restart, with `locks` as its initial locks. It needs a key that another
+    transaction holds, and waiting for that key could deadlock."""
 
     def __init__(self, locks: KeyLocks) -> None:
         super().__init__()
@@ -72,8 +75,8 @@ class TransactionLocker:
     def reset(
         self, *, operation: Operation[Any] | None, initial_locks: KeyLocks, timeout_ms: int
     ) -> None:
-        """Prepares for the transaction of `operation`, or for an application's transaction if that
-        is None. `timeout_ms` is the lock timeout with which the transaction begins."""
+        """Prepares for a new transaction, which begins with the lock timeout `timeout_ms`.
+        `operation` is None if the transaction belongs to the application."""
         self._in_app_transaction = operation is None
         self._is_writing_operation = operation is not None and not operation.read_only
         """False for a read-only operation, and for an application's transaction."""
@@ -93,20 +96,22 @@ class TransactionLocker:
 
     def lock_keys(self, key_spec: LockKeySpec, parameter_rows: Sequence[Sequence[Any]]) -> None:
         """Locks the keys that `key_spec` finds in a statement's parameters, for the rest of the
-        transaction. Raises RestartWithLocks if it must not wait for one of them."""
+        transaction. Raises RestartWithLocks if a key is taken and waiting could deadlock."""
         keys = (key for row in parameter_rows for key in key_spec.lock_names(row))
         needed = KeyLocks.for_keys(key_spec.kind, keys, in_app_transaction=self._in_app_transaction)
         missing = needed.minus(self._held)
         if missing == NO_LOCKS:
             return
-        # Waiting while we hold an engine lock could deadlock: the key's holder may need that lock.
+        # Rule 1: do not wait while holding an engine lock. The transaction that we would wait for
+        # might itself be waiting for our engine lock.
         may_wait = not self._held.engine_lock_keys
         if may_wait:
             self._set_timeout(self._initial_timeout_ms)  # undo any short timeout
             self._take(missing)
         elif not self._try_take_without_waiting(missing):
             raise RestartWithLocks(self._held.plus(missing))
-        # An application's locks are not remembered, because a rollback to a savepoint drops them.
+        # An application can roll back to a savepoint, which releases locks without our knowledge.
+        # So in an application's transaction, take the locks again each time they are needed.
         if not self._in_app_transaction:
             self._held = self._held.plus(missing)
 
@@ -130,7 +135,7 @@ class TransactionLocker:
             timeout_ms = min(self._initial_timeout_ms, _DEADLOCK_RISK_TIMEOUT_MS)
         if is_first_use_of_jobs:
             self._current_timeout_ms = timeout_ms
-            # Jobs also need other planner settings. One statement sets those and the timeout.
+            # Force index scans on the jobs table, and set the timeout in the same round trip.
             self._execute(_SET_TIMEOUT_AND_PLANNER, (str(timeout_ms),))
         self._set_timeout(timeout_ms)  # does nothing if the timeout is already in effect
 
@@ -138,8 +143,8 @@ class TransactionLocker:
     def gives_up_after_timeout(self) -> bool:
         """Whether the operation fails after a statement's lock timeout, instead of being retried.
 
-        An operation that may have locked rows of the jobs table is always retried. Its timeout
-        might come from a deadlock, which a retry resolves.
+        An operation that may have locked rows of the jobs table is always retried. The cause of
+        the timeout might be a deadlock, which a retry resolves.
         """
         return self._fails_fast and not self._may_hold_job_rows
 
