@@ -1,10 +1,12 @@
 """Stops clients that only submit Celery tasks from forging results or controlling workers.
 
-Celery keeps four kinds of data in mqlite's key-value store:
+The broker, mqlite's HTTP server, runs these checks on its clients' requests. Celery keeps four
+kinds of data in mqlite's key-value store:
 
 - The *result* of each task.
 - *Groups*: lists of tasks that were submitted together.
-- The state of *chords*. A chord is a group with a callback; its size is its number of tasks.
+- The state of *chords*. A chord is a group with a callback that runs after all of its tasks. The
+  state includes the chord's *size*, which is its number of tasks.
 - *Routing data*: the table that maps messages to queues, and a marker for each temporary queue that
   is still in use.
 
@@ -17,8 +19,8 @@ What a client may write depends on its permission:
   It may also delete results and groups, and revoke tasks. It may not store a result.
 - A client with only `listen` may write none of this.
 
-In this file, "key" always means a key of the key-value store. The checks recognize Celery's data by
-the key or the queue name, so they apply even before the data exists.
+The checks recognize Celery's data by its key in the store, and Celery's commands by the name of
+their queue.
 """
 
 from __future__ import annotations
@@ -87,7 +89,7 @@ def check_write_permission(request: Request[Any], permissions: GrantedPermission
         case Send() if _COMMAND_QUEUE.search(request.queue):
             for message in request.messages:
                 _require_revoke_command(request.queue, message)
-        # `Gather` enqueues the children of a job.
+        # Both requests enqueue jobs, and each job puts a message into a queue.
         case Enqueue() | Gather():
             for job in request.jobs:
                 if _COMMAND_QUEUE.search(job.queue):
@@ -118,11 +120,11 @@ def _possible_kinds(key: str) -> set[_DataKind]:
 
 
 def _producer_may_store(kinds: set[_DataKind], data: bytes) -> bool:
-    """Whether a producer may store this data under a key of these `kinds`. A producer stores
-    groups, routes and the sizes of chords.
+    """Whether a producer may store this data under a key that may hold these `kinds` of data.
 
-    If the key might also hold a task's result, the data must look like a group or a size, so that a
-    producer cannot forge a result.
+    Under a key that can only hold a group or routing data, this function allows any data. Under any
+    other key, the data must look like a group or like a chord's size. Otherwise a producer could
+    forge a task's result.
     """
     if kinds in ({"group"}, {"routing"}):
         return True
@@ -141,7 +143,11 @@ def _is_saved_group(data: bytes) -> bool:
 def _require_producer_access(
     key: str, permissions: GrantedPermissions, *, allowed_for_producer: bool
 ) -> None:
-    """Raises PermissionDenied unless producers may make this write and the client is a producer."""
+    """Checks a write to one of Celery's keys by a client that lacks `manage`.
+
+    `allowed_for_producer` says whether the `send` permission is enough for this write. Raises
+    PermissionDenied if `send` is not enough, or if the client lacks `send`.
+    """
     if not allowed_for_producer:
         raise _reserved_key_error(key, "manage")
     if "send" not in permissions:
@@ -160,8 +166,9 @@ def _reserved_key_error(key: str, permission: str) -> PermissionDenied:
 
 def _require_revoke_command(queue: str, message: OutMessage) -> None:
     """Raises PermissionDenied unless a message to a worker's command queue is a revocation."""
-    # Allow every pickled message. A worker that refuses pickle will not run the command. A worker
-    # that accepts pickle already lets any sender run arbitrary code.
+    # A pickled command is unsafe to decode, so allow it unchecked. That adds no risk: either the
+    # worker refuses pickle and ignores the command, or the worker accepts pickle, and then any
+    # sender can already run arbitrary code in the worker.
     if message.content_type == "application/x-python-serialize":
         return
     with suppress(KeyError, *DECODING_ERRORS):
@@ -191,8 +198,8 @@ def is_producer_write_to_shared_key(request: SetValue, permissions: GrantedPermi
 async def set_for_producer(core: OpenDatabase, request: SetValue) -> int:
     """Stores a producer's value under a key that workers also write. Returns the new version.
 
-    Raises PermissionDenied if the write would undo a worker's write. Also raises the errors of
-    `set_value`.
+    Raises PermissionDenied if the write would destroy data that a worker has stored. Raises
+    VersionConflict if the request expects a different version of the stored value.
     """
     key = request.key
     while True:
@@ -220,13 +227,17 @@ async def set_for_producer(core: OpenDatabase, request: SetValue) -> int:
 
 
 def _check_in_use_marker(request: SetValue) -> None:
-    """Raises PermissionDenied unless the marker is empty and will expire."""
+    """Raises PermissionDenied unless the request writes a valid marker for a temporary queue. A
+    valid marker has no data, and has a time to live."""
     if request.data or request.ttl_ms <= 0:
         raise _reserved_key_error(request.key, "manage")
 
 
 def _check_may_replace(key: str, stored_data: bytes) -> None:
-    """Keeps a producer from overwriting a worker's data, such as a result. Raises PermissionDenied
-    if the key holds data that only a worker could have stored."""
+    """Raises PermissionDenied if the key holds a worker's data, such as a task's result.
+
+    The store does not record who wrote a value. But if a producer would not be allowed to store the
+    existing value, then a worker must have stored it.
+    """
     if stored_data and not _producer_may_store(_possible_kinds(key), stored_data):
         raise _reserved_key_error(key, "manage")

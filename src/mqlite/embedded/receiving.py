@@ -47,8 +47,9 @@ class MessageClaimer:
         self.store = store
         self._clock = store.clock
         self._last_emptied_queue: dict[str, int] = {}
-        """The name and id of the queue that the last long poll left empty, as `{name: id}`. It is a
-        dict so that a thread can look up and remove the entry with one atomic `pop`."""
+        """The queue that the last long poll left empty, as `{name: id}`. `receive` uses this to
+        skip a claim that would probably find nothing. The dict has at most one entry, which a
+        thread can take with an atomic `pop`."""
 
     def _build_claim(
         self,
@@ -58,11 +59,15 @@ class MessageClaimer:
         remote: bool = False,
         on_claimed: ClaimCallback | None = None,
     ) -> Operation[ClaimedMessages]:
-        """Returns the transaction that claims the request's messages. For `reserve_memory` and
-        `remote`, see `receive_async`."""
+        """Returns the transaction that claims the request's messages.
+
+        `reserve_memory` is called with the size of the messages, to enforce a memory budget.
+        `remote` means that the receiver is an HTTP client, whose leases must outlive this process.
+        `on_claimed` is called with the messages just before the commit.
+        """
         limit = min(max(request.max_messages, 1), MAX_RECEIVE_BATCH)
-        # A message becomes a dead letter if its last allowed delivery fails. A worker can limit how
-        # many such last deliveries it takes in one claim.
+        # A queue delivers each message only a limited number of times. `max_last_deliveries` says
+        # how many messages of this claim may be on their last allowed delivery.
         max_last_deliveries = request.max_last_deliveries
         deletes = request.receive_mode == RECEIVE_AND_DELETE
         has_special_options = (
@@ -108,15 +113,16 @@ class MessageClaimer:
         operation = self._build_claim(request, on_claimed=cleanup.record_claim)
         try:
             deadline = self._deadline(min(request.wait_time_ms, MAX_WAIT_MS))
-            # A long poll normally starts with a claim, which also returns the queue id that the
-            # waiter needs. If the previous long poll left this queue empty, that claim would
-            # probably find nothing. So skip it, and reuse the id.
+            # A waiter is registered under its queue's id. Normally a first claim finds out that id.
+            # But if the previous long poll left this queue empty, the id is already known, and the
+            # first claim would probably find no messages. In that case, skip the first claim.
             known_queue_id = self._last_emptied_queue.pop(request.queue, 0) if deadline else 0
             skipped_first_claim = known_queue_id != 0
             if skipped_first_claim:
                 claimed = receive.ClaimedMessages(queue_id=known_queue_id)  # No messages.
             else:
-                # If this thread is interrupted, the store passes the result to `on_abandoned`.
+                # If this thread is interrupted while the store runs the claim, the store passes the
+                # claimed messages to `on_abandoned` instead of returning them.
                 claimed = self.store.run(operation, on_abandoned=cleanup.undo_claim_once)
 
             # The long poll. `deadline` is 0 if the request does not wait.
@@ -124,8 +130,8 @@ class MessageClaimer:
             #   is deleted and created again, which changes its id.
             # - The inner loop sleeps until the waiter is woken, and then claims again.
             #
-            # Every receive must claim at least once. So `skipped_first_claim` forces one pass
-            # through the outer loop, even if the deadline has passed.
+            # If the first claim was skipped, this receive has not looked for messages yet. The
+            # outer loop must then run once, even if the deadline has already passed.
             while skipped_first_claim or (
                 deadline and self._remaining_ms(claimed, deadline) > 0 and not long_polls.is_stopped
             ):
@@ -165,16 +171,15 @@ class MessageClaimer:
     ) -> ClaimedMessages:
         """The async version of `receive`. Canceling the task undoes the claim.
 
-        The broker, mqlite's HTTP server, passes the last two arguments. `reserve_memory` charges
-        the messages' size to the broker's memory budget. `remote` means that the receiver is an
-        HTTP client, whose leases must outlive this process.
+        Only the broker, mqlite's HTTP server, passes `reserve_memory` and `remote`. `_build_claim`
+        explains both.
         """
         wait_ms = min(request.wait_time_ms, MAX_WAIT_MS)
         operation = self._build_claim(request, reserve_memory, remote=remote)
         claimed = await self.claim_async(operation, wait_ms, long_polls)
         if reserve_memory is not None and operation.merge_spec is not None and claimed:
-            # This claim is of the kind that the store may merge with other claims. Such a claim
-            # does not call `reserve_memory` itself, so call it here for the single message.
+            # A claim with a `merge_spec` may share its transaction with other claims. Such a claim
+            # takes one message and never calls `reserve_memory`, so reserve the memory here.
             try:
                 reserve_memory(size_of(claimed[0]))
             except BaseException:
@@ -189,10 +194,12 @@ class MessageClaimer:
         result_sink: ResultSink,
         is_only_request: bool,
     ) -> None:
-        """Starts a claim for an HTTP client, and returns immediately. The claim needs no asyncio
-        task, and does not wait for messages. The store passes its result or error to `result_sink`.
-        `is_only_request` tells the store that no other request is expected in this iteration of the
-        event loop."""
+        """Starts a claim for an HTTP client, and returns immediately. The store passes the result
+        or error to `result_sink`. The claim does not wait if the queue is empty.
+
+        Pass `is_only_request=True` if no other request is expected in this iteration of the event
+        loop. The store may then run the claim on the calling thread, which is faster.
+        """
         operation = self._build_claim(request, reserve_memory, remote=True)
         self.store.submit(operation, result_sink, is_only_request=is_only_request)
 
@@ -249,8 +256,8 @@ def set_visible_times(request: Receive, claimed: ClaimedMessages) -> ClaimedMess
 class _ReceiveCleanup:
     """What an interrupted receive must release: its claimed messages, and its waiter.
 
-    The claim's operation refers to this object, so this object must not refer to the operation.
-    Such a cycle would keep the messages in memory until the next garbage collection.
+    Do not store the claim's `Operation` here. The operation already refers to this object, and the
+    reference cycle would keep the messages in memory until the next garbage collection.
     """
 
     __slots__ = (
@@ -271,8 +278,8 @@ class _ReceiveCleanup:
         self.finished.acquire()
         self._receiver_thread_id = threading.get_ident()
         self._unused_undo = [claimer.undo_claim]
-        """Ensures that only one thread undoes the claim. That thread takes the function out of this
-        list with an atomic `pop`, and other threads find the list empty."""
+        """Holds the undo function until a thread takes it with an atomic `pop`. Other threads then
+        find the list empty, so the claim is undone only once."""
         self._claimer = claimer
 
     def record_claim(self, claimed: ClaimedMessages) -> None:
@@ -283,8 +290,9 @@ class _ReceiveCleanup:
     def undo_claim_once(self, claimed: ClaimedMessages) -> None:
         """Undoes the claim, at most once. After an interrupt, both the store and `run` might call
         this."""
-        # The receiver's own thread could be interrupted again between the `pop` and the call below,
-        # and the messages would stay leased. So that thread leaves the work to `run`.
+        # Do nothing on the thread that called `receive`. A second Ctrl-C could stop that thread
+        # between the `pop` and the undo, and the messages would stay leased. `run` undoes the claim
+        # instead, on a separate thread.
         if claimed and threading.get_ident() != self._receiver_thread_id:
             with suppress(IndexError):
                 undo_claim = self._unused_undo.pop()

@@ -1,7 +1,7 @@
 """Memory that a worker's supervisor process shares with one child process, which runs handlers.
 
-The two processes also have a socket, but the child cannot answer on it during a long C call, or
-after being killed. The supervisor can read the shared memory at any time.
+The supervisor must know what the child is doing even when the child cannot answer on their socket,
+for example during a long C call or after being killed. Shared memory can be read at any time.
 
 A *batch* is the messages of one handler call. Each batch that is sent to the child gets a *slot*: a
 few integers that describe its state. The memory also holds a ring buffer, in which the child
@@ -44,8 +44,8 @@ _FIELDS_PER_SLOT: Final = 8
 _RING_OFFSET: Final = _FIELDS_PER_SLOT * SLOT_COUNT
 """The start of a ring buffer in which the child reports handlers that succeeded without a result.
 
-Each entry is one integer, so that it is written atomically. Its low bits hold `slot_index + 1`, and
-the others hold the end time. Adding 1 keeps every entry distinct from 0, which marks an empty one.
+Each entry is one integer, so that it is written atomically. The low bits hold `slot_index + 1`, and
+the high bits hold the time when the handler ended. The 1 is added because 0 marks an empty entry.
 """
 _SLOT_INDEX_BITS: Final = 16
 _POLLING_FLAG_OFFSET: Final = _RING_OFFSET + SLOT_COUNT
@@ -110,9 +110,11 @@ class SharedBatchSlots:
         """Forbids the child to start these batches. Returns the slots for which that has succeeded,
         which are those whose handler had not started yet.
 
-        The child may be in `try_record_start` at the same moment. This method writes `_REVOKED` and
-        then reads `_STARTED_AT_MS`, while the child does the reverse, so at least one side sees the
-        other's write. The sleep substitutes for a memory barrier, which Python lacks.
+        The child may be starting one of the batches at the same moment, in `try_record_start`. Each
+        process therefore writes its own field first, and then reads the other's field. The
+        supervisor writes `_REVOKED`, and the child writes `_STARTED_AT_MS`. At least one process
+        then sees the conflict. The sleep gives the writes time to become visible, because Python
+        has no memory barrier.
         """
         for slot_index in slot_indexes:
             self._int64s[slot_index * _FIELDS_PER_SLOT + _REVOKED] = 1

@@ -1,6 +1,6 @@
 """Runs a queue's handler on the test's own thread, without a worker.
 
-`InlineRunner` does a worker's job, one batch at a time. A batch is the messages for one handler
+`InlineRunner` does a worker's work, one batch at a time. A batch is the messages for one handler
 call, usually just one. The runner receives the batch and calls the handler. Then it *settles* each
 message: it stores the outcome, such as completed or rejected. A `Claim` is one received message
 with its lease.
@@ -29,7 +29,7 @@ _UNTIMED: Final = 0
 
 
 class InlineRunner:
-    """Passes the due messages of one queue to a handler, and settles them as a receiver would."""
+    """Passes the due messages of one queue to a handler, and settles them as a worker would."""
 
     def __init__(
         self, mq: MQ, queue_handler: QueueHandler, async_mq: AsyncMQ | None = None
@@ -92,8 +92,8 @@ class InlineRunner:
                 batch, claim.message, ended_at=_UNTIMED, error_details=claim.exception_details
             )
             self._settle(claim, outcome, report)
-        # A result is an `Outcome` or an error, and both are normally instances of `Exception`.
-        # Anything else, such as SystemExit, would stop a worker, so raise it.
+        # Every normal result is an `Exception`, because even outcomes such as `Complete` are
+        # exception classes. Any other result, such as SystemExit, would stop a worker, so raise it.
         for result in results:
             if not isinstance(result, Exception):
                 raise result
@@ -118,7 +118,8 @@ class InlineRunner:
             self._report_settled(claim, outcome, is_dead_letter=is_dead_letter)
 
     def _report_settled(self, claim: Claim, outcome: Outcome, *, is_dead_letter: bool) -> None:
-        """Counts the outcome. For a dead letter, logs the reason and tells a waiting sender."""
+        """Counts the outcome. If the message has become a dead letter, also logs the reason, and
+        sends an error reply in case the sender is waiting for a reply."""
         self._reporter.increment_count(outcome.counted_as)
         if is_dead_letter:
             self._reporter.report_dead_letter(claim.message, outcome.why)

@@ -1,20 +1,25 @@
 """Counts the recent sends, completions and failures of all processes, for throughput statistics.
 
+Call `read_traffic_since` periodically. Each call is one *read*, and counts what has happened since
+the previous read.
+
 Counting needs no extra writes, because it uses rows that exist anyway:
 
-- Sends: the row of each job or message records when it was sent.
+- Sends: each message has a row with its send time and its sequence number, `seq`. The row is
+  deleted when the message is completed. If the message belongs to a job, the job's row is counted
+  instead, because that row outlives the message.
 - Failures: each failed attempt leaves a row in `mqlite_failures`.
-- Completions: completing a message deletes its row, but leaves a *receipt* for 30 minutes. A
-  receipt is a row that lets a client safely retry its request.
+- Completions: completing a message leaves a *receipt* for 30 minutes. A receipt is a row that lets
+  a client safely retry its request.
 
-A message can be sent and completed between two reads. Its own row is then gone, so its receipt
-counts as both a send and a completion.
+A message without a job can be both sent and completed between two reads. Only its receipt is then
+left, so that receipt counts as both a send and a completion.
 
-The result also has a second, independent measure: the numbers of succeeded and failed attempts that
-workers have reported for their tasks.
+A read looks at no more than `MAX_ROWS_PER_TABLE` rows of each table, so under very heavy traffic
+the counts are too low.
 
-Call `read_traffic_since` periodically. Each call counts what is new since the previous call. It
-reads only the newest rows of each table, so the counts can be too low.
+Workers also keep their own totals of succeeded and failed attempts for each task. A read reports
+the growth of these totals separately, in `Traffic.attempts`.
 
 The generators here yield SQL statements to the *store* (the database backend), which runs them and
 sends back the rows.
@@ -60,13 +65,15 @@ SELECT_FAILURES: Final = Sql.no_lock(f"""
 """)
 """Like `SELECT_JOBS`, for failed attempts, with the row's id in place of a sequence number.
 
-`rejected` is 0 for a failure and 1 for a rejection. Higher values mark attempts that did not fail,
-such as an attempt that postponed its job. The queue id is 0 if the message and its job are gone.
+`mqlite_failures` also records attempts that did not fail, such as an attempt that postponed its
+job. The column `rejected` tells them apart: only 0 (an error) and 1 (the handler rejected the
+message) are failures. The queue id is 0 if both the message and its job have been deleted.
 """
 
-# A receipt has no column for the queue id. But the `digest` of a completion's receipt has the form
-# "<queue id> <lock token>", such as "42 abc...". These branches of an SQL CASE extract the id. Each
-# branch tests one position for the space (the parameter ?5), and returns the digits before it.
+# A receipt has no column for the queue id. But in the receipt of a completion, the column `digest`
+# starts with the queue id and a space, as in "42 abc...". These branches of an SQL CASE extract the
+# id: the first branch handles an id of one digit, the second an id of two digits, and so on. The
+# parameter ?5 is the space.
 _QUEUE_ID_CASES: Final = " ".join(
     f"WHEN substr(digest, {digits + 1}, 1) = ?5 THEN substr(digest, 1, {digits})"
     for digits in range(1, 13)
@@ -94,8 +101,10 @@ Read it from the inside out:
 
 Parameters:
 
-- `?1` and `?2`: the start and end of the time range, as expiry times of receipts.
-- `?3`: the highest sequence number that the previous read counted as sent.
+- `?1` and `?2`: the start and end of the time range. A receipt stores only its expiry time, so
+  `RECEIPT_LIFETIME_MS` must be added to both times.
+- `?3`: the sequence number of the newest message that earlier reads have seen. The send of a
+  message with a higher number has not been counted yet.
 - `?4`: the maximum number of receipts to read.
 - `?5`: a space, as bytes.
 """
@@ -109,15 +118,15 @@ class _CompletionRow(NamedTuple):
     """Minutes since the epoch."""
     completed: int
     completed_in_final_ms: int
-    """How many of the completions fall into the final millisecond of the range.
+    """How many of the completions happened in the last millisecond of the time range.
 
-    More completions can happen in that millisecond after the read. So if one read covers the times
-    0 to 1000, the next read starts at 1000 and not at 1001. The next read then subtracts this
-    count, so that no completion is counted twice.
+    Suppose that a read covers the times 0 to 1000. More messages can be completed at time 1000,
+    just after that read. The next read must therefore start at 1000, and not at 1001. To avoid
+    counting a completion twice, the next read subtracts this number.
     """
     not_yet_counted_as_sent: int
-    """How many of the completed messages must also be counted as sent. These were sent after the
-    previous read, and have no job whose row would record the send."""
+    """How many of the completed messages must also be counted as sent, because only their receipt
+    is left. These messages have no job, and were sent after the previous read."""
     highest_seq: int
 
 
@@ -152,7 +161,8 @@ class Traffic(NamedTuple):
     completed: CountsByMinute
     failed: CountsByMinute
     attempts: list[task_history.MinuteAttempts]
-    """The attempts that workers have reported. They overlap with `completed` and `failed`."""
+    """The attempts that workers have reported. Do not add them to `completed` or `failed`, which
+    count the same attempts from other rows."""
     position: TrafficPosition
     """Pass this to the next read."""
 
@@ -161,8 +171,11 @@ class Traffic(NamedTuple):
 def read_traffic_since(
     previous: TrafficPosition | None, first_read_from: int, now: int
 ) -> OperationSteps[Traffic]:
-    """Reads the traffic since the `previous` read. If `previous` is None, the read starts at the
-    time `first_read_from`, and counts whatever rows still exist."""
+    """Reads the traffic between the `previous` read and `now`.
+
+    For the first read, pass None as `previous`. That read counts completions and attempts from the
+    time `first_read_from`, and counts all sends and failures whose rows still exist.
+    """
     after_seq = previous.highest_seq if previous else 0
     after_failure_id = previous.highest_failure_id if previous else 0
     from_time = previous.read_at if previous else first_read_from
@@ -187,7 +200,7 @@ def read_traffic_since(
     sent, highest_seq = _sum_by_minute([*sent_and_completed_rows, *job_rows, *message_rows])
     failed, highest_failure_id = _sum_by_minute(failure_rows)
 
-    # `totals()` is an operation of its own; `create_steps` runs it in the current transaction.
+    # `create_steps` runs the query for the totals within the current transaction.
     attempt_totals = {
         (each.queue, each.task): AttemptTotals(each.succeeded, each.failed)
         for each in (yield from task_history.totals().create_steps())

@@ -96,9 +96,11 @@ LOCK_UNFINISHED_MESSAGE: Final = Sql.for_update(f"""
 LOCK_CANCELED_AND_CLEAR_KEY: Final = Sql.write(
     "UPDATE mqlite_jobs SET former_key = '' WHERE seq = ? AND phase = 'canceled' RETURNING seq"
 )
-"""Locks a job if it is still canceled, and clears its `former_key`. That column remembers the job's
-unique (deduplication) key, so that a restored job can get the key back. A job that is canceled
-permanently no longer needs the key."""
+"""Makes a job's cancellation permanent; see `cancel_job`. Locks the job's row, and returns no row
+if the job is no longer canceled.
+
+`former_key` remembers a canceled job's deduplication key, in case the job is restored later. A
+permanently canceled job cannot be restored, so the statement clears that column."""
 SELECT_INTERRUPTED: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_jobs WHERE queue_id = ? AND lease_until > ? AND lease_until > 0
 """)
@@ -118,9 +120,8 @@ SET_PROGRESS: Final = Sql.write(
 def job_from_row(row: Row) -> Job:
     """Builds a job from a row of `JOB_COLUMNS`.
 
-    Zero and empty values are skipped, so that they are left out when the job is encoded as JSON.
-    The encoder omits a field only if `value is default`, and a 0.0 from the database is not the
-    same object as the default 0.0.
+    A field whose value is zero or empty keeps its default. The JSON encoder omits such a field only
+    if the field holds the default object itself, and not an equal 0.0 from the database.
     """
     return Job(**{field: value for field, value in zip(_FIELD_SQL, row, strict=True) if value})
 
@@ -169,10 +170,11 @@ def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
 def cancel_job(job_id: str, reason: str) -> OperationSteps[Job]:
     """Cancels a job, even a running one. Raises InvalidArgument, NotFound.
 
-    A job that has already ended keeps its state. However, this call makes an automatic cancellation
-    permanent. Suppose that job B runs after job A, and A fails. B is then canceled automatically,
-    but B's message is kept, so that a retry of A can restore B. Calling `cancel_job` on B deletes
-    the kept message, so B stays canceled even if A is retried.
+    A job that has already ended keeps its state.
+
+    A job is also canceled automatically when one of its predecessors fails. The job's message is
+    then kept, so that retrying the predecessor can restore the job. Calling `cancel_job` on such a
+    job deletes the kept message, which makes the cancellation permanent.
     """
     check_name(job_id, "id")
     message_rows = yield Statement(LOCK_UNFINISHED_MESSAGE, (job_id,))

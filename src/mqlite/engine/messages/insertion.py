@@ -51,7 +51,8 @@ JOB_PLACEHOLDERS: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENDER_PLACEHOLDERS},
 
 
 class SendTimes(msgspec.Struct, frozen=True):
-    """The times that all messages of one call share."""
+    """The times that all messages of one send share, in milliseconds. `visible_at` is when the
+    messages can first be received."""
 
     now: int
     visible_at: int
@@ -168,11 +169,12 @@ def insert_without_write_lock(
     """Inserts one message in a single statement, even if it has a large body, a FIFO group or a
     job. Returns its sequence number.
 
-    To be faster, a store may first try an operation without taking the database's write lock. Call
-    this function only during such a try. To find out, yield `RUNS_WITHOUT_WRITE_LOCK` first.
+    A store may try to run an operation without first taking the database's write lock, which is
+    faster. This function is only for operations that run in this way. An operation finds out
+    whether it does by yielding the step `RUNS_WITHOUT_WRITE_LOCK`.
 
-    For a job's message, `job` is `(job_id, job_subject, job_retain_ms, job_call_id)`. These are the
-    last fields of `InsertSingleMessage`.
+    For a job's message, `job` is `(job_id, job_subject, job_retain_ms, job_call_id)`. The values
+    are passed on to `InsertSingleMessage`.
     """
     state_and_times = _state_and_times(queue, times, for_job=bool(job))
     properties = content.encode_properties(message.properties)
@@ -194,9 +196,10 @@ def insert_without_write_lock(
 
 def _state_and_times(queue: Queue, times: SendTimes, *, for_job: bool) -> Row:
     """Returns the values of `STATE_AND_TIME_COLUMN_LIST`."""
-    # Messages of equal priority are delivered in order of `sort_at`. For plain messages, the
-    # queue's settings decide whether `sort_at` is the due time or 0. Jobs always use the due time,
-    # so that a job that a concurrency or rate limit held back can later be placed between others.
+    # Messages of equal priority are delivered in order of `sort_at`. For a message without a job,
+    # the queue's settings decide whether `sort_at` is `visible_at` or 0. A job always uses
+    # `visible_at`, because a concurrency or rate limit may hold the job back. When the job is
+    # released, `sort_at` gives the job its place among the other jobs.
     sort_at = times.visible_at if for_job else queue.sort_time_for(times.visible_at)
     state = "scheduled" if times.visible_at > times.now else "active"
     may_expire = times.ttl_ms or queue.config.default_ttl_ms

@@ -1,11 +1,13 @@
 """Stores the results (return values) of jobs whose messages are being completed.
 
-The calling code, in `settle.py` and `settle_batch.py`, marks all of these jobs as finished with one
-SQL statement. That statement also stores the *short* results, which it receives together in one
-JSON parameter. A result counts as short if it is small and ASCII. Every other result counts as
-*long*, and this module stores it with a separate statement.
+To save statements, a result is stored in one of two ways:
 
-The generator yields steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+- A *short* result is small and ASCII. This module returns the short results to its caller. The
+  caller puts them all into one JSON parameter of the SQL statement that marks the jobs as finished.
+- Every other result is *long*. This module stores long results with a separate statement.
+
+`store_long_results` is a generator. It yields requests, such as SQL statements, to the database
+backend, which sends back the answers. `seq` is the sequence number of a message and of its job.
 """
 
 from __future__ import annotations
@@ -36,8 +38,11 @@ Messages do not count if their queue keeps completed messages."""
 
 
 def can_embed_in_json(result: bytes) -> bool:
-    """Whether the result counts as short. Only ASCII is allowed, because PostgreSQL can parse ASCII
-    in every database encoding."""
+    """Whether the result is short, so that the caller can put it into the JSON parameter.
+
+    A short result must be ASCII, because a PostgreSQL database that does not use UTF-8 may be
+    unable to parse other characters in JSON.
+    """
     return len(result) <= _MAX_EMBEDDED_BYTES and result.isascii()
 
 
@@ -46,12 +51,15 @@ def store_long_results(
 ) -> OperationSteps[dict[int, str]]:
     """Stores the long results, and returns the short results by their message's sequence number.
 
-    Raises Unavailable if the disk is nearly full, and the results need more space than deleting
-    their messages frees. Results must not use up the last free space, because consumers need that
-    space to complete messages.
+    Each item of `results` pairs a result with its message. Messages without a job are skipped.
+
+    On a nearly full disk, workers need the remaining space to go on completing messages. The
+    results may then use only the space that deleting their messages frees. If the results need
+    more, this raises Unavailable.
     """
     results_and_seqs = [(result, ref.seq) for result, ref in results if ref.job_id]
-    # Each job may store a few bytes even on a full disk, so only the excess needs space.
+    # Even on a full disk, each job has an allowance of `MAX_BYTES_ON_FULL_DISK` for its result.
+    # Check for free space only if the results together exceed their allowances.
     needed_bytes = sum(len(result) - MAX_BYTES_ON_FULL_DISK for result, _ in results_and_seqs)
     if needed_bytes > 0 and not (yield HasDiskSpace(needed_bytes)):
         [(freed_bytes,)] = yield Statement(

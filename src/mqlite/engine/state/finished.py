@@ -1,9 +1,11 @@
 """Retains completed and canceled messages in `mqlite_finished`, and deletes them again later.
 
-A queue retains such messages for the time in its setting `retain_completed_ms`. A publisher can
-attach an *idempotency key* to a message, so that publishing it twice stores it only once. A message
-with such a key is retained even if the setting is 0, because its row is needed to recognize the
-second publish.
+A queue retains such messages for the time in its setting `retain_completed_ms`. If the setting is
+0, the queue normally retains nothing.
+
+The exception is a message with an *idempotency key*. A publisher attaches such a key so that
+publishing the message twice stores it only once. These messages are always retained, because the
+retained row is needed to recognize the second publish.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. `seq` is a message's
 sequence number.
@@ -33,8 +35,7 @@ HAS_IDEMPOTENCY_KEY: Final = """
 """
 """The SQL condition that a message was published with an idempotency key. The body of such a
 message is in a separate *payload* row, and that row's `fingerprint` is not NULL. The condition
-avoids EXISTS, because newer versions of SQLite turn EXISTS into a join that can be very slow
-here."""
+avoids EXISTS, because newer versions of SQLite turn EXISTS into a very slow join here."""
 SELECT_WITH_IDEMPOTENCY_KEY: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND {HAS_IDEMPOTENCY_KEY}
@@ -77,8 +78,8 @@ def retain_and_return_rest(
     *,
     only_with_idempotency_key: bool = False,
 ) -> OperationSteps[list[MessageRef]]:
-    """Copies messages that are about to be deleted to `mqlite_finished`, and returns the messages
-    that it did not copy.
+    """Retains messages by copying them to `mqlite_finished`. Call this before deleting them from
+    `mqlite_messages`. Returns the messages that were not copied.
 
     If the queue retains nothing, or `only_with_idempotency_key` is set, it copies only the messages
     that have an idempotency key.

@@ -48,9 +48,9 @@ def run_task(backend: Any, retry: RetryPolicy, message: mqlite.Delivery) -> None
 class _ProgressAfterCommit:
     """Postpones a task's progress reports while the task is in an `atomic` block on SQLite.
 
-    A report is written through another connection, and SQLite allows only one writer. The report
-    would therefore wait for the task's own transaction to end. Instead, this class remembers the
-    latest report, and stores it after the commit.
+    mqlite writes a report through its own connection, and SQLite allows only one writer. The report
+    would wait for the task's transaction while the task waits for the report. To avoid this
+    deadlock, this class remembers the latest report, and stores the report after the commit.
     """
 
     def __init__(self, alias: str, message: mqlite.Delivery) -> None:
@@ -129,8 +129,8 @@ class _AttemptRunner:
         try:
             call_task = _original_call_method(task)
             return_value = call_task(*context_args, *task_result.args, **task_result.kwargs)
-            # If `_park_outcome` is set, the task asked to park but caught the internal exception.
-            # The task is not finished, so leave the message to the worker.
+            # `_park_outcome` is set once the task has asked to park. A task that returns anyway has
+            # caught the internal exception. Leave the message to the worker, which parks the task.
             if mqlite_context._park_outcome:
                 return
             self._record.return_value = results.round_trip_json(return_value)
@@ -161,7 +161,7 @@ class _AttemptRunner:
             task_result = results.build_task_result(self._backend.alias, self._job, self._record)
         except Exception as error:
             raise InvalidPayload(": ".join(error_type_and_text(error))) from error
-        # Store the note, so that Django shows the task as running.
+        # Store the worker and the start time. Django shows the task as running only after this.
         message.report_progress(0, self._job.note)
         signals.task_started.send_robust(type(self._backend), task_result=task_result)
         return task_result
@@ -175,12 +175,12 @@ class _AttemptRunner:
         Call this inside the `except` block, because mqlite's attempt history and Django's logging
         read the current exception.
         """
-        # mqlite saves how each of a task's waits ended, and later attempts reuse what was saved. So
-        # a wait that has timed out would fail every later attempt too. If a wait caused this error,
-        # mark that wait, so that a manual retry of the job starts the wait afresh.
+        # Suppose that the task failed because `wait_signal` timed out. mqlite has saved the timeout
+        # in a database record, and replays that record in every later attempt. Mark the record as
+        # replaceable, so that a manual retry of the job can wait for the signal again.
         mqlite_context._mark_records_that_caused(error)
-        # The error may also come from `current_task().step`, which runs a function and saves its
-        # result. If that result cannot be saved, a retry cannot help, so the task fails for good.
+        # `current_task().step` runs a function and saves its result. If the error says that such a
+        # result cannot be saved, every retry would fail in the same way. So fail the task for good.
         rejection = mqlite_context._rejection_for_unstorable_result(error)
         return self._retry_or_reject(rejection or error)
 
@@ -217,8 +217,8 @@ class _AttemptRunner:
 def _original_call_method(task: Any) -> Any:
     """Returns Django's own `call` method for the task.
 
-    `DjangoTask` overrides `call` for the case that one task calls another like a plain function.
-    The override keeps the called task away from the running job's saved steps. Here the task is the
-    running job, so the override must be bypassed.
+    mqlite's subclass `DjangoTask` overrides `call`. The override is for a task that is called like
+    a plain function, and stops that task from saving steps in its caller's job. The worker must
+    bypass the override, because here the task has a job of its own.
     """
     return super(DjangoTask, task).call if isinstance(task, DjangoTask) else task.call

@@ -1,8 +1,10 @@
 """Tells a worker which of its queues might have messages, and which of its jobs were canceled.
 
-A worker's *dispatcher* receives messages for the handlers, and should not poll empty queues. So it
-waits until this module marks a queue as *ready*. This module serves workers that open the database
-themselves, without a broker. It has three timers:
+A worker's *dispatcher* receives messages for the handlers. Polling empty queues would waste work,
+so the dispatcher receives from a queue only after this module has marked the queue as *ready*.
+
+This module is for workers that open the database themselves. It has three timers, each of which
+calls a function at a scheduled time or when the timer is woken:
 
 - The notification timer runs when the store (the database layer) announces a new message or a
   canceled job.
@@ -45,6 +47,9 @@ class StoreHints(QueueHints):
     - `_missing_queues`: the names of the worker's queues that do not exist.
     - `_inflight`: tracks the ready queues, and the claims that the worker holds.
     - `_wait_ms`: how long to wait for a notification before polling all queues.
+    - `_has_received_jobs`: whether any message so far belonged to a job. Only a job can be canceled
+      while its handler runs.
+    - `_canceled_job_ids`: the ids of the canceled jobs, as last read from the database.
     """
 
     def __init__(self, mq: BaseMQ, inflight: InFlight, scheduler: TimerScheduler) -> None:
@@ -53,11 +58,12 @@ class StoreHints(QueueHints):
         self._missing_queues_timer = scheduler.add(self._check_missing_queues)
         self._fallback_timer = scheduler.add(self._check_all_queues)
         self._fallback_timer.schedule_by(mq.clock.elapsed() + self._wait_ms)
-        # `_watcher` collects the store's notifications. The dispatcher sends its receive requests
-        # through `claim_handle`, and those requests tell `_watcher` which queues to watch.
+        # `_watcher` collects the store's notifications. `claim_handle` is the mqlite client through
+        # which the dispatcher receives. `_watcher` watches every queue that this client reads.
         self.claim_handle, self._watcher = mq._watch_queues(self._notification_timer.wake)
         self._must_read_cancellations = False
-        """Whether a job may have been canceled. A failed read leaves this set, and is retried."""
+        """Whether `_canceled_job_ids` may be out of date. The flag stays set until the ids have
+        been read successfully, so that a failed read is retried."""
         self._stopped_claiming = False
 
     def _handle_notifications(self, now: int) -> None:
@@ -70,7 +76,7 @@ class StoreHints(QueueHints):
         elif notified_queues := self._watcher.take_woken_queues():
             self._mark_ready(notified_queues)
         if self._has_received_jobs:
-            # If the database is down, receive requests and lease renewals will report that.
+            # Ignore database errors here. The receive requests will fail too, and log the error.
             with suppress(MqliteError):
                 self._apply_cancellations()
 
@@ -80,9 +86,9 @@ class StoreHints(QueueHints):
             self._must_read_cancellations = True
         if not self._must_read_cancellations:
             return
-        # Forget the ids from the previous read. An old id would matter only if a receive request in
-        # progress were about to return that job. No request is in progress now, because this same
-        # thread sends them.
+        # The base class keeps the canceled ids in case a job is canceled while a receive request is
+        # still returning that job. This thread also sends the receive requests, so no request is in
+        # progress now, and the old ids can be forgotten.
         self._canceled_job_ids = frozenset()
         if held_claims := self._inflight.held_claims():
             self._read_cancellations(self._mq, wait_ms=0)
@@ -102,8 +108,8 @@ class StoreHints(QueueHints):
     def _queues_worth_receiving(self, queues: Collection[str]) -> list[str]:
         """Returns the queues that have messages, or have just been created or deleted.
 
-        A created or deleted queue is included even if it has no messages. The dispatcher updates
-        `_missing_queues`, and logs the change, only when it tries to receive from the queue.
+        A created or deleted queue is included even if it has no messages, because the dispatcher
+        notices the change only by trying to receive from the queue.
         """
         has_messages_by_queue = self._watcher.claimable_by_queue(queues)  # omits missing queues
         worth_receiving = []
@@ -140,8 +146,11 @@ class StoreHints(QueueHints):
             self._missing_queues_timer.schedule_within_seconds(RECHECK_MS / 1000)
 
     def forward_unused_wakeups(self) -> None:
-        """Passes on the notifications that this worker is too busy to act on. The store notifies
-        only one receiver of each new message, so other receivers would not learn of it."""
+        """Passes the notifications that this worker is too busy to act on to other workers.
+
+        The store notifies only one worker of each new message. If a busy worker kept the
+        notification, the message would wait although other workers are idle.
+        """
         self._watcher.pass_on_wakeups()
 
     def stop_claiming(self) -> None:
