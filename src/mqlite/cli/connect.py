@@ -1,7 +1,8 @@
 """Chooses a command's broker or database from its options and the environment, and connects to it.
 
-Either way the command gets a handle (`MQ`) with the same methods. An *embedded* handle opens the
-database in this process, without a broker.
+A broker is an mqlite server. A command either calls a broker, or opens the database in its own
+process. In both cases the command gets a *handle*, an `MQ` object with the same methods. A handle
+that opens the database itself is called *embedded*.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ if TYPE_CHECKING:
 
 
 MissingFilePolicy = Literal["create", "empty", "refuse"]
-"""What a command does if its database file is missing. "empty" uses an empty in-memory database
-and prints a warning."""
+"""What a command does if its database file is missing. "create" creates the file, and "refuse"
+reports an error. "empty" prints a warning and uses an empty in-memory database."""
 
 
 _FILE_ERROR_REASONS: Final = (
@@ -124,8 +125,8 @@ def choose_broker_address(endpoint: str | None, token: str | None) -> BrokerAddr
     """Chooses a command's broker and token from `--endpoint` and `--token` (None if omitted) and
     the environment.
 
-    MQLITE_TOKEN belongs to MQLITE_ENDPOINT, so it is not sent to a different broker that
-    `--endpoint` names.
+    MQLITE_TOKEN is the secret for the broker at MQLITE_ENDPOINT. If `--endpoint` names a different
+    broker, MQLITE_TOKEN is not used.
     """
     environment_endpoint = os.environ.get("MQLITE_ENDPOINT", "")
     chosen_endpoint = environment_endpoint if endpoint is None else endpoint
@@ -156,13 +157,14 @@ def choose_broker_address(endpoint: str | None, token: str | None) -> BrokerAddr
 
 
 def validate_optional_token(token: str, source: str) -> str:
-    """Validates a token, which may be empty. Raises InvalidArgument, which names its `source`."""
+    """Validates a token, which may be empty. Raises InvalidArgument. The error message mentions
+    `source`, the option or variable that the token came from."""
     return validate_bearer_token(token, source) if token else ""
 
 
 def open_embedded(database: str | None = None, /, **options: Unpack[OpenOptions]) -> Embedded:
-    """Opens a database in this process, by default that of MQLITE_DB, with the settings from the
-    environment."""
+    """Opens a database in this process, with the settings from the environment. If `database` is
+    omitted, MQLITE_DB names the database."""
     defaults: OpenOptions = {
         "synchronous": sync_level_from_env(),
         "max_message_bytes": max_message_bytes_from_env(),
@@ -178,8 +180,8 @@ def embedded_handle(
     """Like `open_embedded`, as a context manager. Errors that concern the database file are
     reported with its location."""
     with closing(open_embedded(database, **options)) as mq:
-        # Keep the messages that this command has received locked after it exits, so that a later
-        # command can complete them.
+        # Closing a handle can unlock the messages that it has received. Keep them locked, so
+        # that a later command can complete them.
         mq.core.store.keeps_leases_on_close = True
         try:
             yield mq
@@ -195,8 +197,8 @@ def open_existing_database(database: str | None = None) -> AbstractContextManage
     database = database or database_from_env()
     if problem := _missing_file_message(database):
         raise CommandError(problem)
-    # `visit` says that this process exits soon. On libSQL it then runs no maintenance, so a
-    # read-only token suffices.
+    # `visit=True` tells mqlite that this process exits soon. On a libSQL server, mqlite then skips
+    # its background maintenance, so the command needs no permission to write.
     return embedded_handle(database, visit=True)
 
 

@@ -1,8 +1,11 @@
 """Adapts the classes that run handlers for use in a child process of a worker.
 
-Normally one process receives messages and runs their handlers. In a child, another process (the
-supervisor) holds the leases. So these subclasses read the state of a lease from shared memory, and
-tell the supervisor what a handler does with its message.
+A process that receives a message gets a *lease*: the sole right to process the message for a
+limited time. Normally the same process also runs the handler. But in a worker with child processes,
+the parent (the *supervisor*) holds the leases, and the children only run the handlers.
+
+So the subclasses here read the state of a lease from memory that is shared with the supervisor.
+They also tell the supervisor, over a socket, what a handler does with its message.
 """
 
 from __future__ import annotations
@@ -38,8 +41,8 @@ class ChildBatch(Batch):
     __slots__ = ("pending_thread_calls", "slot_index", "thread_count_at_start")
 
     slot_index: int
-    """The index of the batch's entry (its slot) in the memory that is shared with the supervisor.
-    What the two processes send over their socket also identifies the batch by this index."""
+    """The index of the batch's entry (its slot) in the shared memory. The two processes also use
+    this index to refer to the batch when they communicate over the socket."""
     thread_count_at_start: int
     """The number of threads in the process when the handler started."""
     pending_thread_calls: set[Future[Any]]
@@ -49,11 +52,12 @@ class ChildBatch(Batch):
 class ChildClaim(Claim):
     """A leased message whose lease the supervisor renews.
 
-    A handler may settle (for example, complete) the message itself. It then calls
-    `try_begin_settlement`, followed by `confirm_settlement` or `abort_settlement`.
+    A handler may *settle* the message itself, for example by completing it. mqlite calls
+    `try_begin_settlement` before the settlement, and `confirm_settlement` or `abort_settlement`
+    afterwards. This class reports each of those steps to the supervisor.
     """
 
-    # `Child` sets these right after it has created the claim.
+    # The code that creates the claim sets these attributes immediately afterwards.
     link: SupervisorLink
     shared_slots: SharedBatchSlots
     slot_index: int
@@ -97,7 +101,8 @@ class ChildClaim(Claim):
 
 
 class ChildExecutor(LocalExecutor):
-    """Runs the handlers, and notices when one has forked or was refused by the database."""
+    """Runs the handlers in a child. It also deals with two special cases: a handler that has
+    forked, and a handler that has failed because the database refused its login."""
 
     link: SupervisorLink
 
@@ -108,7 +113,8 @@ class ChildExecutor(LocalExecutor):
             # The handler has forked, and has now returned in the forked process.
             os._exit(_exit_status_of_fork(results[0]))
         if results and isinstance(results[0], Unavailable) and is_login_refusal(results[0]):
-            # Have this child replaced, because a new one reads the current database credentials.
+            # The database credentials may have changed. Stop this child, so that the supervisor
+            # starts a new child, which reads the current credentials.
             self.listener.stop_with_error(results[0])
         return super().finish_attempt(batch, results)
 

@@ -1,15 +1,17 @@
 """The checks that a worker's supervisor makes periodically on each live child process.
 
 The supervisor receives messages, and sends them to child processes that run the handlers. The
-messages for one handler call form a batch. An `Assignment` is a batch that was sent to a child. The
-checks look for three problems:
+messages for one handler call form a *batch*. An `Assignment` is a batch that was sent to a child.
 
-- An *overdue* handler: it was asked to stop, and is still running after a grace period.
+The checks look for three problems:
+
+- An *overdue* handler. A handler is asked to stop when, for example, its job times out or is
+  canceled. The handler is overdue if it is still running after a grace period.
 - A child that uses too much memory.
 - An assignment that the child does not start in time. Its messages return to their queue.
 
-For the first two, the child is *retired*, which means that it gets no new work. It then exits after
-its last job, or is killed at a deadline.
+For the first two problems, the supervisor *retires* the child, which means that the child gets no
+new work. A retired child exits after its last job, or is killed at a deadline.
 """
 
 from __future__ import annotations
@@ -36,8 +38,7 @@ _MIN_AGE_TO_CHECK_MS: Final = 25
 _START_TIMEOUT_MS: Final = 1000
 """An assignment that the child has not started within this time returns to its queue."""
 _ABOUT_TO_TIME_OUT_MS: Final = 1000
-"""Killing a child also ends the handlers that are not overdue. If such a handler is this close to
-its own timeout, it was about to fail anyway, and does not count as harmed by the kill."""
+"""A handler counts as about to time out when less than this time remains until its timeout."""
 _ISOLATED_IDLE_TIMEOUT_MS: Final = 1000
 """A job that is suspected of crashing its process runs alone, in an *isolated* child. Such a child
 is retired after this long without work."""
@@ -55,8 +56,8 @@ class ChildHealthChecker:
     def check(self, child: ChildHandle, now: int) -> None:
         """Checks a child, and ends it if necessary. The caller holds the pool's lock.
 
-        The individual checks only retire the child or schedule a kill. `_exit_or_kill_if_due` then
-        ends the process when its time has come.
+        The individual checks never end the process. They only retire the child or set a time for
+        killing it. The last step, `_exit_or_kill_if_due`, ends the process.
         """
         # The assignments are in the order in which they were sent, so the old ones come first.
         old_assignments = [
@@ -81,9 +82,12 @@ class ChildHealthChecker:
     def _sync_starts_and_leases(
         self, child: ChildHandle, assignments: list[Assignment], now: int
     ) -> None:
-        """Reads from shared memory which handlers have started, and writes there when their leases
-        end. If a job was canceled or its lease has expired, this also starts the grace period in
-        which its handler must stop."""
+        """Exchanges information with the child through shared memory.
+
+        The supervisor reads which handlers have started, and writes the current deadline of each
+        lease. If a job was canceled or its lease has expired, this method also starts the grace
+        period in which the handler must stop.
+        """
         for assignment in assignments:
             batch = assignment.batch
             self._pool.record_start_if_started(assignment)
@@ -110,19 +114,24 @@ class ChildHealthChecker:
         other_running: list[Assignment],
         now: int,
     ) -> None:
-        """Retires a child that has overdue handlers, and sets the time of its kill. The child's
-        other running jobs first get time to finish. That time is `drain_ms`, the setting that also
-        limits the wait at a shutdown."""
+        """Retires a child that has overdue handlers, and decides when to kill the child.
+
+        A kill also ends the handlers that are not overdue, `other_running`. So the kill is delayed
+        by the setting `drain_ms`, which gives those handlers time to finish.
+        """
         reason = describe_overdue(child, overdue, now)
         has_unstarted = len(child.assignments) > len(overdue) + len(other_running)
         if not child.retired or has_unstarted:
             self._monitor.retire(child, reason)  # also moves unstarted work to another child
+        # Record whether the kill endangers a job that would otherwise keep running. If it does, the
+        # job that timed out is retried in an isolated child.
         child.overdue_handler_affected_others |= any(
             _runs_normally(assignment, now) for assignment in other_running
         )
         newly_overdue = not child.has_overdue_handler
         if other_running and newly_overdue:
-            # Testing the database lock can take seconds, so another thread does it.
+            # The overdue handler might hold the database's write lock. Finding that out can take
+            # seconds, so run the test on another thread.
             self._pool.dispatcher.loop.call_soon(
                 partial(self._kill_if_database_locked, child, reason)
             )
@@ -139,10 +148,10 @@ class ChildHealthChecker:
             child.schedule_kill(now + drain_ms, reason)
 
     def _kill_if_database_locked(self, child: ChildHandle, reason: str) -> None:
-        """Kills a child with an overdue handler at once if the database is locked.
+        """Kills a child with an overdue handler immediately if the database is locked.
 
-        That handler might hang in a transaction, which blocks every writer of the file. The child's
-        other jobs then cannot finish either, so waiting for them would be useless.
+        The overdue handler might be stuck inside a transaction, which blocks all other writers. The
+        child's other jobs then cannot finish either, so waiting for them would be useless.
         """
         if _is_database_write_locked(self._pool.mq):
             with self._pool.lock:
@@ -157,8 +166,8 @@ class ChildHealthChecker:
             return
         if not child.retired:
             self._monitor.retire(child, "it uses more than --max-memory-per-child")
-        # Estimate what the running jobs would use in a new child: its initial size, plus the growth
-        # since they started.
+        # The memory may have been leaked by earlier jobs. So estimate what the running jobs would
+        # use in a new child: the size of a new child, plus the growth since these jobs started.
         bytes_before_jobs = min(
             child.shared_slots.memory_bytes_at_start(assignment.slot_index)
             for assignment in running
@@ -172,8 +181,8 @@ class ChildHealthChecker:
     def _release_if_not_started(
         self, child: ChildHandle, assignments: list[Assignment], now: int
     ) -> None:
-        """Releases the messages that the child has not started in time, for example because a job
-        holds the GIL. Other workers can then run them."""
+        """Returns messages to their queue if the child has not started them in time, so that other
+        workers can run them. A child can be late because a running job holds the GIL."""
         late = [
             assignment
             for assignment in assignments
@@ -194,7 +203,8 @@ class ChildHealthChecker:
         self, child: ChildHandle, now: int, *, is_running_handler: bool
     ) -> None:
         """Tells the child to exit, or kills it, if the time for either has come."""
-        # A child may write the supervisor's log records, and must stay alive until it has done so.
+        # Only the children have the application's logging configuration. So the supervisor passes
+        # its own log records to a child, which must stay alive until it has written them.
         log_relay = self._pool.shared.log_relay
         has_pending_work = bool(child.assignments) or log_relay.needs_child(
             child, now, is_last_child=self._monitor.stopped
@@ -220,8 +230,8 @@ def _runs_normally(assignment: Assignment, now: int) -> bool:
 def _is_database_write_locked(mq: BaseMQ) -> bool:
     """Returns whether a transaction blocks other writers of the database file.
 
-    It finds out by opening a transaction itself, which can wait a few seconds for the lock. A
-    broker's client has no transactions, so with a broker the result is False.
+    This function tests the lock by opening a transaction, which can take a few seconds. If `mq` is
+    a client of a broker, it has no `transaction` method, and the result is False.
     """
     try:
         with getattr(mq, "transaction", nullcontext)():

@@ -7,8 +7,15 @@ A subscriber *claims* a delivery, and so gets a *lease*: the sole right to proce
 a limited time. A *lock token* identifies the lease. The subscriber then *settles* the delivery: it
 reports the outcome, together with the message id and the token.
 
-A delivery that fails too often becomes a *dead letter*. To *redrive* a dead letter is to requeue
-it.
+A delivery that fails too often becomes a *dead letter*, and is no longer delivered. To *redrive* a
+dead letter is to make it available to subscribers again.
+
+The database identifies a message by its sequence number, `seq`. The API identifies a message by a
+UUID, which is one of two kinds:
+
+- A *stored id* is in the row's `message_id` column. The SQL condition `HAS_UUID_LENGTH` restricts a
+  query to the rows that can have such an id.
+- A *derived id* encodes the sequence number. A message gets a derived id if its row has no UUID.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -52,8 +59,8 @@ SELECT_HELD: Final = Sql.for_update(f"""
      WHERE message_id IN (SELECT value FROM json_each(?)) AND {HAS_UUID_LENGTH}
        AND queue_id = ? AND state = 'locked' AND locked_until > ?
 """)
-"""Locks the rows of the messages that have one of the given ids and an unexpired lease. Parameters:
-the ids, the queue id and the current time."""
+"""Selects and locks the rows of the leased messages with the given stored ids. Expired leases do
+not count. Parameters: the ids, the queue id and the current time."""
 EXTEND_LEASE: Final = Sql.write(
     """
     UPDATE mqlite_messages SET locked_until = min(locked_until + ?, ?)
@@ -69,7 +76,8 @@ SELECT_SEQS_BY_ID: Final = Sql.no_lock(f"""
      WHERE message_id IN (SELECT value FROM json_each(?)) AND {HAS_UUID_LENGTH}
        AND queue_id = ? GROUP BY message_id
 """)
-"""Selects the highest sequence number for each of the given message ids."""
+"""Selects the sequence number for each of the given stored ids. If several messages have the same
+id, the latest message is chosen."""
 
 
 @operation(try_without_write_lock=True)
@@ -82,8 +90,11 @@ def claim(
 ) -> OperationSteps[ClaimedMessages]:
     """Leases deliveries to a subscriber.
 
-    If the subscription or its topic is paused, this raises Paused, so that the subscriber does not
-    wait. It also raises NotFound, and any error from `reserve_memory`.
+    Raises Paused if the subscription or its topic is paused, so that the subscriber does not wait
+    for deliveries in vain. Raises NotFound if the subscription does not exist.
+
+    The callback `reserve_memory` lets the caller limit the memory for the claimed messages. An
+    error that the callback raises is passed on.
     """
     queue = yield from require_backing_queue(topic, subscription)
     if queue.is_delivery_paused:
@@ -91,7 +102,7 @@ def claim(
     queue_claim = receive.claim(
         queue.name, limit, lease_ms=lease_ms, reserve_memory=reserve_memory, remote=True
     )
-    # Yielding the other operation's steps runs it within this transaction.
+    # `yield from` runs `queue_claim` as part of the current transaction.
     return (yield from queue_claim.create_steps())
 
 
@@ -114,9 +125,12 @@ def _acknowledge(queue: Queue, message_id: str, token: str) -> OperationSteps[No
 def fail(
     topic: str, subscription: str, message_id: str, token: str, delay_ms: int | None, error: str
 ) -> OperationSteps[int | None]:
-    """Records a failure, and requeues the delivery after `delay_ms` or the retry policy's delay.
-    Returns when it becomes visible again, or None if it was dead-lettered. Raises NotFound,
-    LockLost."""
+    """Records a failure, and requeues the delivery after `delay_ms`. If `delay_ms` is None, the
+    queue's retry policy sets the delay.
+
+    Returns the time at which the delivery can be claimed again, or None if the delivery has become
+    a dead letter. Raises NotFound, LockLost.
+    """
     queue = yield from require_backing_queue(topic, subscription)
     return (yield from _fail(queue, message_id, token, delay_ms, error))
 
@@ -143,10 +157,11 @@ def _fail(
 def snooze(
     topic: str, subscription: str, message_id: str, token: str, delay_ms: int
 ) -> OperationSteps[int | None]:
-    """Postpones a delivery without counting a failure, and returns when it becomes visible again.
+    """Postpones a delivery without counting a failure. Returns the time at which the delivery can
+    be claimed again.
 
-    A queue may limit how often a message can be claimed. If the message has reached that limit, it
-    is dead-lettered instead, and the result is None. Raises NotFound, LockLost.
+    A queue may limit how often a delivery can be claimed. A delivery that has reached that limit
+    becomes a dead letter instead, and the result is None. Raises NotFound, LockLost.
     """
     queue = yield from require_backing_queue(topic, subscription)
     now: int = yield GET_TIME
@@ -219,7 +234,7 @@ def acknowledge_batch(
     for item in items:
         try:
             if (item.message_id, item.token) not in leased_rows:
-                # The bulk completion above missed this item, so handle it individually.
+                # `_lock_leased_rows` did not find this item, so handle it individually.
                 yield from _acknowledge(queue, item.message_id, item.token)
             results.append(None)
         except (NotFound, LockLost) as error:
@@ -273,11 +288,8 @@ def _lock_leased_rows(
     """Like `_lock_leased_row` for a batch, in one statement. Returns the rows by message id and
     token.
 
-    Two kinds of item are missing from the result, and the calling code must handle them one by one:
-
-    - items whose lease has ended;
-    - items whose id is not stored in the row. The API derives such an id, a UUID, from the
-      message's sequence number.
+    The statement finds only items that have a stored id and a valid lease. The caller must handle
+    the other items individually: those with a derived id, and those without a valid lease.
     """
     requested = {(item.message_id, item.token) for item in items}
     message_ids = json.dumps([item.message_id for item in items])
@@ -294,8 +306,9 @@ def _lock_leased_rows(
 def cancel(
     topic: str, subscription: str, message_id: str, reason: str, token: str = ""
 ) -> OperationSteps[None]:
-    """Cancels an unfinished delivery, even a leased one. If a `token` is given, it must hold the
-    lease. Canceling again has no effect. Raises NotFound, Finished, LockLost."""
+    """Cancels an unfinished delivery, even if a subscriber has leased it. If `token` is given, it
+    must identify the current lease. Canceling again has no effect. Raises NotFound, Finished,
+    LockLost."""
     queue = yield from require_backing_queue(topic, subscription)
     delivery = yield from require_delivery(queue, message_id, token)
     if token and not delivery.is_finished and delivery.state != "dead_lettered":
@@ -318,7 +331,7 @@ def cancel_by_number(queue_name: str, seq: int, reason: str) -> OperationSteps[N
 def _cancel(queue: Queue, delivery: FoundDelivery, reason: str) -> OperationSteps[None]:
     if delivery.state == "canceled":
         return
-    # A delivery without a `ref` has left the queue.
+    # `ref` describes the delivery's row in the queue. It is None once the delivery has finished.
     if delivery.ref is None or delivery.state == "dead_lettered":
         raise Finished(f"message {delivery.seq} of queue {queue.name!r} is {delivery.state}")
     yield from cancel_unfinished_message(queue, delivery.ref, reason)
@@ -335,14 +348,14 @@ def cancel_unfinished_message(queue: Queue, ref: MessageRef, reason: str) -> Ope
 def redrive(
     topic: str, subscription: str, message_ids: Iterable[str]
 ) -> OperationSteps[list[bool]]:
-    """Makes dead letters active again, and returns for each id whether it was redriven. A repeated
-    id is True only the first time. Raises NotFound if the subscription does not exist."""
+    """Redrives dead letters, and returns for each id whether it was redriven. If an id is listed
+    twice, its second result is False. Raises NotFound if the subscription does not exist."""
     queue = yield from require_backing_queue(topic, subscription)
     ids = [*message_ids]
     rows = yield Statement(SELECT_SEQS_BY_ID, (json.dumps(ids), queue.id))
     seq_by_id: dict[str, int] = dict(rows)
-    # An id is either a UUID that the API derived from the sequence number, or the `message_id` that
-    # is stored in the row. An unknown id gets the number 0, which no message has.
+    # Decode each derived id, and look up each stored id. An unknown id gets the sequence number 0,
+    # which no message has.
     seqs = [decode_row_uuid("message", id_) or seq_by_id.get(id_, 0) for id_ in ids]
     redriven_seqs = yield from redriving.redrive_messages(queue, set(seqs))
     results: list[bool] = []

@@ -1,8 +1,10 @@
 """Celery's result backend, which keeps task results in mqlite's key-value store.
 
-A caller that waits for a result long-polls its key. `ChordCounter` implements chords: groups of
-tasks with a callback. Most methods here override those of Celery's `KeyValueStoreBackend`, which
-dictates their names and signatures.
+A caller that waits for a result *long-polls* the result's key: it makes a read that blocks until
+the value changes.
+
+Most methods here override those of Celery's `KeyValueStoreBackend`, which dictates their names and
+signatures.
 """
 
 from __future__ import annotations
@@ -42,8 +44,8 @@ ResultMeta = dict[str, Any]
 """Celery's record of a task, with keys such as "status" and "result". Celery calls it `meta`."""
 
 _MAX_POLLED_KEYS: Final = 100
-"""`get_many` long-polls at most this many keys. To notice the others, it reads all keys every
-`_READ_ALL_INTERVAL_S` seconds."""
+"""`get_many` long-polls at most this many keys. To notice changes to the remaining keys, it reads
+all keys every `_READ_ALL_INTERVAL_S` seconds."""
 _READ_ALL_INTERVAL_S: Final = 1.0
 
 
@@ -94,16 +96,17 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def call_with_retries(self, call: Callable[[MQ | Outbox], T]) -> T:
         """Calls `call` with the open database, and retries transient errors by the retry policy.
 
-        Inside the application's transaction there are no retries, and `call` gets an `Outbox`,
-        which reads and writes in that transaction.
+        If the application has a transaction open on the database, `call` gets an `Outbox` instead.
+        An `Outbox` reads and writes inside that transaction. Errors are then not retried.
         """
         database = self._database
         if self._shares_broker_database:
             connection = database.app_transaction_connection()
         else:
-            # The results have a database of their own, which a transaction on the broker's database
-            # cannot reach. But this thread's Django transaction may hold the write lock of the
-            # results' SQLite file. Use that transaction then, or the thread would wait for itself.
+            # The results are in a separate database, so a transaction on the broker's database does
+            # not matter here. But this thread may be in a Django transaction that holds the write
+            # lock of the results' SQLite file. Another connection would wait for that lock in vain,
+            # so use Django's connection.
             connection = database.django_connection_holding_lock()
         if connection is not None:
             return call(database.outbox_or_handle(connection))
@@ -168,8 +171,9 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
     ) -> None:
         """Stores a state unless SUCCESS is already stored.
 
-        Celery checks this too, but not atomically: a task enqueues its next attempt before it
-        stores RETRY, and that attempt might succeed in between.
+        Celery makes the same check, but not atomically. That matters when a task is retried,
+        because the task enqueues its next attempt before it stores RETRY. If the next attempt
+        succeeds quickly, the late RETRY must not overwrite SUCCESS.
         """
         while True:
             stored = mq.get_values([key]).get(key)
@@ -213,8 +217,9 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         ):
             result._maybe_set_cache(meta)
         if on_interval is not None:
-            # Celery's `on_interval` raises the error of a failed parent task. Call it before
-            # `maybe_throw`, so that this error takes precedence over a ChordError, as with Redis.
+            # If an earlier task in the chain has failed, Celery's `on_interval` raises that task's
+            # error. Call it before `maybe_throw`, so that the caller sees the original error and
+            # not a resulting ChordError. Celery's Redis backend behaves the same way.
             on_interval()
         return result.maybe_throw(propagate=propagate, callback=callback)
 
@@ -291,7 +296,8 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
     ) -> dict[str, Any]:
         """Waits for a change to one of the first `_MAX_POLLED_KEYS` keys, and returns the changed
         values."""
-        # Keep the poll short if `get_many` must read further keys, or call `on_interval`.
+        # Keep the poll short if `get_many` has other work to do: reading the keys that this poll
+        # leaves out, or calling `on_interval`.
         must_return_soon = len(keys) > _MAX_POLLED_KEYS or _has_callback(on_interval)
         max_wait_s = _READ_ALL_INTERVAL_S if must_return_soon else MAX_WAIT_MS / 1000
         wait_s = min(max(remaining_s, 0), max_wait_s)
@@ -324,7 +330,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
             time.sleep(min(wait_s, _READ_ALL_INTERVAL_S))
         return stored_values
 
-    # Chords
+    # Chords. A chord is a group of tasks, with a callback that runs when all of them have finished.
 
     def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
         self._chords.save_header_if_nested(*header_result_args)

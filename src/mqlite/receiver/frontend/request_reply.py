@@ -1,12 +1,14 @@
 """The caller's side of `mq.call`, which sends a request message and waits for the reply.
 
-The request names a temporary reply queue, and has a unique correlation id. The handle's
-`ReplyInbox` receives from that queue in the background, and passes each reply to the `PendingCall`
-with the same id.
+The request has a unique correlation id, and names a temporary queue for the reply. Each *handle*
+(an open `mq` object) has a `ReplyInbox`, which receives from that reply queue in the background.
+The inbox passes each reply to the `PendingCall` with the same correlation id.
 
-A process that crashes leaves its reply queue behind. So a live process always keeps one scheduled
-message, the *heartbeat*, in its reply queue, and replaces it every minute. An empty reply queue is
-therefore *orphaned*, and any process may delete it.
+A process that crashes leaves its reply queue behind, and other processes must be able to recognize
+such a queue. So a live process never lets its reply queue become empty. It keeps a delayed message,
+the *heartbeat*, in the queue, and replaces the heartbeat every minute. After a crash, the last
+heartbeat eventually expires. An empty reply queue is therefore *orphaned*, and any process may
+delete it.
 """
 
 from __future__ import annotations
@@ -45,8 +47,8 @@ _REPLY_QUEUE_NAME: Final = re.compile(re.escape(REPLY_QUEUE_PREFIX) + "[0-9a-f]{
 """Matches the names of reply queues. Any other queue belongs to the application."""
 _HEARTBEAT_INTERVAL_S: Final = 60
 _MESSAGE_TTL: Final = "1h"
-"""The TTL of messages in a reply queue. If the queue's process is suspended or disconnected for
-longer, its heartbeat expires, and the empty queue counts as orphaned."""
+"""The time to live (TTL) of messages in a reply queue, including the heartbeat. So the queue counts
+as orphaned once its process has been dead or disconnected for about this long."""
 _MAX_CONCURRENT_REPLIES: Final = 100
 _MAX_ORPHAN_CHECKS: Final = 20
 """How many other reply queues a process checks for being orphaned, before it creates its own."""
@@ -122,8 +124,8 @@ def call(
         mq.send(queue, body, reply_to=reply_queue, **options)
         while pending.reply is None and mq.clock.elapsed() < pending.deadline:
             wait_until(mq.clock, pending.deadline, replied)
-    # The master process of a preforking server must not keep background threads, such as those of
-    # the inbox's receiver.
+    # A server such as Gunicorn forks its workers from a master process, and forking is unsafe while
+    # background threads run. So in a master process, stop the threads of the inbox's receiver.
     if forks.is_prefork_master():
         inbox.close()
     return pending.result()
@@ -306,6 +308,7 @@ def _close_all_inboxes() -> None:
 
 
 forks.on_fork(_reset_all_inboxes)
-# After gevent's monkey patching, waiting on an older lock would block all greenlets. Start afresh.
+# A lock that was created before gevent's monkey patching would block all greenlets. So close the
+# inboxes before the patching, and give them new locks afterwards.
 forks.before_gevent_patch(_close_all_inboxes)
 forks.after_gevent_patch(_reset_all_inboxes)

@@ -1,17 +1,22 @@
 """Frees the disk space that a SQLite database no longer needs, and recovers from a full disk.
 
 A commit only appends to the write-ahead log (WAL). A *checkpoint* later copies the WAL into the
-database file. The amount by which that file will then grow is the *pending growth*.
+database file, which can make the file grow. The space that the next checkpoint will need is called
+the *pending growth*.
 
 Consumers must be able to empty the queues on a full disk, but receiving and completing messages are
-writes too. So a placeholder file, the *reserve*, sets some space aside for them. When the disk is
-full, the reserve is deleted ("released"). Sends are then refused until the reserve is restored.
+writes too. So a placeholder file, the *reserve*, sets some space aside for consumers. When the disk
+is full, mqlite *releases* the reserve by deleting that file. mqlite then refuses *sends* (writes
+that add new messages) until it has restored the reserve.
 
-Space can be freed in two more ways: by removing unused ("free") pages from the database file, and
-by truncating the WAL after a checkpoint.
+This module frees space in two more ways:
 
-Slow methods are generators (`TransactionPlan`). They yield `Pause(0)` wherever the caller may stop
-them.
+- Deleted rows leave unused *free pages* in the database file. To *reclaim* those pages is to remove
+  them, so that the file shrinks.
+- After a checkpoint, the WAL can be truncated.
+
+The slow methods are generators, so that the caller can stop them early. They yield `Pause(0)`
+wherever it is safe to stop.
 """
 
 from __future__ import annotations
@@ -35,9 +40,9 @@ from mqlite.stores.sqlite.write.wal_tracker import WalTracker
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 
 _RECLAIM_THRESHOLD_PAGES: Final = 256
-"""With this many free pages, `reclaim_if_due` returns them to the disk."""
+"""`reclaim_if_due` does nothing until the file has this many free pages."""
 _CHUNK_PAGES: Final = 512
-"""The most free pages that one transaction returns to the disk."""
+"""The most free pages that one transaction reclaims."""
 
 
 class DiskSpaceManager:
@@ -54,7 +59,7 @@ class DiskSpaceManager:
         hold_writer_connection: Callable[[float], AbstractContextManager[None]],
     ) -> None:
         self._connection = connection
-        """The store's writer connection."""
+        """The writer connection: the connection through which mqlite writes to the database."""
         self._hold_writer_connection = hold_writer_connection
         """Returns a context manager that gives this thread sole use of the connection. The argument
         is the deadline for acquiring the connection."""
@@ -69,15 +74,16 @@ class DiskSpaceManager:
         """Tries to make room after a write has found the disk full. Returns whether to retry the
         write.
 
-        This method releases the reserve and runs a checkpoint. If either succeeds, the write should
-        be retried.
+        This method releases the reserve and runs a checkpoint. A retry is worthwhile if either step
+        succeeds.
 
         `for_send` means that the failed write was a send. The remaining space is meant for
-        consumers, so a send never releases the reserve and is never retried.
+        consumers. So for a send, this method keeps the reserve and always returns False.
         """
         should_retry = not for_send and self._reserve.release()
         has_uncopied_commits = self._wal.commit_count != self._wal.commit_count_at_checkpoint
-        # If a checkpoint could not finish a moment ago, do not try again just for a send.
+        # The checkpointer backs off for a while after a checkpoint that could not finish. A failed
+        # send is not important enough to cut that pause short.
         if has_uncopied_commits and not (for_send and self._checkpointer.is_backing_off()):
             with suppress(Unavailable):
                 if self._checkpointer.checkpoint_holding_connection():
@@ -89,18 +95,18 @@ class DiskSpaceManager:
         return should_retry
 
     def report_pending_growth(self) -> None:
-        """Reports the pending growth to the reserve, so that sends are refused before the next
-        checkpoint would run out of space.
+        """Tells the reserve how much space the next checkpoint needs. The reserve can then refuse
+        sends before they use up that space.
 
-        A small WAL needs no report, because the reserve's own space can cover ("absorb") the growth
-        that it causes.
+        A small WAL needs no report, because releasing the reserve would free enough space for the
+        checkpoint.
         """
         if self._checkpointer.wal_bytes() > self._reserve.max_absorbable_growth_bytes:
             self._reserve.measure_disk(self._checkpointer.pending_growth_bytes())
 
     def truncate_wal_to_free_space(self) -> bool:
-        """Truncates the WAL, unless copying it would grow the database file. Returns whether that
-        freed any space."""
+        """Runs a checkpoint and truncates the WAL, unless the checkpoint would make the database
+        file grow. Returns whether any space was freed."""
         if self._checkpointer.pending_growth_bytes() > 0 or self._checkpointer.wal_bytes() == 0:
             return False
         if not self.checkpoint_and_truncate_wal():
@@ -148,14 +154,16 @@ class DiskSpaceManager:
     def restore_reserve(self) -> TransactionPlan[None]:
         """Restores as much of the reserve as fits on the disk.
 
-        If the disk lacks space for sends, this method first removes the free pages and may truncate
-        the WAL. It skips that work if sends would still not fit afterwards.
+        If the disk is too full for sends, this method first tries to make room by reclaiming free
+        pages and truncating the WAL. It does so only if that would free enough space for sends.
         """
         if self._file_monitor.problem:  # the database was moved, deleted or overwritten
             return
-        # The space that must be freed before even the largest refused send would be accepted.
+        # Compute how much space to free. Freeing `shortfall_bytes` makes the reserve accept sends
+        # again. Add room for the largest send that was refused, so that a retry of that send fits.
         lacking_bytes = self._reserve.shortfall_bytes + self._reserve.largest_refused_send_bytes
-        # The WAL is truncated only if the disk has no room for the whole reserve (`is_depleted`).
+        # `is_depleted` means that the disk has no room for the whole reserve. Only then does the
+        # code below truncate the WAL, so only then does the WAL count as space that can be freed.
         reclaimable_wal_bytes = self._checkpointer.wal_bytes() if self._reserve.is_depleted else 0
         try:
             reclaiming_helps = 0 < lacking_bytes <= self._free_page_bytes() + reclaimable_wal_bytes
@@ -170,15 +178,15 @@ class DiskSpaceManager:
             self._reserve.restore()
 
     def reclaim_if_due(self) -> TransactionPlan[None]:
-        """Returns the file's free pages to the disk if there are many."""
+        """Reclaims the free pages if there are many."""
         with self._hold_connection():
             free_pages = read_pragma(self._connection, "freelist_count")
         if free_pages >= _RECLAIM_THRESHOLD_PAGES:
             yield from self.reclaim_free_pages()
 
     def reclaim_free_pages(self, wanted_bytes: int = sys.maxsize) -> TransactionPlan[None]:
-        """Returns free pages to the disk, until none are left or `wanted_bytes` have been returned.
-        It works in chunks, so that other writers can run in between."""
+        """Reclaims free pages until none are left, or until `wanted_bytes` have been freed. The
+        work is done in chunks, so that other writers can run in between."""
         yield Pause(0)
         self._checkpointer.checkpoint()
         previous_free_pages = None
@@ -195,10 +203,11 @@ class DiskSpaceManager:
         self._checkpointer.checkpoint()
 
     def vacuum(self) -> None:
-        """Rewrites the whole file. Raises Unavailable."""
+        """Compacts the database by rewriting the whole file. Raises Unavailable."""
         with self._hold_connection():
             try:
-                # This setting takes effect with the VACUUM.
+                # Reclaiming free pages requires this setting. On an existing file, the setting
+                # takes effect with the next VACUUM.
                 self._connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
                 self._connection.execute("VACUUM")
             except sqlite3.Error as error:
@@ -207,13 +216,18 @@ class DiskSpaceManager:
         self._checkpointer.checkpoint()
 
     def _reclaim_chunk(self) -> tuple[int, int]:
-        """Reclaims one chunk. Returns the number of free pages left, and an upper bound for the
-        bytes reclaimed. On a full disk the chunk shrinks until it fits into the WAL."""
+        """Reclaims one chunk of free pages. Returns the number of free pages left, and an upper
+        bound for the bytes freed.
+
+        Reclaiming writes to the WAL, so it can fail on a full disk. This method then retries with
+        smaller chunks.
+        """
         chunk_pages = _CHUNK_PAGES
         with self._hold_connection():
             while True:
                 try:
-                    # execute() would free one page only, on Python 3.11.
+                    # Use `executescript`, because on Python 3.11 `execute` would free only one
+                    # page.
                     self._connection.executescript(f"PRAGMA incremental_vacuum({chunk_pages})")
                     break
                 except sqlite3.Error as error:

@@ -1,12 +1,17 @@
 """Runs mqlite's operations inside a transaction on the application's own connection.
 
-We say that mqlite *joins* that transaction. The operations run directly on the application's
-connection, without mqlite's own locks and threads.
+This lets an application commit its own data and its messages together. We say that mqlite *joins*
+the application's transaction. An *operation* is one unit of mqlite's database work, such as sending
+a message.
 
-An operation can have *effects*, such as waking receivers, which must wait for the commit. But the
-application commits, not mqlite. So the effects are stored as a row in the same transaction. After
-the commit, any process that has opened the database with mqlite can read that row and carry them
-out.
+An operation can have *effects*: actions that must wait for the commit, such as waking receivers.
+But mqlite cannot act after the commit, because the application is the one that commits. So mqlite
+stores the effects as a row in the same transaction. After the commit, any process that has opened
+the database with mqlite can read that row and carry out the effects.
+
+SQLite's *snapshots* explain much of the code. A transaction's first read fixes the version of the
+data that the transaction sees. If another connection commits after that read, the snapshot is out
+of date, and SQLite no longer lets the transaction write.
 """
 
 from __future__ import annotations
@@ -58,11 +63,14 @@ _BUSY_RETRY_DELAY_S: Final = 0.002
 
 
 class SqliteJoinedTransaction:
-    """Runs each operation in a savepoint, so that its failure undoes nothing else.
+    """Runs each operation in a savepoint, so that a failed operation does not undo the
+    application's own changes.
 
-    If no transaction is open, a write begins one, which the application must commit or roll back.
-    On a connection in autocommit mode, such a write raises instead. If threads share the
-    connection, their operations run one at a time.
+    If no transaction is open, an operation that writes begins a transaction, which the application
+    must commit or roll back. If the connection is in autocommit mode, the operation raises an error
+    instead.
+
+    If threads share the connection, their operations run one at a time.
     """
 
     def __init__(
@@ -75,7 +83,7 @@ class SqliteJoinedTransaction:
         self._connection = app_connection.connection
         self._clock = clock
         self._check_store_usable = check_store_usable
-        """Raises if the store accepts no work."""
+        """Raises an error if mqlite can no longer use the database."""
 
     def run(self, operation: Operation[T]) -> T:
         self._check_store_usable()
@@ -83,8 +91,8 @@ class SqliteJoinedTransaction:
         try:
             with get_connection_state(self._connection).lock:
                 if not self._connection.in_transaction:
-                    # An application's cursor with unread rows keeps an old snapshot open, and
-                    # SQLite refuses to write from such a snapshot.
+                    # A cursor with unread rows keeps its snapshot open, which could prevent our
+                    # write. So fetch the remaining rows of the application's cursors into buffers.
                     buffer_open_reads(self._connection)
                 # The application may have changed how text is decoded, but mqlite needs `str`.
                 result = with_text_factory(self._connection, str, lambda: self._run(operation))
@@ -109,8 +117,9 @@ class SqliteJoinedTransaction:
             raise
 
     def _run_read_only(self, cursor: sqlite3.Cursor, operation: Operation[T]) -> T:
-        """Runs a read in one snapshot. It does not take the write lock, because the application's
-        transaction would then keep that lock until it ends."""
+        """Runs an operation that only reads. The savepoint makes all of its queries see the same
+        snapshot. This method avoids the write lock, because the application's transaction would
+        keep that lock until the transaction ends."""
         cursor.execute("SAVEPOINT mqlite_joined")
         try:
             return SqliteRunner(cursor, self._clock, NullNameCache()).run(operation)
@@ -128,23 +137,23 @@ class SqliteJoinedTransaction:
         runner = SqliteRunner(cursor, self._clock, NullNameCache())
         try:
             cursor.execute("SAVEPOINT mqlite_joined")
-            # Take the write lock first, because a plain BEGIN does not take it. A read would start
-            # a snapshot, from which the transaction cannot write once another connection commits.
+            # The application may have used a plain BEGIN, which takes no lock. Take the write lock
+            # before the operation reads, so that the snapshot cannot go out of date.
             cursor.execute(TAKE_WRITE_LOCK)
             result = runner.run(operation)
             pending_effects = runner.take_effects()
             if pending_effects:
                 text = effects.encode(pending_effects)
-                # A checkpoint copies the write-ahead log into the database file. Some SQLite
-                # versions have a bug that makes checkpoints by the application unsafe, so the
-                # process that reads this row logs a warning. The prefix suppresses the warning: it
-                # says that this connection leaves checkpoints to mqlite.
+                # A checkpoint copies the write-ahead log into the database file. In some SQLite
+                # versions, a bug makes it unsafe for the application to run its own checkpoints.
+                # The process that reads this row warns about that risk, unless the row has the
+                # prefix. So add the prefix if this connection leaves checkpoints to mqlite.
                 if wal_limit.delegates_checkpoints_to_mqlite(self._connection):
                     text = DELEGATES_CHECKPOINTS_PREFIX + text
                 cursor.execute(INSERT_EFFECTS, (text,))
         except BaseException:
-            # The application might still commit, so undo the partial operation. The ROLLBACK TO is
-            # the first call here, so that a signal handler cannot raise before it.
+            # The application might still commit, so undo the partial operation. Keep ROLLBACK TO as
+            # the first call in this block: Ctrl-C during an earlier call would skip the rollback.
             try:
                 cursor.execute("ROLLBACK TO mqlite_joined")
                 cursor.execute("RELEASE mqlite_joined")
@@ -193,10 +202,10 @@ def _retry_while_busy(cursor: sqlite3.Cursor, attempt: Callable[[], T]) -> T:
     """Retries `attempt` while the write lock is busy, up to the connection's busy timeout. Raises
     sqlite3.Error.
 
-    SQLite itself does not wait for the lock when a transaction that has read wants to write.
-    Waiting is still worthwhile, because the other connection might release the lock without
-    writing. If the other connection does write, the next attempt fails with SQLITE_BUSY_SNAPSHOT,
-    which is not retried.
+    Normally SQLite itself waits for a busy lock. But it fails immediately if the transaction
+    already has a snapshot. Waiting is still worthwhile, because the other connection might release
+    the lock without writing. If the other connection does write, our snapshot is out of date. The
+    next attempt then fails with SQLITE_BUSY_SNAPSHOT, which is not retried.
     """
     started = monotonic()
     while True:
@@ -250,8 +259,8 @@ def check_schema_and_record_path(app_connection: CallerConnection) -> None:
     and sets `app_connection.database_path`. Raises Unavailable, DatabaseLocked, SchemaMismatch."""
     path = app_connection.database_path = main_database_path(app_connection.connection)
     try:
-        # Avoid `path.exists()`, which can hide other OSErrors, such as a TimeoutError that a signal
-        # handler raises.
+        # Use `stat`, because `path.exists()` can swallow unrelated errors. For example, a signal
+        # handler may raise TimeoutError, which is an OSError.
         path.stat()
     except (FileNotFoundError, NotADirectoryError):
         raise Unavailable(
@@ -260,8 +269,7 @@ def check_schema_and_record_path(app_connection: CallerConnection) -> None:
     check_no_wal_under_other_name(path)
     cursor = sqlite3.Cursor(app_connection.connection)
     try:
-        # Take the write lock before reading. A read would start a snapshot, from which the
-        # transaction cannot write once another connection commits.
+        # Take the write lock before reading, so that the snapshot cannot go out of date.
         if app_connection.connection.in_transaction:
             _retry_while_busy(cursor, lambda: cursor.execute(TAKE_WRITE_LOCK))
         row = cursor.execute(_SELECT_SCHEMA_VERSION).fetchone()

@@ -33,9 +33,10 @@ _QUEUE_LOOKUPS: Final = frozenset(
         catalog.SELECT_SUBSCRIPTIONS_OF,
     )
 )
-"""The only queries that a send may run without a transaction. Another connection could change the
-data between a query and the send's INSERT. The INSERT detects a change to queues and topics, but
-not to other data."""
+"""The only queries that a send may run without a transaction. Without a transaction, another
+connection could change the data between a query and the send's INSERT. These queries are safe,
+because they read only queues, topics and subscriptions (the *catalog*), and the INSERT detects any
+change to the catalog."""
 
 
 class NeedsWriteLock(Exception):
@@ -53,9 +54,10 @@ class AutocommitRunner(SqliteRunner):
     also compares the cache's version number, `catalog_version`, with the number in the database. If
     the numbers differ, the INSERT writes nothing, and the runner raises `StaleCatalogCache`.
 
-    `effects` collects the notifications to deliver after the commit, such as waking a receiver. The
-    INSERT commits immediately, so a send must yield its effects before the INSERT. Otherwise a
-    KeyboardInterrupt could leave a stored message without its notifications.
+    `effects` collects the notifications to deliver after the commit, such as waking a receiver. A
+    send must yield its effects before its INSERT, because the INSERT commits immediately. Otherwise
+    a KeyboardInterrupt right after the INSERT could leave a stored message without its
+    notifications.
     """
 
     def __init__(
@@ -70,8 +72,8 @@ class AutocommitRunner(SqliteRunner):
         self.is_outside_transaction = True
         self.is_send = False
         """Whether the current operation is a send. The caller sets this before each run."""
-        # The base class calls `_call_before_write_once` before a write, but only if `before_write`
-        # is set. Set the attribute, so that the override below can refuse the write.
+        # Before a write, the base class calls `_call_before_write_once`, which this class overrides
+        # to refuse the write. The base class makes that call only if `before_write` is set.
         self.before_write = _raise_needs_lock
         self._handlers[InsertSingleMessage] = self._insert_single_message
         self._sqlite_name_cache = name_cache
@@ -102,8 +104,12 @@ class AutocommitRunner(SqliteRunner):
         return [last_id] if row_count == 1 else [*range(last_id - row_count + 1, last_id + 1)]
 
     def _insert_single_message(self, step: InsertSingleMessage) -> int:
-        """Writes a message's row, its separately stored body (payload) and its job in one
-        statement, through a temporary trigger. Returns the message's sequence number."""
+        """Writes one message, and returns its sequence number.
+
+        Besides its own row, the message may need a row for its body (payload) and a row for its
+        job. An INSERT can write to only one table, so a temporary trigger writes the rows. SQLite
+        runs the trigger as part of the INSERT, which keeps the write atomic.
+        """
         if not self._has_trigger:
             for sql in autocommit_send.CREATE_SEND_TRIGGER_STATEMENTS:
                 self.execute(sql)
@@ -125,7 +131,8 @@ class AutocommitRunner(SqliteRunner):
             raise StaleCatalogCache
         [(seq, is_first_in_group)] = self.execute(autocommit_send.SELECT_TRIGGER_RESULT).fetchall()
         if not is_first_in_group:
-            # The message must wait for the earlier messages of its FIFO group, so wake no receiver.
+            # The messages of a FIFO group are delivered one at a time, in order. This message must
+            # wait for an earlier message, so do not wake a receiver.
             self.effects[:] = [each for each in self.effects if not isinstance(each, MessagesReady)]
         return int(seq)
 
