@@ -1,11 +1,12 @@
 """Keeps the broker's memory bounded, by limiting the requests and responses in progress.
 
-These limits are called the *budget*. A request is *pending*, and counts against the budget, until
-its handler has finished. A response counts until the client has read it, and is then *released*.
+These limits are called the *budget*. A request counts against the budget while it is *pending*,
+which is until its handler has finished. A response counts until the client has read it. The
+response's bytes are then *released*.
 
 A *settlement* is a request that completes, abandons or otherwise acts on a received message.
-Part of the budget is kept free for settlements. So workers can still finish their messages
-during an overload, which lets the overload end.
+Part of the budget is kept free for settlements. During an overload, workers can thus still finish
+their messages, and the backlog can shrink.
 """
 
 from __future__ import annotations
@@ -34,10 +35,10 @@ class BudgetFull(MqliteError):
 
 
 class BudgetShare(NamedTuple):
-    """The limits up to which one kind of request is accepted.
+    """How much of the budget may be in use before one kind of request is refused.
 
-    For example, with `max_requests=70`, such a request is refused once 70 requests of any kind
-    are pending.
+    For example, if the share for settlements has `max_requests=70`, a settlement is refused once 70
+    requests of any kind are pending.
     """
 
     max_requests: int
@@ -62,8 +63,8 @@ class RequestBudget:
         self._waiting = 0
         """The number of requests that wait in `retry_when_full`."""
         self._release_count = 0
-        """How many large responses have been released so far. Each release also sets
-        `_release_event`."""
+        """How many large responses (over `_SMALL_RESPONSE_BYTES`) have been released so far. Each
+        such release also sets `_release_event`."""
         self._release_event = asyncio.Event()
         self._full_share = BudgetShare(limits.requests, limits.pending_bytes)
         """The limits for settlements and small responses."""
@@ -94,7 +95,8 @@ class RequestBudget:
         self.pending_bytes += size
 
     def response_limit(self, size: int) -> int:
-        """Returns the limit on total response bytes that applies to a response of this size."""
+        """Returns how high `response_bytes` may rise when a response of `size` bytes is added. The
+        limit is higher for a small response."""
         share = self._full_share if size <= _SMALL_RESPONSE_BYTES else self._reduced_share
         return share.max_bytes
 
@@ -155,8 +157,8 @@ class ResponseReservation:
         """Grows the reservation to cover `body_bytes` more of message bodies. Raises `BudgetFull`,
         or Canceled after `release`.
 
-        While the response is built, each body exists both raw and as base64, which together take
-        7/3 of its size.
+        While the response is built, each body is in memory twice: raw, and as base64, which is 4/3
+        as large. So a body needs 7/3 of its size.
         """
         try:
             self.resize(self._reserved_bytes + body_bytes * 7 // 3)
@@ -166,9 +168,9 @@ class ResponseReservation:
     def resize(self, size: int) -> None:
         """Changes the reservation to `size` bytes.
 
-        If the reservation would grow beyond the budget, this releases all of it and raises
-        Unavailable. A response always fits if no other holds any bytes. Raises Canceled after
-        `release`.
+        If the reservation would grow beyond the budget, this method shrinks the reservation to 0
+        and raises Unavailable. A response of any size is allowed while it is the only response in
+        the budget. Raises Canceled after `release`.
         """
         budget = self._budget
         with budget.lock:

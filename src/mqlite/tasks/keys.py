@@ -2,6 +2,9 @@
 
 The unique key identifies duplicate jobs. The limit key names the concurrency or rate limit that the
 job shares with other jobs.
+
+A task can declare either key as a *template*, such as "user-{user_id}". Each call fills in the
+template with its own arguments.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from mqlite.types.jobs import Limit
 from mqlite.types.limits import MAX_NAME_BYTES
 
 _PLACEHOLDER: Final = re.compile(r"(?:\$|%\(|\{|<)\s*(\w+)")
-"""A variable in the syntax of any common template language."""
+"""Matches the start of a placeholder such as `$name`, `%(name)s`, `{name}` or `<name>`."""
 
 
 def to_storable_key(key: str) -> str:
@@ -42,10 +45,10 @@ class TaskKeys:
         self._task_name = task_name
         # `lenient` makes a parameter optional if a decorator might supply its argument.
         self._signature = effective_signature(function, lenient=True)
-        # Debouncing merges calls by their unique key, so it implies `unique=True`.
+        # The option `debounce` merges calls with the same unique key, so it implies `unique=True`.
         self._unique = options.get("unique", False) or bool(options.get("debounce"))
-        """A key template, a function that returns a key, True for a key from all arguments, or
-        False for no key."""
+        """How to compute the unique key. This is a template, or a function that returns the key.
+        True means that the key is derived from all arguments, and False that there is no key."""
         limit = options.get("limit")
         self._limit = jobs.limit(task_name, concurrency=limit) if isinstance(limit, int) else limit
         """A `Limit` whose key is a template, a function that returns a `Limit`, or None."""
@@ -70,8 +73,11 @@ class TaskKeys:
             )
 
     def warn_if_key_looks_like_template(self, options: Mapping[str, Any]) -> None:
-        """Warns if a key in the options of `Task.using` looks like a template. Such a key is used
-        literally; only the keys in a task's declaration are templates."""
+        """Warns about a mistake such as `task.using(unique="user-{user_id}")`.
+
+        `using` overrides a task's options, and takes its keys literally. Only the keys in a task's
+        declaration are templates.
+        """
         limit = options.get("limit")
         keys = {"unique": options.get("unique"), "limit": getattr(limit, "key", None)}
         for option, key in keys.items():
@@ -82,13 +88,14 @@ class TaskKeys:
                 )
 
     def _guess_intended_parameter(self, key: str) -> str:
-        """Returns the parameter that a constant key was probably meant to refer to, or "".
+        """Guesses whether the user meant a constant key to vary with one of the task's parameters.
+        Returns that parameter's name, or "" if there is no sign of such a mistake.
 
-        That is the case if the key consists only of parameter names, as in "user_id" or "user.id",
-        or if it has a placeholder with such a name, as in "user-$user_id".
+        There are two signs: the key consists only of parameter names, as in "user_id" or "user.id",
+        or the key has a placeholder that names a parameter, as in "user-$user_id".
         """
         parameters = self._signature.parameters
-        # Find the key's words, and strip attribute and index suffixes from them.
+        # Split the key into words, and reduce a word like "user.id" or "user[0]" to "user".
         words = [re.sub(r"[.\[].*", "", word) for word in re.findall(r"\w[\w.\[\]]*", key)]
         if words and all(word in parameters for word in words):
             return words[0]
@@ -151,7 +158,7 @@ class TaskKeys:
         errors."""
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
-        # Leave out the placeholders for arguments that a decorator supplies only later.
+        # Leave out the arguments that a decorator will supply, because they have no value yet.
         values = {
             name: value
             for name, value in bound.arguments.items()

@@ -1,12 +1,14 @@
 """Lists the attempts of a job or message: the failed ones, followed by the running or final one.
 
-A job is a message whose status is also tracked in `mqlite_jobs`. Both have the same sequence
-number, `seq`. No single table lists the attempts. The earlier ones come from `mqlite_failures`,
-which is called the *history*. The latest one comes from the job's row or the message's state.
+An *attempt* is one try by a worker to process a message. A job is a message whose status is also
+tracked in `mqlite_jobs`. The job and its message have the same sequence number, `seq`.
+
+No single table lists all attempts. The earlier attempts come from `mqlite_failures`, which is
+called the *history*. The latest attempt comes from the job's row or from the message's row.
 
 Each attempt is labeled with a number and a maximum, as in "attempt 2 of 5". A worker may store a
-*report* with an attempt, which gives both values. Without a report, the number is derived from how
-often the message was delivered or has failed.
+*report* about an attempt, which can include both values. Otherwise, the number is derived from how
+often the message was delivered or has failed, and the maximum is the queue's delivery limit.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -29,7 +31,8 @@ from mqlite.errors import InvalidArgument, NotFound
 from mqlite.types.activity import AttemptOutcome, AttemptReport, JobAttempt
 
 _AUTOMATIC_DEAD_LETTER_REASONS: Final = (removal.REASON_MAX_DELIVERIES, removal.REASON_TTL_EXPIRED)
-"""Any other reason comes from a receiver that rejected the message."""
+"""The reasons for which mqlite itself makes a message a dead letter. Any other reason means that a
+worker rejected the message."""
 _SELECT_FROM_JOBS: Final = """
     SELECT seq, queue_id, subject, phase, attempts, finished_at, lease_until, last_attempt
       FROM mqlite_jobs
@@ -61,7 +64,8 @@ class _JobRow(NamedTuple):
     delivery_count: int
     finished_at: int
     lease_until: int
-    """Above 0 only if the job was canceled while it was running."""
+    """If the job was canceled while a worker was running it, the time at which that worker's lease
+    ends. Otherwise 0."""
     report_json: str | None
     """The worker's `AttemptReport` of the last attempt, with details such as number and timing."""
 
@@ -81,9 +85,13 @@ class _HistoryRow(NamedTuple):
     """A row of `SELECT_FAILURES`."""
 
     outcome_code: int
-    """0 for a failure, and 1 for a rejection, which makes the message a dead letter. Higher codes
-    are for runs that do not count as attempts. An example is a snooze, in which the handler asks to
-    run again later."""
+    """How the run ended:
+
+    - 0: it failed.
+    - 1: the worker rejected the message, which made the message a dead letter.
+    - Higher codes: the run does not count as an attempt. An example is a *snooze*, in which the
+      handler asks to run again later.
+    """
     delivery_count: int
     failure_count: int
     ended_at: int
@@ -98,8 +106,11 @@ class _HistoryRow(NamedTuple):
 def attempts(
     job_id: str, queue_name: str, seq: int, include_uncounted: bool = False
 ) -> OperationSteps[list[JobAttempt]]:
-    """Returns the attempts of a job or message, oldest first. `include_uncounted` adds the runs
-    that did not count as attempts, such as snoozes. Raises InvalidArgument, NotFound."""
+    """Returns the attempts of a job or message, oldest first.
+
+    Pass either `job_id`, or `queue_name` and `seq`. `include_uncounted` adds the runs that did not
+    count as attempts, such as snoozes. Raises InvalidArgument, NotFound.
+    """
     if bool(job_id) == bool(queue_name or seq):
         raise InvalidArgument("give either a job's id, or a queue and a seq_number")
     queue: Queue | None
@@ -156,9 +167,9 @@ def _initial_max_attempts(
     for report in reports:
         if report.max_attempts:
             return report.max_attempts
-    # A task (a function that workers run as a job) can set its own maximum, which only the workers
-    # know. So until a worker has reported on the job, the queue's limit might be the wrong number
-    # to show. A task stores its name in the job's subject.
+    # A job that has a subject may run a task, which is a Python function named by that subject.
+    # A task can have its own maximum, which only the workers know. So the maximum of such a job is
+    # unknown until a worker has stored a report.
     may_run_task = job is not None and bool(job.subject)
     if queue is None or (may_run_task and not any(report.worker for report in reports)):
         return 0
@@ -187,10 +198,10 @@ class _Timeline:
         """Adds an attempt. If `report` has no attempt number, the number is derived from
         `delivery_count` or `earlier_failures`."""
         self._max_attempts = report.max_attempts or self._max_attempts
-        number_by_queue = earlier_failures + 1 if self._only_failures_count else delivery_count
-        number = report.number or number_by_queue
-        # A worker that enforces a maximum records the last allowed failure as "rejected". So with
-        # such a worker, "failed" means that another attempt follows.
+        derived_number = earlier_failures + 1 if self._only_failures_count else delivery_count
+        number = report.number or derived_number
+        # If the report has a maximum, the worker rejects the message when the last attempt fails.
+        # The outcome "failed" thus implies a further attempt, which must also fit in the maximum.
         has_next_attempt = bool(report.max_attempts) and outcome == "failed"
         attempt = JobAttempt(
             number=number,
@@ -207,9 +218,12 @@ class _Timeline:
         return attempt
 
     def _displayed_max_attempts(self, highest_number: int) -> int:
-        """Returns the maximum to show, or 0 to show none. It is 0 if attempts are unlimited,
-        or if `highest_number` exceeds the maximum. A job can get extra attempts after a crash, and
-        "attempt 4 of 3" would be confusing."""
+        """Returns the maximum to show, or 0 to show none.
+
+        No maximum is shown if attempts are unlimited, or if the attempt `highest_number` is beyond
+        the maximum. A job can get extra attempts after a crash, and "attempt 4 of 3" would be
+        confusing.
+        """
         if self._max_attempts >= UNLIMITED_DELIVERIES or highest_number > self._max_attempts:
             return 0
         return self._max_attempts
@@ -310,8 +324,9 @@ def _ends_with_rejection(history: list[_HistoryRow], error: str) -> bool:
 def _report_from_heartbeats(
     seq: int, delivery_count: int, now: int
 ) -> OperationSteps[AttemptReport]:
-    """Returns what a worker last reported about this delivery, or an empty report."""
-    # `list_workers` normally has a transaction of its own. `create_steps` runs it in ours.
+    """Builds the report of a running attempt from the workers' heartbeats, in which each worker
+    regularly lists what it is running. The report is empty if no worker lists this attempt."""
+    # `create_steps` lets `list_workers` run inside the current transaction.
     for worker in (yield from list_workers().create_steps()):
         for job in worker.running:
             if (job.seq_number, job.delivery_count) == (seq, delivery_count):

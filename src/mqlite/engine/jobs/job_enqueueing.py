@@ -1,11 +1,13 @@
 """Enqueues jobs, without creating duplicates.
 
-A job is a duplicate if a stored job has the same id or the same unique key. The caller then gets
-the stored job. There are two ways to enqueue:
+A new job is a *duplicate* if a stored job has the same id, or the same unique key (an optional
+text that identifies the work to do). The caller then gets the stored job instead of a new job.
+
+There are two ways to enqueue:
 
 - The *fast path* is for a single job without special options. It writes the job in one statement,
   so the store need not take the database's write lock in advance.
-- The *general path* is for all other requests. It removes the duplicates, and inserts the rest.
+- The *general path* is for all other requests. It skips the duplicates, and inserts the other jobs.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -56,9 +58,9 @@ def enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int = 0) -> Operati
     """Returns an operation that enqueues the jobs in one transaction. For each job, the result has
     the new job, or the stored job that it duplicates.
 
-    `call_id` is a random number that a request shares with its retries, and is stored with each
-    job. A retry may find the jobs that its first try has stored. The matching `call_id` shows that
-    these jobs should not be reported as duplicates.
+    A request may be retried after it has already stored its jobs, for example if the response was
+    lost. The retry must not report these jobs as duplicates. So the request and its retries share a
+    random number, `call_id`, which is stored with each job and lets a retry recognize its own jobs.
 
     The operation raises InvalidArgument, MessageTooLarge, NotFound or GroupRequired.
     """
@@ -88,9 +90,9 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationS
     else:
         jobs = [job if job.id else replace(job, id=new_uuid(now)) for job in jobs]
 
-    # The store replies whether it is running this generator without the write lock. It does so only
-    # if `enqueue` chose the fast path. If the lock is needed after all, the store takes the lock
-    # and starts the generator over.
+    # Try the fast path if the store has not taken the write lock. The store skips the lock only for
+    # an operation with `try_without_write_lock`. If the lock turns out to be needed, the store
+    # takes the lock and runs this generator again from the start.
     if (yield RUNS_WITHOUT_WRITE_LOCK):
         try:
             return [(yield from _insert_in_one_statement(jobs[0], now, call_id))]
@@ -100,6 +102,7 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationS
             # raises the error again.
             pass
 
+    # The general path: skip the jobs whose id or unique key is taken, and insert the other jobs.
     existing_rows = yield Statement(SELECT_CALL_IDS, (json.dumps([job.id for job in jobs]),))
     call_id_by_existing_id = dict(existing_rows)
     jobs_with_new_ids = [job for job in jobs if job.id not in call_id_by_existing_id]
@@ -108,9 +111,9 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationS
         queues[name] = yield from require_queue(name)
     deduplicated = yield from unique_jobs.deduplicate_jobs(jobs_with_new_ids, queues, now)
     yield from insert_jobs(deduplicated.new_jobs, queues, now, call_id)
-    # A *debounced* job normally just postpones the earlier job with the same unique key. That is
-    # impossible once the earlier job has started, so the debounced job was inserted above as a new
-    # job. The new job replaces (supersedes) the earlier job, which must therefore not be retried.
+    # A new job can make an older job obsolete. This happens with *debouncing*, which merges
+    # repeated enqueues with the same unique key into one waiting job. If that job has already
+    # started, a new job is inserted instead, and the older job must not be retried.
     yield from superseded.cancel_after_enqueue(deduplicated.supersedable_ids)
 
     # For a job whose unique key was taken, the result is the job that has the key.
@@ -118,7 +121,7 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationS
     result_ids = [original_id_by_duplicate_id.get(job.id, job.id) for job in jobs]
     stored_jobs = yield from job_tracking.find_jobs(result_ids)
     if len(stored_jobs) < len({*result_ids}):
-        # Another transaction has deleted a finished job since its id was read.
+        # `SELECT_CALL_IDS` found a finished job, but another transaction has since deleted it.
         raise Unavailable("a job with this id was being deleted; retry", reason="database_locked")
     # A job is reported as a duplicate if its unique key was taken, or if another request has
     # already used its id.
@@ -133,8 +136,8 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationS
 
 
 def _insert_in_one_statement(job: OutJob, now: int, call_id: int) -> OperationSteps[Job]:
-    """The fast path: writes a job together with its message, and returns the new job. It has no
-    code for duplicates, which only the general path in `_enqueue` handles."""
+    """Implements the fast path: writes a job together with its message, and returns the new job.
+    Duplicates are left to the general path."""
     queue = yield from require_queue(job.queue)
     send.check_group_ids(queue, [job.message])
     send_times = job_send_times(job, now)

@@ -3,12 +3,12 @@
 Publishing a message to a topic creates one copy of the message for each subscription. The copies
 can share a *payload*: a separate row that holds the body and the properties.
 
-A publish can have two *options*:
+A published message can have two *options*:
 
 - A delivery time, which may be given as a delay.
 - An idempotency key, which makes it safe to retry the publish: a retry creates no new copies.
 
-Only a payload has columns for these options, so a message with options always gets a payload.
+The options are stored in the payload's row, so a message with options always gets a payload.
 
 If there is an idempotency key, the payload also has a *fingerprint*: a hash of the message. A later
 publish with the same key is a retry if its fingerprint matches, and a *conflict* otherwise.
@@ -43,8 +43,8 @@ _FROM_PAYLOAD_OF_MESSAGE: Final = f"""
      WHERE d.message_id = ?1 AND d.message_id <> '' AND p.fingerprint IS NOT NULL
        AND {queue_exists_sql("d")}
 """
-"""Finds the messages `d` of a table that have the id `?1`, with their payloads `p`. It skips
-payloads without a fingerprint, and messages whose queue was deleted."""
+"""The FROM and WHERE clauses that find the copies (`d`) of the message with the id `?1`, and their
+payloads (`p`). They skip payloads without a fingerprint, and copies whose queue was deleted."""
 SELECT_EARLIER_PUBLICATION: Final = Sql.with_advisory_lock(
     f"""
     SELECT p.id, p.fingerprint, p.scheduled_at {_FROM_PAYLOAD_OF_MESSAGE.format(table="mqlite_messages")}
@@ -54,9 +54,11 @@ SELECT_EARLIER_PUBLICATION: Final = Sql.with_advisory_lock(
     """,
     key=LockKeySpec(parameter_indexes=(0,)),
 )
-"""Finds the payload of an earlier publish that had the given message id and an idempotency key. It
-searches both queued and finished messages. It also locks the id, so that two concurrent publishes
-cannot both conclude that they are the first.
+"""Finds the payload of an earlier publish with the same idempotency key, among both queued and
+finished messages. Equal keys give equal message ids, so the query searches by message id.
+
+The query also locks that id, so that two concurrent publishes cannot both conclude that they are
+the first.
 
 A consumer may forward a message under the same id, which creates a second payload. That payload has
 no fingerprint, so the query ignores it.
@@ -100,9 +102,11 @@ def store_published_contents(
 ) -> OperationSteps[dict[int, ContentColumns]]:
     """Stores the body and properties of each message that has at least one copy.
 
-    `copy_counts` has the number of copies of each message, and `visible_times` has its delivery
-    time. The result has the payload id, properties and body to write into the row of each copy. All
-    three are looked up by the message's index in `messages`.
+    A message is identified by its index in `messages`. For the message at index `i`:
+
+    - `copy_counts[i]` is the number of its copies;
+    - `visible_times[i]` is its delivery time;
+    - `result[i]` is the payload id, properties and body to write into the row of each copy.
     """
     indexes = [index for index, count in copy_counts.items() if count]
     without_options = [

@@ -4,9 +4,9 @@ Each subscription that matches a message gets a *delivery*: a copy of the messag
 in the subscription's queue.
 
 A publisher can give a message an idempotency key, so that retrying the publish is safe. The key is
-remembered for as long as any delivery of the message is stored. During that time, another message
-with the same key is not published. That message is a *duplicate* if its content is the same, and a
-*conflict* if its content differs.
+remembered for as long as any delivery of the message is stored. During that time, a second message
+with the same key is not published. The second message is a *duplicate* if its content equals that
+of the first, and a *conflict* if its content differs.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -63,8 +63,8 @@ def publish(
     - `all_or_none`: if true, a conflict fails the whole call. If false, only the conflicting
       message fails, and the result lists that message in `conflicts`.
     - `caller_waits`: false if the publisher does not wait for the result, and so never sees
-      `conflicts`. A conflict then increments a counter that is stored with the first message that
-      used the key. The publisher can read that counter later, in the message's status.
+      `conflicts`. Conflicts are then counted in the database instead. The publisher can look up the
+      count later, in the status of the first message that used the key.
 
     Raises InvalidArgument, MessageTooLarge, NotFound, NoSubscription, GroupRequired, DedupConflict.
     """
@@ -96,7 +96,8 @@ def validate_and_assign_ids(
     none. The id is derived from the idempotency key if there is one, so equal keys give equal ids.
 
     Returns a provisional result for each message. A publisher that does not wait for the write gets
-    these results. `duplicate` is copied into each result, where None means "not known yet".
+    these results. Each result's field `duplicate` is set to the argument of that name, where None
+    means that it is not known yet whether the message is a duplicate.
     """
     send.check_messages(messages, max_bytes)
     if not topic.subscriptions:
@@ -155,8 +156,9 @@ def _publish(
 def _fast_path_queues(topic: Topic, messages: Sequence[Publication]) -> OperationSteps[list[Queue]]:
     """Returns the subscriptions' queues if every message can simply be inserted into every queue.
 
-    Returns an empty list if the publish needs more work: a subscription has a filter, a queue drops
-    duplicates, or a message has an idempotency key, a delay or a scheduled time.
+    Returns an empty list if the publish needs more work: a subscription has a filter, a queue has a
+    deduplication window (it drops recently seen messages), or a message has an idempotency key, a
+    delay or a scheduled time.
     """
     if topic.has_filters or set(map(publish_options_of, messages)) != {NO_PUBLISH_OPTIONS}:
         return []
@@ -179,8 +181,8 @@ def _check_idempotency_keys(
 ) -> OperationSteps[list[int]]:
     """Returns the indexes of the new messages, and records duplicates and conflicts in `results`.
 
-    With `all_or_none`, it raises DedupConflict for a conflict with a stored message, and
-    InvalidArgument for a conflict within the call.
+    With `all_or_none`, a conflict raises an error instead. The error is DedupConflict if the key
+    belongs to a stored message, and InvalidArgument if two messages of this call share the key.
     """
     new_indexes: list[int] = []
     conflicts: dict[int, DedupConflict] = {}
@@ -236,7 +238,7 @@ def _insert_deliveries(
 ) -> OperationSteps[None]:
     """Inserts the new messages into the queues that `routes` selects, and reports filter errors."""
     for failure in routes.failures:
-        yield failure  # the store logs the filter's error after the commit
+        yield failure  # a subscription's filter raised an error, which the store will log
         event = send.FILTER_FAILURE_EVENTS[failure.stage]
         yield CountMessageEvent(event, failure.queue_id, failure.count)
 

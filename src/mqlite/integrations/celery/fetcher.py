@@ -1,12 +1,15 @@
 """The background thread that claims messages for the consumers of one Celery channel.
 
-To claim a message is to receive it from its queue, under a lease. The channel's `PrefetchWindow`
-buffers the claimed messages until Celery takes them. The window's *capacity* is the number of
-further messages that the fetcher may claim. Capacity becomes free when Celery *settles* a message,
-that is, acknowledges or rejects it.
+To *claim* a message is to receive it from its queue, under a lease. Celery later *settles* the
+message, that is, acknowledges or rejects it.
 
-Normally the capacity follows from Celery's prefetch limit. While tasks finish quickly, the fetcher
-also *claims ahead*: it claims beyond that limit, because large batches cost less per message.
+The channel's `PrefetchWindow` tracks the messages from claim to settlement, and buffers them until
+Celery takes them. The window's *capacity* is the number of further messages that the fetcher may
+claim. Each settlement frees capacity.
+
+Normally, Celery's prefetch limit caps the number of messages in the window. While tasks finish
+quickly, the fetcher also *claims ahead*: it claims beyond that limit, because large batches cost
+less per message.
 """
 
 from __future__ import annotations
@@ -37,8 +40,8 @@ _JOIN_TIMEOUT_S: Final = 2.0
 class Fetcher:
     """Claims from a fixed set of queues. The channel replaces its fetcher when that set changes.
 
-    The thread retries during a database outage, so that Celery keeps its connection and running
-    tasks keep their leases.
+    During a database outage, the thread keeps retrying instead of reporting an error to Celery.
+    Celery thus keeps its connection, and running tasks keep their leases.
     """
 
     def __init__(
@@ -51,8 +54,8 @@ class Fetcher:
         on_fatal_error: Callable[[Exception], None],
         strict_order: bool,
     ) -> None:
-        # Use a separate handle on the database. Closing it interrupts this fetcher's wait for
-        # messages (its long poll), and affects no other user of the database.
+        # `blocking` returns a separate handle on the database. `stop` closes this handle to end the
+        # fetcher's wait for messages (its long poll), without affecting other threads.
         self._mq = database.mq.blocking()
         self._admin = database.get_or_create_service(QueueAdmin)
         self._leases = database.get_or_create_service(LeaseKeeper)
@@ -62,7 +65,7 @@ class Fetcher:
         self._on_fatal_error = on_fatal_error
         self._strict_order = strict_order
         self._ready_queues: deque[str] = deque()
-        """The queues that had messages at the last check, and have not had their turn since."""
+        """The queues that had messages at the last check, and have not been claimed from since."""
         self._stopped = threading.Event()
         self._thread = new_daemon_thread(self._fetch_loop, "mqlite celery fetcher")
         self._thread.start()
@@ -110,14 +113,15 @@ class Fetcher:
         waited_for_full_batch = False
         while True:
             window.capacity_changed.clear()
-            window.update_claim_ahead()
-            # Ask to be woken by the next settlement. Do so before reading the capacity, or a
-            # settlement just after the read could be missed.
+            window.update_claim_ahead()  # decides whether tasks are fast enough to claim ahead
+            # A settlement normally wakes this thread only once a large batch fits in the window.
+            # With this flag, any settlement does. Set the flag before reading the capacity, so that
+            # a settlement just after the read is not missed.
             window.wake_on_next_settlement = True
             capacity = window.free_capacity  # negative if the window holds too many messages
             is_claiming_ahead = window.claim_ahead_count > 0
-            # The wake-up is needed only if the window is full and the fetcher is not claiming
-            # ahead, because the thread then waits without a timeout. Otherwise, turn it off.
+            # Keep the flag set only if this thread is about to wait without a timeout, in the last
+            # branch below. The other waits time out, so they do not depend on a wake-up.
             window.wake_on_next_settlement = capacity <= 0 and not is_claiming_ahead
             if self._stopped.is_set():
                 return 0
@@ -136,14 +140,19 @@ class Fetcher:
                 window.capacity_changed.wait()
 
     def _release_surplus(self, count: int) -> None:
-        """Returns `count` buffered messages to their queues, for other workers. Such a surplus
-        typically arises when the fetcher has claimed ahead, and the tasks have since become
-        slow."""
+        """Gives `count` buffered messages back to their queues, so that other workers can run them.
+
+        The window typically holds too many messages when the fetcher has claimed ahead, and the
+        tasks have since become slow.
+        """
         self._leases.settle_soon("release", self._window.remove_undelivered(count))
 
     def _claim(self, count: int) -> list[Message]:
-        """Claims up to `count` messages from one queue. The ready queues take turns; with
-        `strict_order`, the first ready queue is always chosen."""
+        """Claims up to `count` messages from one queue.
+
+        The queues that have messages take turns. With `strict_order`, this method instead always
+        chooses the first queue that has messages.
+        """
         # While claiming ahead, wait only briefly, so that `update_claim_ahead` keeps running.
         wait = SAMPLE_PERIOD_S if self._window.claim_ahead_count else _LONG_POLL_S
         if len(self._queues) == 1:

@@ -33,6 +33,8 @@ CONFLICT_ERRORS: Final = (
     errors.UniqueViolation,
 )
 """The errors that a concurrent transaction causes, so that a retry can succeed."""
+
+# PostgreSQL identifies each kind of error by a five-character code, the SQLSTATE.
 _READ_ONLY_CODE: Final = "25006"
 _IDLE_TIMEOUT_CODES: Final = ("57P05", "25P03")
 """The SQLSTATEs of an idle timeout. The server closed the connection before our command arrived, so
@@ -40,8 +42,8 @@ the command did not run."""
 _DISCONNECT_CODES: Final = ("57P01", "57P02", "57P03", "25P04", *_IDLE_TIMEOUT_CODES)
 """The SQLSTATEs with which the server closes a connection, for example when it shuts down."""
 
-# A refused connection has no SQLSTATE, only a message. If the server localizes it, nothing here
-# matches, and the error gets the generic reason.
+# The error for a refused connection has no SQLSTATE, so it is recognized by these parts of its
+# message. They match only if the server's messages are in English.
 _TOO_MANY_CONNECTIONS_TEXTS: Final = (
     "too many clients",
     "too many connections",
@@ -90,14 +92,18 @@ _CAUSE_BY_SQLSTATE: Final = {
 
 
 class CatalogLockBusy(errors.LockNotAvailable):
-    """An operation timed out waiting for the exclusive lock on `mqlite_catalogue`, which keeps out
-    all other writers. It waits only briefly, because its request already blocks new writers."""
+    """An operation timed out while waiting for the exclusive lock on the table `mqlite_catalogue`.
+
+    That lock keeps out all other writers. Even waiting for the lock blocks new writers, so the
+    operation waits only briefly, and is retried after a pause.
+    """
 
 
 def with_retries(work: Callable[[], T], deadline: float, on_retry: Callable[[], None]) -> T:
     """Calls `work`, and retries it until the deadline after lock conflicts and connection failures.
 
-    `work` must raise a driver's error only if nothing was written. The last error is translated.
+    A retry must be safe, so `work` may raise a psycopg error only if it has written nothing. An
+    error that is not retried is translated by `raise_translated`.
     """
     try:
         return retries.call_with_retries(work, deadline, on_retry, _retry_pause)
@@ -106,8 +112,8 @@ def with_retries(work: Callable[[], T], deadline: float, on_retry: Callable[[], 
 
 
 def retry_while_catalog_lock_busy(work: Callable[[], T], deadline: float) -> T:
-    """Calls `work`, and retries it until the deadline, but only after CatalogLockBusy. Raises the
-    driver's errors untranslated."""
+    """Calls `work`, and retries it until the deadline, but only after CatalogLockBusy. Raises
+    psycopg's errors untranslated."""
 
     def retry_pause(error: Exception) -> float | None:
         return _LONG_PAUSE_S if isinstance(error, CatalogLockBusy) else None
@@ -152,9 +158,11 @@ def is_lost_insert_race(error: BaseException) -> bool:
 def classify_commit_errors(connection: Connection, *, repeatable: bool) -> Iterator[None]:
     """Wraps the call that commits, and classifies its errors.
 
-    If nothing was written, the driver's error propagates. If the outcome is unknown, this raises
-    OutcomeUnknown. For an operation that is safe to repeat, it raises the subclass
-    CommitUnacknowledged, which `with_retries` retries.
+    If the commit certainly failed, psycopg's error propagates. If the connection was lost and the
+    commit may have succeeded, this function raises OutcomeUnknown.
+
+    `repeatable` means that the operation is safe to run twice. The error is then
+    CommitUnacknowledged, a subclass of OutcomeUnknown that `with_retries` retries.
     """
     try:
         yield
@@ -173,7 +181,8 @@ def classify_commit_errors(connection: Connection, *, repeatable: bool) -> Itera
 def raise_translated(error: BaseException) -> NoReturn:
     """Raises the error in translated form, or unchanged if it is not a database failure.
 
-    The driver's message may contain the host and the role, but never the password.
+    The translation quotes psycopg's message, which may contain the host and the role, but never the
+    password.
     """
     translation = _translate(error) if isinstance(error, psycopg.Error) else None
     if translation is None:

@@ -1,22 +1,24 @@
 """Keeps receiving fast while a long transaction stops PostgreSQL from removing finished messages.
 
 A *claim* is the statement that takes a queue's next messages for a receiver. A claim scans the
-index of the messages that are ready to be received, highest priority first.
+index of the messages that are ready to be received. That index is sorted by priority, highest
+first, and then by time.
 
 PostgreSQL keeps the index entry of a finished message for as long as any open transaction might
-still see the message. These *dead entries* pile up at the front of the index, and every claim would
-visit them all. This module lets claims skip the dead entries:
+still see the message. These *dead entries* pile up in front of the ready messages of each priority,
+and every claim would visit them all. To skip the dead entries, each priority can have a *floor*:
+the position in the index at which claims start to scan.
 
 1. After a slow claim, a *probe* query counts the dead entries, and finds the first ready message of
    each priority.
-2. If there are many dead entries, that message's position becomes the priority's *floor*. Later
-   claims start their scan at the floor.
-3. Probes repeat and move the floors. Once the dead entries are gone, the floors are dropped.
+2. If there are many dead entries, each priority gets a floor at or before its first ready message.
+3. Further probes move the floors. Once the dead entries are gone, the floors are dropped.
 
-A message can appear below a floor, if it is retried or if its sender commits late. Claims then miss
-the message until the next probe. This delay is safe even for a FIFO group, whose messages must be
-delivered in order. Only the group's first message (`head = 1`) is ever ready, so the later messages
-cannot overtake it.
+A message can appear below (that is, before) a floor, if it is retried or if its sender commits
+late. Claims then miss the message until the next probe lowers the floor.
+
+This delay cannot reorder a FIFO group, whose messages must be delivered in order. Only the group's
+first message (`head = 1`) is ever ready, so the later messages cannot overtake it.
 """
 
 from __future__ import annotations
@@ -51,8 +53,8 @@ _SCANS_THAT_CLAIM_NOTHING: Final = (claim_sql.SELECT_BATCH_BYTES, claim_sql.SELE
 SLOW_CLAIM_SECONDS: Final = 0.001
 """A claim that takes this long triggers a probe."""
 _MANY_DEAD_ENTRIES: Final = 2000
-"""The number of dead entries at which floors are used. So many entries make a claim take about
-twice as long."""
+"""Floors are used once a probe counts this many dead entries. At this point, the dead entries about
+double the duration of a claim."""
 _IDLE_PAUSE_S: Final = 1.0
 """The minimum pause between probes while there are no floors."""
 _MIN_PAUSE_S: Final = 0.1
@@ -63,8 +65,7 @@ _PROBE_PAUSE_FACTOR_IF_EMPTY: Final = 4
 """Replaces `_PROBE_PAUSE_FACTOR` after a claim that found nothing. Such a claim may have missed a
 message below a floor, so the next probe comes sooner."""
 _MAX_PRIORITIES: Final = 32
-"""The maximum number of priorities that a probe examines, and for which the last claimed message is
-remembered."""
+"""The maximum number of priorities that a probe examines, or that `ScanFloors` remembers."""
 
 # The positions of three columns in a row that a claim returns.
 _SEQ_COLUMN: Final = 0
@@ -88,9 +89,11 @@ _PROBE_SQL: Final = f"""
             SELECT next.* FROM firsts, LATERAL ({_SELECT_FIRST_READY.format("AND priority < firsts.priority")}) AS next)
         SELECT ARRAY[priority, sort_at, seq] FROM firsts LIMIT {_MAX_PRIORITIES}), {_ENTRIES_VISITED}
 """
-"""Selects the first ready message of each priority, by repeatedly looking for the first message of
-a lower priority. The counter of visited index entries is read before and after, which shows how
-many dead entries the scan passed."""
+"""The probe query. It selects the first ready message of each priority, from the highest down.
+
+The query reads `_ENTRIES_VISITED` before and after this search. The difference is roughly the
+number of dead entries that the search had to pass.
+"""
 _READY_SCAN: Final = re.compile(
     r"FROM \S+\.mqlite_messages(?: AS this)?\s+"
     r"WHERE\s+(?P<conditions>queue_id = \$\d AND state = 'active' AND head = 1.*?)"
@@ -124,8 +127,8 @@ class ScanRanges(NamedTuple):
 
     @classmethod
     def from_floors(cls, floor_by_priority: dict[int, Position]) -> ScanRanges:
-        """Covers all priorities, from the highest down. Each priority with a floor gets a range of
-        its own. The ranges above, between and below those are scanned in full."""
+        """Builds ranges that cover all priorities, from the highest down. Each priority with a
+        floor gets a range of its own. All other ranges are scanned from their beginning."""
         ranges: list[tuple[int, int, int, int]] = []
         highest_uncovered = MAX_INT64
         for priority in sorted(floor_by_priority, reverse=True):
@@ -159,9 +162,9 @@ class ScanFloors:
         self.ranges: ScanRanges | None = None
         """None while there are few dead entries, so that claims need no floors."""
         self.expected_message_count = 0
-        """The number of messages that this process has made ready since the last probe, and has not
-        claimed yet. If this number is positive and a claim finds nothing, the messages may be below
-        a floor."""
+        """How many messages this process expects to find: the messages that it has made ready since
+        the last probe (by sending them, for example), minus the messages that it has claimed. If a
+        claim finds nothing although messages are expected, they may be below a floor."""
         self._last_claimed: dict[int, Position] = {}
         """The position of the last claimed message, by priority."""
         self._last_claim_was_slow = False
@@ -192,8 +195,9 @@ class ScanFloors:
             # the first query may already have solved the problem.
             started = monotonic()
             [(visited_before, first_messages, visited_after)] = run_probe_query()
-        # Each floor starts at the last message that this process claimed. A priority thus has a
-        # floor even if it has no ready message now. An earlier ready message lowers the floor.
+        # A priority's floor is the earlier of two positions: its first ready message, and the last
+        # message that this process claimed. Using the last claimed message gives a priority a floor
+        # even while that priority has no ready message.
         floor_by_priority = self._last_claimed.copy()
         for priority, sort_at, seq in first_messages:
             position = (sort_at, seq)

@@ -3,13 +3,12 @@
 The entry point is `peek`, which returns one page of messages. There are two kinds of peek:
 
 - A plain peek selects messages only by state. One call of `read_candidates` reads the page.
-- A *search* has further conditions. It reads a chunk of messages with `read_candidates`, keeps the
-  matching messages, and repeats this until the page is full. Filtering is slow, so it happens
-  outside the transactions.
+- A *search* has further conditions, such as a subject. It reads a chunk of messages with
+  `read_candidates`, keeps the matching messages, and repeats this until the page is full.
 
-Both functions are generators that yield their work for a store to run; see `engine/steps.py`.
-`read_candidates` is one transaction, and yields SQL statements. `peek` yields whole transactions,
-and wraps the filtering in a `BlockingCall`.
+`peek` and `read_candidates` are generators that yield their work for a store to run; see
+`engine/steps.py`. Each call of `read_candidates` is one transaction. Filtering is slow, so `peek`
+yields that work as a `BlockingCall`, which the store runs outside any transaction.
 """
 
 from __future__ import annotations
@@ -71,13 +70,15 @@ SELECT_MESSAGES: Final = Sql.no_lock(f"""
 """)
 """Selects messages, with four further columns that explain each message's state.
 
-A FIFO group is a set of messages that are delivered one at a time, in order. The column `line`
-identifies the group. The four columns are:
+A FIFO group is a set of messages that are delivered one at a time, in order. In the table, the
+column `line` holds the name of a message's FIFO group.
+
+The four further columns are:
 
 - the phase of the message's job, such as "blocked" while the job waits for other jobs;
-- `head`: 0 if the message waits behind another message of its FIFO group;
+- `head`, which is 0 if the message waits behind another message of its FIFO group;
 - the sequence number of that group's first message;
-- when the message was dead-lettered.
+- the time at which the message became a dead letter.
 """
 SELECT_FAILED: Final = Sql.no_lock(f"""
     SELECT m.seq, {failure_causes.CAUSE_COLUMNS} FROM mqlite_messages AS m {failure_causes.JOIN_LATEST_FAILURE}
@@ -92,18 +93,18 @@ class PeekCriteria(msgspec.Struct, frozen=True, kw_only=True):
     states: Sequence[str] = MESSAGE_STATES
     newest_first: bool = False
     with_diagnostics: bool = False
-    """Whether each message also reports its latest failure, and why it is not being delivered. An
-    unknown queue then raises NotFound, instead of appearing empty."""
+    """Whether each message also reports its latest failure, and why it is not being delivered. With
+    this option, peeking at an unknown queue raises NotFound instead of returning an empty page."""
     message_id: str = ""
     group_id: str = ""
     subject: str = ""
     properties: dict[str, str] = {}
     expr: str = ""
-    """A filter expression, as for a subscription."""
+    """An expression that the message must satisfy, in the language of subscription filters."""
     error: str = ""
     """Text that the message's latest error must contain, ignoring case."""
     failure_group: str = ""
-    """Selects the messages that failed for one cause. The value is the id of a `FailureGroup`."""
+    """The id of the message's *failure group*: the messages that failed for the same cause."""
 
     @property
     def is_search(self) -> bool:
@@ -115,31 +116,30 @@ class PeekCriteria(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def matches_only_failed(self) -> bool:
-        """Whether only dead letters and retrying messages can match."""
+        """Whether a condition concerns the latest failure, so that only failed messages match."""
         return bool(self.error or self.failure_group)
 
     def narrowest_sources(self, queue: Queue) -> dict[str, str]:
-        """Chooses the indexes to read, so that the peek examines as few messages as possible.
+        """Chooses where to look for messages, so that the peek examines as few as possible.
 
-        A *source* is a set of messages that an index can find. The sources are:
+        A *source* is a named set of messages that the database can find quickly. The result maps
+        the name of each chosen source to the value to look up, or to "" if no value is needed:
 
-        - "id": the messages with a given message id;
-        - "line": the messages of a given FIFO group;
-        - "retrying": the messages that have failed, but are not dead letters;
-        - the messages in one state, such as "scheduled" or "dead_lettered".
-
-        The result maps the name of each chosen source to the value to look up, or to "" if the
-        source needs no value. Examples are `{"id": "order-7"}` and `{"scheduled": ""}`.
+        - `{"id": "order-7"}`: the messages with this message id.
+        - `{"line": "customer-3"}`: the messages of this FIFO group.
+        - `{"scheduled": ""}`: the messages in this state. Other states work in the same way.
+        - `{"retrying": ""}`: the messages that have failed, but are not dead letters.
         """
         if self.message_id:
             return {"id": self.message_id}
         if self.matches_only_failed:
-            # A failed message in any state other than "dead_lettered" is in the source "retrying".
+            # Two sources hold all failed messages: "dead_lettered" covers the state of that name,
+            # and "retrying" covers every other state.
             wanted = {"dead_lettered" if s == "dead_lettered" else "retrying" for s in self.states}
             return {name: "" for name in FAILED_CONDITIONS if name in wanted}
         state_sources = dict.fromkeys(index_ranges(self.states), "")
-        # A strict FIFO queue puts all messages into one FIFO group, whatever their group ids are.
-        # So the source "line" cannot find a group id there.
+        # A message's group id is normally the name of its FIFO group. A strict FIFO queue is the
+        # exception: it puts all messages into one FIFO group, so it must be searched by state.
         if not self.group_id or queue.is_strict_fifo:
             return state_sources
         group_sources = {"line": self.group_id}
@@ -179,8 +179,10 @@ def peek(
     """Returns up to `limit` messages, starting at the sequence number `from_seq`, or at the
     beginning if that is 0. The result's `next_from_seq` starts the next page, or is 0 at the end.
 
-    A page ends at 32 MiB, but has at least one message. A search also ends after
-    `MAX_EXAMINED_MESSAGES`, or when its filter expression has used up its budget of work and time.
+    A page ends at 32 MiB, but has at least one message. A search also ends its page after
+    `MAX_EXAMINED_MESSAGES`, or when evaluating `criteria.expr` has taken too much work or time.
+
+    `reserve_memory` is called with the size of the page in bytes, and may raise to refuse the page.
 
     Raises NotFound, InvalidArgument for an invalid expression, and any error from `reserve_memory`.
     """
@@ -217,8 +219,10 @@ def _add_matches_to_page(
     """Adds a chunk's matching messages to `page`, and moves `page.next_from_seq` past the messages
     that it examined.
 
-    Returns True if the page must end here: either it is full, or the filter expression has used up
-    its budget of work and time.
+    The filter has a *budget* for each chunk: a limit on its work and time. It raises an error when
+    that budget is used up.
+
+    Returns True if the page must end here, because the page is full or the budget is used up.
     """
     budget = filters.build_filter_budget(chunk, filter_count=1, seconds=_FILTER_SECONDS)
     page_bytes = sum(map(size_with_dead_letter_text, page))
@@ -231,12 +235,11 @@ def _add_matches_to_page(
                     message, message.enqueued_at_ms, message.visible_at_ms
                 )
                 is_match = compiled_filter.matches(filter_input, budget)
-            except Exception:  # As for a subscription, a filter that raises does not match.
+            except Exception:  # A message for which the filter raises does not match.
                 is_match = False
-                # The filter may have raised only because earlier messages used up the budget. Then
-                # end the page, so that the next page tries this message with a new budget. The
-                # chunk's first message already had the whole budget, so a retry would fail again.
-                # Treat that message as not matching.
+                # However, earlier messages may have used up the budget. In that case, end the page,
+                # so that the next page tries this message again with a new budget. The chunk's
+                # first message gets no second try, because it already had the whole budget.
                 budget_is_used_up = budget.remaining_work < 0
                 if budget_is_used_up and index > 0:
                     return True
@@ -263,8 +266,8 @@ def read_candidates(
 ) -> OperationSteps[PeekedMessages]:
     """Reads up to `limit` candidates for `peek`, in one transaction.
 
-    It uses the criteria only to choose the indexes to read, so a search must still filter the
-    result. The page ends at `max_bytes`; 0 means the size limit of a response.
+    The candidates are the messages of `criteria.narrowest_sources`, so a search must still filter
+    them. The page ends at `max_bytes`; 0 means the size limit of a response.
     """
     check_nonempty_text(queue_name)
     find_queue = require_queue if criteria.with_diagnostics else resolve_queue
@@ -276,6 +279,7 @@ def read_candidates(
     sources = criteria.narrowest_sources(queue)
     # Ask for one extra sequence number, to learn whether another page follows.
     seqs = yield from find_seqs(queue, sources, start_seq, limit + 1, newest_first=newest_first)
+    # The size limit may cut the page short. The page covers the first `covered_count` of `seqs`.
     rows, covered_count = yield from read_page(
         SELECT_MESSAGES, seqs[:limit], reserve_memory, max_bytes
     )
@@ -287,8 +291,7 @@ def read_candidates(
     if criteria.with_diagnostics:
         yield from _add_failures(messages, queue)
     messages.sort(key=attrgetter("seq_number"), reverse=newest_first)
-    # This page covers the first `covered_count` entries of `seqs`. If more entries remain, the next
-    # page starts just past the last covered entry.
+    # If messages remain, the next page starts just past the last message that this page covers.
     if covered_count < len(seqs):
         last_seq = seqs[covered_count - 1]
         messages.next_from_seq = last_seq - 1 if newest_first else last_seq + 1
