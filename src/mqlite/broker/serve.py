@@ -1,18 +1,29 @@
-"""The ways to serve a database over HTTP: `asgi`, `serve` and `serving`.
+"""Serves a database over HTTP. Such a server is called a *broker*.
 
-`tokens` is required: a list of administrators' bearer tokens, or "off". Access keys are accepted in
-addition to them. The options are:
+There are three ways to run a broker:
 
-- `monitor_tokens`: tokens that can only read metrics and statistics.
-- `cors`: the origin whose pages may call, or `*` for any; none by default.
-- `allowed_hosts`: with tokens "off", the host names that clients may use in addition to IP
-  addresses and `localhost`. Use `*` if a proxy in front of the broker checks them.
+- `asgi` returns an application for your own ASGI server.
+- `serve` runs a server, and blocks until that server stops.
+- `serving` runs a server in a background thread during a `with` block.
+
+All three require `tokens`, the list of bearer tokens that grant an administrator's access. A client
+can also authenticate with an access key, which is a token stored in the database. Pass
+`tokens="off"` to turn authentication off.
+
+All three accept these options:
+
+- `monitor_tokens`: bearer tokens that can only read metrics and statistics.
+- `cors`: the origin of a website, such as `https://example.com`, whose pages may call the broker
+  from a browser. `*` allows every website. By default, no other website is allowed.
+- `allowed_hosts`: without authentication, the broker accepts only requests that address it by an
+  IP address or as `localhost`. This option lists further host names to accept. Use `*` if a proxy
+  in front of the broker checks the host name.
 - `limits`: limits on concurrent requests; see `Limits`.
-- `ui`: whether to serve the console at `/ui`; true by default.
-- `metrics`: serve `/metrics` to monitors and administrators. With tokens "off" it must be
-  "anonymous", which serves it to every caller.
-- `retain_completed`: how long new subscribers that are created over `/v1` keep finished deliveries;
-  a week by default.
+- `ui`: whether to serve the web console at `/ui`. The default is True.
+- `metrics`: whether to serve `/metrics`. With True, a client needs a monitor's or an
+  administrator's token. Without authentication, pass "anonymous" instead of True.
+- `retain_completed`: how long a subscriber keeps the messages that it has finished. This applies
+  only to subscribers that are created through the REST API at `/v1`. The default is a week.
 """
 
 from __future__ import annotations
@@ -68,7 +79,8 @@ class EmbeddedHandle(Protocol):
 def asgi(mq: EmbeddedHandle, *, tokens: Tokens, **options: Unpack[BrokerOptions]) -> Broker:
     """Return an ASGI application that can be mounted under any prefix. It needs no lifespan events.
 
-    Raises InvalidArgument for invalid tokens, metrics without authentication, or an unknown option.
+    Raises InvalidArgument for invalid tokens, for an unknown option, or if `metrics=True` is
+    combined with `tokens="off"`.
     """
     check_known_keys(options, BrokerOptions, "option")
     if not hasattr(mq, "core"):
@@ -92,8 +104,8 @@ def serve(
     in progress and return, without closing `mq`.
 
     `ready` is called with the URL once connections are accepted. Raises OSError if the address
-    cannot be bound, and InvalidArgument for invalid options. With tokens "off", an address that
-    other machines can reach is invalid unless `insecure_allow_remote` is set.
+    cannot be bound, and InvalidArgument for invalid options. Without authentication, an address
+    that other machines can reach is refused, unless you set `insecure_allow_remote`.
     """
     check_known_keys(options, ServeOptions, "option")
     broker = asgi(mq, tokens=tokens, **options)
@@ -112,7 +124,7 @@ def serving(
     timeouts: Timeouts | None = None,
     **options: Unpack[BrokerOptions],
 ) -> Iterator[str]:
-    """Run `serve` in a thread for the duration of a `with` block, which is given the URL.
+    """Serve in a background thread for the duration of a `with` block, and yield the URL.
 
     Raises the same errors as `serve`.
     """

@@ -1,12 +1,15 @@
 """Runs a request on a database that this process has opened.
 
-`dispatch` serves sync callers, and `dispatch_async` serves async callers and the broker (mqlite's
-HTTP server). Both have special cases for sends, enqueues and *long polls*, which are requests that
-wait, such as a receive. `request_tables.py` turns any other request into an *operation* (one
-transaction) or a *plan* (a generator of several operations).
+A *request* is an object that describes one call of the API, such as a send or a receive. Sync code
+passes requests to `dispatch`. Async code and the broker (mqlite's HTTP server) pass them to
+`dispatch_async`.
 
-A receive *claims* messages: it locks them for the caller for a limited time. That lock is a
-*lease*.
+Most requests become an *operation*, which runs in one transaction, or a *plan*, which is a series
+of operations. The *store* is the object that runs operations on the database.
+
+A *long poll* is a request that waits for something, as a receive waits for messages. A receive
+*claims* the messages that it finds: it locks them for the caller for a limited time. That lock is
+called a *lease*.
 """
 
 from __future__ import annotations
@@ -78,16 +81,17 @@ class CallContext(Protocol):
 
     @property
     def long_polls(self) -> LongPollStopper:
-        """Lets the queue object or the broker end the call's long poll early."""
+        """Ends the call's long poll early when asked to."""
 
     @property
     def reserve_memory(self) -> ReserveMemory | None:
-        """The function that charges the response's messages to the broker's memory budget, or None
-        if there is no budget."""
+        """The broker limits how much memory its responses use. This function reserves memory for
+        the messages of this call's response. It is None if there is no limit."""
 
     @property
     def is_remote(self) -> bool:
-        """Whether the call came over the network, so that its leases must outlive this process."""
+        """Whether the call came over the network. The caller is then another process, so its leases
+        must stay valid even if this process exits."""
 
     def record_claim(self, messages: receive.ClaimedMessages) -> None:
         """Records the messages that a receive has leased, so that they can be returned to their
@@ -95,7 +99,7 @@ class CallContext(Protocol):
 
 
 class LocalContext:
-    """The `CallContext` of a queue object from `mqlite.open` or `mqlite.open_async`."""
+    """The `CallContext` of a call that the application makes in this process."""
 
     reserve_memory: Final = None
     is_remote: Final = False
@@ -118,9 +122,10 @@ def dispatch(
 ) -> T:
     """Runs a request, passes its result to `deliver`, and returns what `deliver` returns.
 
-    `deliver` does the caller's remaining work on the result. It is a callback for the sake of
-    receives. If KeyboardInterrupt arrives during that work, the application never gets the claimed
-    messages. The receive can catch that interrupt, and return the messages to their queue.
+    Why a callback? Suppose that a receive has claimed messages, and KeyboardInterrupt arrives while
+    the caller is still preparing them for the application. The application would never get those
+    messages. So the caller does that preparation in `deliver`, where the receive can catch the
+    interrupt and return the messages to their queue.
 
     Raises the operation's errors, Unavailable, Closed, InTransaction and WrongProcess.
     """
@@ -164,8 +169,11 @@ async def dispatch_async(
     context: CallContext = _LOCAL_CONTEXT,
     budget_ms: int | None = None,
 ) -> Any:
-    """Runs a request from an asyncio task and returns its result. A plan stops after `budget_ms` of
-    real time, and returns a partial result."""
+    """Runs a request from an asyncio task and returns its result.
+
+    If the request becomes a plan, `budget_ms` limits how long the plan runs. When that time is up,
+    the plan stops and returns a partial result.
+    """
     store = database.store
     if isinstance(request, receiving.Receive):
         claimed = await database.claimer.receive_async(
@@ -204,13 +212,16 @@ def try_submit(
     result_sink: ResultSink,
     is_only_request: bool,
 ) -> bool:
-    """The broker's fast path: starts a send, a settlement (such as a completion) or a receive
-    without an asyncio task. `result_sink` gets the outcome, as a future would. A receive does not
-    wait for messages.
+    """Starts a request without creating an asyncio task, which saves the broker time.
 
-    `is_only_request` means that the caller expects no other request in this iteration of the event
-    loop, so there is nothing to batch with. Returns False, without side effects, if the request
-    needs `dispatch_async`.
+    The request must be a send, a receive, or a request about leased messages, such as completing
+    them. A receive that is started here does not wait for messages. The request's result or error
+    goes to `result_sink`.
+
+    The store normally runs concurrent requests as one batch. Set `is_only_request` if no other
+    request is expected in this iteration of the event loop, so that there is nothing to batch.
+
+    Returns whether the request was started. If not, the caller must use `dispatch_async`.
     """
     store = database.store
     if isinstance(request, sending.Send):
@@ -234,10 +245,9 @@ def operation_for_transaction(
 ) -> Operation[T]:
     """Returns the operation that runs a request inside an open transaction.
 
-    A topic's filters decide which subscriptions get a message. A send normally loads the filters in
-    a separate transaction, and runs them before it starts to write. A separate transaction is
-    impossible here. So this function runs the filters only if the topic is in `name_cache`.
-    Otherwise the returned operation loads and runs them.
+    A message that is sent to a topic needs *routes*: the subscriptions whose filters accept it. If
+    `name_cache` has the topic, this function computes the routes now. Otherwise the returned
+    operation loads the filters and computes the routes when it runs.
     """
     if isinstance(request, SendOrPublish):
         target = name_cache.get_by_name(target_name(request)) if name_cache else None

@@ -76,8 +76,8 @@ class Observer:
     def observe(
         self, get_cached_counts: Callable[[], inventory.Inventory] | None = None
     ) -> Observation:
-        """Returns a snapshot of all metrics. `get_cached_counts`, if given, supplies the message
-        counts instead of the database.
+        """Returns a snapshot of all metrics. If `get_cached_counts` is given, the message
+        counts come from that function, and are not read from the database.
 
         If the database cannot be read, the snapshot says so in its field `collection`, and still
         has the in-memory totals. Raises Closed, InTransaction or WrongProcess.
@@ -115,8 +115,8 @@ class Observer:
         )
 
     def record_sample_if_due(self) -> None:
-        """Adds a sample to the history, unless this minute already has one. Raises like
-        `observe`."""
+        """Adds a sample (the numbers for one minute) to the history, unless this minute already has
+        a sample. Raises the same errors as `observe`."""
         store = self._store
         meters = store.meters
         with self._history_lock:
@@ -140,8 +140,9 @@ class Observer:
         """Reads from the database how many messages all processes have recently sent, completed and
         failed. Returns None if the read fails or is not needed.
 
-        With SQLite, the processes share their in-memory totals, so the read is needed only for the
-        first sample. That read fills in the history from before the database was opened.
+        With SQLite, all processes that use the database share their in-memory totals, which already
+        give these numbers. So the read is needed only for the first sample, to fill in the history
+        from before the database was opened.
         """
         if self._throughput.has_sampled and self._store.location.backend in _SQLITE_BACKENDS:
             return None
@@ -156,8 +157,8 @@ class Observer:
             return None
 
     def history(self, queue: str, since_ms: int) -> Samples:
-        """Returns the samples after `since_ms`, including one for the current minute. Raises like
-        `observe`."""
+        """Returns the samples after `since_ms`, including one for the current minute. Raises the
+        same errors as `observe`."""
         self.record_sample_if_due()
         with self._history_lock:
             return self._history.samples_since(since_ms, queue)
@@ -172,9 +173,9 @@ class Observer:
         error_code = ""
         meters = self._store.meters
         meters.merge_other_processes()
-        # A queue has been deleted if it had in-memory totals before the count, but the count does
-        # not find it. This test does not work with cached counts: they also lack any queue that was
-        # created after they were cached.
+        # Note which queues have in-memory totals now. If the count below does not find one of these
+        # queues, that queue has been deleted. Skip this check for cached counts, where a queue may
+        # be missing only because it is newer than the cache.
         queue_ids_before_count = (
             set() if get_cached_counts else meters.message_events.counted_queue_ids()
         )
@@ -231,7 +232,7 @@ def _build_gauges(queue: inventory.QueueCounts, now: int) -> QueueGauges:
         queue=queue.name,
         kind=queue.kind,
         **states,
-        unexpected=0,  # A table constraint keeps every row in one of the five states.
+        unexpected=0,  # The database refuses a message whose state is unknown.
         retained=sum(states.values()),
         oldest_message_age_seconds=age_ms / 1000,
     )

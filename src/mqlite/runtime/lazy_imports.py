@@ -1,6 +1,8 @@
-"""Defers the import of modules that a program which only sends never uses.
+"""Delays importing a module until it is first used, so that programs start faster.
 
-A deferred module is imported at its first attribute access, as with the lazy imports of PEP 810.
+For example, a program that only sends messages may never need `asyncio`. So mqlite's modules write
+`from mqlite.runtime.lazy_imports import asyncio`, which gives them a placeholder. The placeholder
+imports the real module when one of its attributes is first accessed. Such a module is *deferred*.
 """
 
 from __future__ import annotations
@@ -11,11 +13,15 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 _deferrable_modules: Final[list[str]] = []
-"""Our own modules that may be deferred."""
+"""The full names of the mqlite modules that were passed to `defer_submodules`."""
 
 
 class _Deferred:
-    """Stands in for a module. On first use it replaces itself in the calling module's globals."""
+    """The placeholder for a deferred module.
+
+    When code reads an attribute, the placeholder replaces itself with the real module in that
+    code's global variables. Later reads therefore go directly to the module.
+    """
 
     __slots__ = ("__name",)
 
@@ -39,8 +45,12 @@ class _Deferred:
 
 
 def defer_submodules(package: str, *modules: str) -> Callable[[str], Any]:
-    """Returns a `__getattr__` for a package, which defers `from package import module` for the
-    listed modules. `from package.module import name` still imports immediately."""
+    """Defers the listed modules of a package. Returns a function that the package must use as its
+    module-level `__getattr__`.
+
+    `from package import module` then gives a placeholder. `from package.module import name` still
+    imports the module immediately.
+    """
     _deferrable_modules.extend(f"{package}.{module}" for module in modules)
 
     def module_of(name: str) -> Any:
@@ -52,8 +62,11 @@ def defer_submodules(package: str, *modules: str) -> Callable[[str], Any]:
 
 
 def import_lazy_modules() -> None:
-    """Imports all deferred modules. Call this before starting a background thread, because a fork
-    while that thread imports would leave the child with a half-initialized module."""
+    """Imports all modules that were passed to `defer_submodules`.
+
+    Call this before starting a background thread. Otherwise that thread could be in the middle of
+    an import when the process forks, and the child would get a half-initialized module.
+    """
     for name in _deferrable_modules:  # these imports may append to the list
         import_module(name)
 

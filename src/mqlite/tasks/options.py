@@ -1,4 +1,14 @@
-"""The options of tasks, as users write them."""
+"""Declares the keyword arguments with which users configure tasks.
+
+A *task* is a function that is registered with an `App`. A *job* is one call of that function, which
+is enqueued so that a worker runs it. Users pass options in three places:
+
+- `App(...)` takes `AppOptions`, the defaults for all of the app's tasks.
+- `@app.task(...)` takes `TaskOptions`, for one task.
+- `task.using(...)` takes `EnqueueOptions`, for individual jobs.
+
+`TaskDefaults` and `TaskBehavior` are base classes that hold shared options.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +39,7 @@ def warn_at_user_code(text: str) -> None:
 
 
 def warn_of_ineffective_options(options: Mapping[str, Any]) -> None:
-    """Warns if options that were passed together make one of them ineffective."""
+    """Warns if `max_backoff` is combined with a `backoff` function, where it has no effect."""
     if callable(options.get("backoff")) and options.get("max_backoff") is not None:
         warn_at_user_code(
             "max_backoff has no effect on a backoff function; limit the pause in the function"
@@ -37,14 +47,14 @@ def warn_of_ineffective_options(options: Mapping[str, Any]) -> None:
 
 
 class HasId(Protocol):
-    """A job, enqueued or not."""
+    """Any object that has a job's id. The option `after` takes these, to name jobs to wait for."""
 
     @property
     def id(self) -> str: ...
 
 
 class TaskDefaults(TypedDict, total=False):
-    """The options of a task that an app can set for all its tasks."""
+    """The options that can be set for one task, or as a default for all tasks of an app."""
 
     retries: int
     retry_on: RetryOn
@@ -58,7 +68,7 @@ class TaskDefaults(TypedDict, total=False):
 
 
 class TaskBehavior(TaskDefaults, total=False):
-    """The options that both `App` tasks and Django tasks accept."""
+    """The options for one task that `App.task` shares with the Django integration."""
 
     limit: int | Limit | Callable[..., Limit | None] | None
     unique: bool | str | Callable[..., object]
@@ -85,7 +95,7 @@ class TaskOptions(TaskBehavior, AppOptions, total=False):
 class EnqueueOptions(TypedDict, total=False):
     """The options of `Task.using`."""
 
-    on: Any
+    on: Any  # the application's transaction in which to enqueue the job
     delay: Duration | None
     at: When | None
     queue: str

@@ -27,10 +27,20 @@ _DRIVER_VARIABLE_NAME: Final = re.compile(r"(MQLITE_|PG|SSL_|KRB5).*|\w+_PROXY",
 
 
 class StoreAddress(msgspec.Struct):
-    """Everything that another process needs to open the same database or broker."""
+    """Everything that another process needs to open the same database or broker.
+
+    There are three cases:
+
+    - Normally, the supervisor opens `location`.
+    - If the settings cannot be serialized, `location` is empty. The supervisor must then import the
+      application to get a handle.
+    - If no second process can use the database at all, `is_shareable` is False.
+
+    Below, `name=` only sets the key under which a field is serialized.
+    """
 
     location: str = ""
-    """The path or URL. It is empty if the connection settings cannot be sent to another process."""
+    """The path or URL of the database or broker."""
     token: str | None = None
     """The broker's token, or None if `location` is a database."""
     options: dict[str, Any] = {}
@@ -52,7 +62,8 @@ class StoreAddress(msgspec.Struct):
     @classmethod
     def from_handle(cls, mq: MQ | AsyncMQ, *, from_environment: bool) -> StoreAddress:
         """Returns the address of the database or broker that `mq` uses."""
-        # `mq` is either a broker's client or a handle on a database, so one of these two is None.
+        # Only a broker's client has `_target` (its connection settings), and only a handle on a
+        # database has `opened`.
         client_config = getattr(mq, "_target", None)
         database = getattr(mq, "opened", None)
         # `reopen_target` is the database's path or URL. It is None for a database in memory.
@@ -62,7 +73,8 @@ class StoreAddress(msgspec.Struct):
         options = {
             name: value for name, value in client_or_database.options.items() if value is not None
         }
-        # A custom clock exists only in this process, and `share=False` locks other processes out.
+        # The option `clock` replaces the real time with an object that exists only in this process.
+        # The option `share=False` locks other processes out of the database.
         if "clock" in options or options.get("share") is False:
             return cls(is_shareable=False)
         # An SSL context cannot be sent to another process, so the supervisor must import the
@@ -98,7 +110,7 @@ class StoreAddress(msgspec.Struct):
                 with mqlite.connect(self.location, token=self.token, **self.options) as client:
                     yield client
             elif self.from_environment:
-                # Open the database as other commands do, with the options from the environment.
+                # The options then come from the environment too, as for any `mqlite` command.
                 with embedded_handle(self.location) as mq:
                     yield mq
             else:

@@ -1,9 +1,10 @@
 """Records the runs of a job that do not count as attempts.
 
-A *run* is one call of a job's handler. A run does not use up an attempt if, for example, it was
-interrupted, or the job asked to run again later (it "snoozed").
+A *run* is one call of a job's handler. A job may use only a limited number of attempts, and a run
+normally uses up one of them. But some runs are *uncounted*: for example, the run was interrupted,
+or the job asked to run again later (it "snoozed").
 
-The job's timeline should still show such a run. So the run gets a row in the table
+The job's history should still show an uncounted run. So the run gets a row in the table
 `mqlite_failures`, with a code that distinguishes it from a real failure.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
@@ -42,8 +43,9 @@ UNCOUNTED_OUTCOME_BY_CODE: Final[dict[int, AttemptOutcome]] = {
     4: "snoozed",
     5: "deferred",
 }
-"""The codes that mark these runs in the column `mqlite_failures.rejected`. That column is 0 for a
-failure and 1 for a rejection, so `rejected > 1` selects the uncounted runs."""
+"""The codes for uncounted runs. They are stored in the column `mqlite_failures.rejected`, which
+despite its name is not a boolean. The codes 0 (failed) and 1 (rejected) are for runs that do count,
+so `rejected > 1` selects the uncounted runs."""
 _CODE_BY_OUTCOME: Final = {outcome: code for code, outcome in UNCOUNTED_OUTCOME_BY_CODE.items()}
 
 SELECT_MESSAGES_WITH_LATEST_RUN: Final = Sql.no_lock("""
@@ -81,8 +83,11 @@ def wrap_to_record_runs(
     reports: Mapping[Lease, AttemptReport | None],
 ) -> Operation[T]:
     """Returns an operation that records the runs in `reports`, and then runs `operation` in the
-    same transaction. `reports` maps a message's lease to the worker's report on the run, such as
-    how long it took."""
+    same transaction.
+
+    A *lease* is a worker's temporary lock on the message that carries a job. `reports` maps each
+    lease to the worker's report on the run, which says, for example, how long the run took.
+    """
     usable_reports = {
         (seq, lock_token): report
         for (seq, lock_token), report in reports.items()
@@ -155,9 +160,9 @@ def _repeats_latest_row(
             _is_unknown_task(message.latest_reason or "")
             and message.latest_code == _CODE_BY_OUTCOME[outcome]
         )
-    # A worker may send a request twice if the response was lost. Most requests end the lease, so
-    # `_record_runs` ignores the second copy. But an interruption is reported with a lease renewal,
-    # after which the lease is still valid. So that duplicate is recognized by its identical report.
+    # A worker sends its request again if the response was lost. Usually the first request has ended
+    # the lease, so `_record_runs` ignores the second. But a request that reports an interruption
+    # renews the lease instead. Its duplicate must therefore be recognized by the identical report.
     return outcome == "interrupted" and report_json == message.latest_report_json
 
 

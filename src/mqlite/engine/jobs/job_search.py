@@ -1,13 +1,16 @@
 """Lists and searches jobs, newest first.
 
-Each job has a sequence number, `seq`, which is higher for newer jobs. The filters by workflow,
-state and queue each have an index, but no index combines them. To find the best index, a search
-repeats these steps until its page of results is full:
+Each job has a sequence number, `seq`, which is higher for newer jobs. A search returns one page of
+jobs at a time. The page's `next_before_seq` says below which number the next page starts.
+
+A search can filter by several fields at once, such as state and queue. But each database index
+covers only one field, and the best index is not known in advance. So a search repeats these steps
+until the page is full:
 
 1. From each usable index, read the sequence numbers of the next few jobs. Such a list is a
    *window*.
-2. Keep the window that ends at the lowest number. For example, [90, 50, 10] is better than [99, 98,
-   97], because its index skips more jobs that cannot match.
+2. Keep the window that ends at the lowest number. For example, [90, 50, 10] is better than
+   [99, 98, 97], because its index has skipped more jobs that cannot match.
 3. Check the jobs of that window against the whole filter. The next round starts below the window's
    last number.
 
@@ -36,7 +39,7 @@ from mqlite.types.jobs import DEFAULT_JOBS_PER_PAGE, JOB_STATES, MAX_JOBS_PER_PA
 
 MAX_EXAMINED_JOBS: Final = 10_000
 _MAX_WINDOW_SIZE: Final = 2_000
-"""A search starts with a window of about one page, and quadruples it up to this size."""
+"""The first window holds about one page. Each later one is four times as large, up to this size."""
 _NO_NEXT_PAGE: Final = 0
 """The `next_before_seq` of the last page."""
 _MESSAGE_STATE_BY_JOB_STATE: Final = {
@@ -45,10 +48,11 @@ _MESSAGE_STATE_BY_JOB_STATE: Final = {
     "running": "locked",
     "deferred": "deferred",
 }
-"""Maps a job's state to the state of the message that carries the job.
+"""An unfinished job travels through its queue as a message. This maps the job's state to the state
+of that message.
 
-For these four states, the job's `phase` column only says 'open', and the message has the exact
-state. Every other job state is stored directly in `phase`.
+For these four states, the column `mqlite_jobs.phase` only says 'open', so a search must look at the
+message. Every other job state is stored directly in `phase`.
 """
 
 SELECT_NEWEST_JOBS_BY_INDEX: Final = {
@@ -64,14 +68,16 @@ SELECT_NEWEST_JOBS_BY_INDEX: Final = {
         "id": "job_id = ?",
         "phase": "phase = ? AND phase <> 'open'",
         "queue": "queue_name = ?",
-        "number": "seq > ?",  # the primary key; the value 0 selects all jobs
+        "number": "seq > ?",  # the primary key, used as `seq > 0` to scan all jobs
     }.items()
 }
-"""Parameters: the value to look up, an exclusive upper bound for `seq`, and a limit."""
+"""For each index of `mqlite_jobs`, the statement that reads a window. Parameters: the value to look
+up, an exclusive upper bound for `seq`, and the window's size."""
 SELECT_LOCKED: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages WHERE state = 'locked' AND +seq < ? ORDER BY +seq DESC LIMIT ?
 """)
-"""Selects the newest leased messages. The `+` keeps the planner from choosing a worse index."""
+"""Reads a window of running jobs, whose messages are locked by a worker. Writing `+seq` keeps the
+query planner from using an index on `seq`, which would be slower here."""
 SELECT_CANDIDATES: Final = Sql.no_lock(f"""
     SELECT {job_arguments.READ_SIZE_SQL}, {JOB_COLUMNS} FROM {JOBS_WITH_MESSAGES}
      WHERE j.seq IN (SELECT value FROM json_each(?)) AND ? IN ('', j.queue_name) AND ? IN ('', j.subject)
@@ -128,9 +134,14 @@ def list_jobs(job_filter: JobFilter, before_seq: int, limit: int) -> OperationSt
 
 @operation(read_only=True)
 def find_jobs(job_filter: JobFilter, before_seq: int, limit: int) -> OperationSteps[JobPage]:
-    """Returns the matches among the next `MAX_EXAMINED_JOBS` jobs below `before_seq`, which is 0 to
-    start at the newest job. Raises InvalidArgument, and NotFound if the queue does not exist and
-    has no retained jobs."""
+    """Returns a page of up to `limit` matching jobs whose sequence numbers are below `before_seq`.
+
+    Pass 0 as `before_seq` to start at the newest job. The search stops after examining about
+    `MAX_EXAMINED_JOBS` jobs, so a page can be short even though more matches exist.
+
+    Raises InvalidArgument for an invalid filter. Raises NotFound if the filter names a queue that
+    neither exists nor has any stored jobs.
+    """
     return (yield from _search(job_filter, before_seq, limit, max_examined=MAX_EXAMINED_JOBS))
 
 
@@ -174,7 +185,7 @@ def _check_filter(job_filter: JobFilter) -> None:
 
 
 def _check_queue_is_known(name: str) -> OperationSteps[None]:
-    """Raises NotFound unless the queue exists, or has left jobs behind when it was deleted."""
+    """Raises NotFound if no queue and no job has this queue name. Jobs can outlive their queue."""
     newest_job_rows = yield Statement(SELECT_NEWEST_JOBS_BY_INDEX["queue"], (name, MAX_INT64, 1))
     if not newest_job_rows:
         yield from require_queue(name)
@@ -183,7 +194,7 @@ def _check_queue_is_known(name: str) -> OperationSteps[None]:
 def _extend_page(
     page: JobPage, job_filter: JobFilter, window_size: int, loader: _ArgumentLoader
 ) -> OperationSteps[None]:
-    """Examines the next window, adds its matches to the page, and advances the page's cursor."""
+    """Examines the next window, adds its matches to the page, and updates `next_before_seq`."""
     # The indexes of `mqlite_messages` can find jobs by state, but reading them takes separate
     # statements for each queue. So use them only if the first window has not filled the page.
     window = yield from _read_best_window(
@@ -210,7 +221,7 @@ def _read_jobs_matching_columns(
     window: list[int], job_filter: JobFilter, loader: _ArgumentLoader
 ) -> OperationSteps[list[Job]]:
     """Returns the window's jobs that match the filter's queue, task, state and error, newest first.
-    It tells the loader the sizes of their arguments."""
+    Also records the size of each match's arguments in `loader`."""
     rows = yield Statement(
         SELECT_CANDIDATES, (json.dumps(window), job_filter.queue, job_filter.task)
     )

@@ -1,8 +1,12 @@
-"""Finds a delivery by the message id that the `/v1` API shows.
+"""Finds a delivery by the message id that clients of the REST API (`/v1`) use.
 
-A delivery is the copy of a published message in one subscription's queue. It is *queued* while it
-has a row in `mqlite_messages`, even as a dead letter. Once it is completed or canceled, it is
-*finished*, and the queue may retain it in `mqlite_finished`.
+When a message is published, each subscription's queue gets a copy, called a *delivery*. A delivery
+is *queued* while it has a row in `mqlite_messages`. That includes a dead letter, which has failed
+for good but is kept. A completed or canceled delivery is *finished*, and the queue may keep it in
+`mqlite_finished`.
+
+A consumer that receives a delivery gets a *lease*, a temporary lock that is identified by a *lock
+token*. `seq` is a delivery's sequence number.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -29,8 +33,8 @@ WAITING_STATES: Final = ("active", "scheduled", "deferred")
 DEAD_LETTERED_AT_SQL: Final = "CASE WHEN state = 'dead_lettered' THEN dead_lettered_at ELSE 0 END"
 """SQL for the time at which a message became a dead letter, or 0 if it is not one now."""
 HAS_UUID_LENGTH: Final = "message_id <> '' AND length(message_id) = 36"
-"""The SQL condition that the id has the length of a UUID. Its first term lets the planner use the
-partial index of message ids."""
+"""The SQL condition that the id has the length of a UUID. `message_id <> ''` looks redundant, but
+the index of message ids leaves out empty ids, and the query planner needs this term to use it."""
 MESSAGE_ID_CONDITION: Final = f"message_id = ? AND {HAS_UUID_LENGTH}"
 
 LOCK_QUEUED_BY_ID: Final = Sql.for_update(f"""
@@ -76,8 +80,8 @@ def require_delivery(
 ) -> OperationSteps[FoundDelivery]:
     """Finds the delivery with this `api_message_id`, and locks it if it is queued. Raises NotFound.
 
-    Several messages can have the same id if they were sent with `send`, and not published. Among
-    those, this prefers the one whose lease has the lock token `token`, and otherwise the latest.
+    Message ids need not be unique, because a caller of `send` can choose them. If several messages
+    have the id, this function prefers the one whose lock token is `token`, and then the latest.
     """
     encoded_seq = decode_row_uuid("message", message_id)  # 0 if the id encodes no sequence number
     if encoded_seq:

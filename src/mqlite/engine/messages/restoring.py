@@ -4,14 +4,15 @@ In receive-and-delete mode, a receive deletes the messages as it returns them. I
 lost, the messages would be lost too. So the receive keeps each deleted row as a `DeletedMessage`,
 from which `restore` can insert the row again.
 
-A published message can have an *idempotency key*, by which a repeated publish is recognized as a
-duplicate. That must still work after the message is deleted. `retain_idempotency_keys` therefore
-records such a message in `mqlite_finished`, the table of finished messages.
+A publisher can give a message an *idempotency key*, so that publishing the message again is
+recognized as a duplicate. The key must outlive the deleted message; `retain_idempotency_keys` sees
+to that.
 
 A message's *content* is its body and properties. The content is stored either in the message's own
-row, or in a separate *payload* row. An idempotency key is always stored in a payload row.
+row, or in a row of a separate table, called a *payload row*.
 
-The generators here yield SQL statements for the store to run, and events for it to announce.
+The generators here yield SQL statements, which the caller runs. They also yield notifications, such
+as `MessagesReady`, which wakes waiting receivers.
 """
 
 from __future__ import annotations
@@ -37,8 +38,9 @@ from mqlite.types.messages import MessageData
 class DeletedMessage(msgspec.Struct, array_like=True):
     """A deleted message, with the internal columns that are needed to restore it.
 
-    The database stores this struct as an array, so that a retried receive can return the same
-    messages. The order of the fields must therefore not change.
+    This struct is also saved in the database, so that a retried receive can return the same
+    messages. It is saved as an array without field names, so the order of the fields must not
+    change.
     """
 
     message: MessageData
@@ -48,8 +50,9 @@ class DeletedMessage(msgspec.Struct, array_like=True):
     ttl_ms: int
     expires_at: int
     terms: str = ""
-    """The options with which the message was published, as a JSON array. The array's first item is
-    the idempotency key. `terms` is empty unless the publisher gave a key or a delivery time."""
+    """The message's publish options, as a JSON array whose first item is the idempotency key. Only
+    a message that was published with a key or a delivery time has such options. For any other
+    message, this is an empty string."""
 
 
 _INTERNAL_COLUMNS: Final = ("sort_at", "visible_at", "ttl_ms", "expires_at")
@@ -78,18 +81,21 @@ def deleted_message_from_row(row: Row) -> DeletedMessage:
     includes the receive that deleted the row."""
     message = columns.message_from_row(row)
     message.delivery_count += 1
-    internal_columns_and_terms = row[columns.MESSAGE_COLUMN_COUNT : DELETED_MESSAGE_COLUMN_COUNT]
-    return DeletedMessage(message, *internal_columns_and_terms)
+    remaining_fields = row[columns.MESSAGE_COLUMN_COUNT : DELETED_MESSAGE_COLUMN_COUNT]
+    return DeletedMessage(message, *remaining_fields)
 
 
 def retain_idempotency_keys(
     queue: Queue, messages: Sequence[DeletedMessage], refs: Sequence[MessageRef], now: int
 ) -> OperationSteps[None]:
-    """Writes a record to `mqlite_finished` for each message that has an idempotency key.
+    """Keeps the idempotency keys of deleted messages.
 
-    The key is in the message's payload row, which is deleted once nothing refers to it. The new
-    record refers to that row, and so keeps the key. Call this before unused payload rows are
-    deleted. `refs` has the id of each message's payload row.
+    A key is stored in the message's payload row, and a payload row is deleted once no other row
+    refers to it. So for each message with a key, this function adds a row to `mqlite_finished` (the
+    table of finished messages) that refers to the payload row.
+
+    Call this before deleting unused payload rows. `refs` has one item for each message, with the id
+    of its payload row.
     """
     rows = []
     for deleted, ref in zip(messages, refs, strict=True):
@@ -120,9 +126,9 @@ def restore(queue: Queue, messages: Sequence[DeletedMessage]) -> OperationSteps[
 
     Each message gets back its sequence number and its place in the queue.
 
-    The messages of a *FIFO group* are delivered one at a time, so receivers may take only the
-    group's first message, its *head*. Restoring can break the group's order, because a later
-    message may have been delivered in the meantime.
+    A *FIFO group* is a set of messages that are delivered in order. Receivers may take only the
+    group's first message, called its *head*. A restored message can still end up out of order,
+    because the group's next message may already have been delivered.
     """
     contents = yield from _restore_contents(messages)
     fifo_groups = [queue.fifo_group_of(deleted.message.group_id) for deleted in messages]

@@ -33,8 +33,8 @@ from mqlite.runtime import forks
 from mqlite.stores.relative_paths import using_base_directory
 
 _TIME_SLICE_S: Final = 0.005
-"""After delivering for this long, the transport returns control to the event loop. Deliveries can
-be slow, because Celery's solo pool runs its tasks inside the delivery callback."""
+"""After delivering for this long, the transport returns control to the event loop. A delivery can
+be slow: with `--pool=solo`, Celery runs the whole task inside the delivery callback."""
 
 
 class _Bindings(base.Management):  # type: ignore[misc]
@@ -62,15 +62,16 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
     def __init__(self, client: Any, **_: Any) -> None:
         super().__init__(client)
         self._unmasked_url = _extract_url_and_hide_secret(client)
-        # Importing this package patches Celery to make relative SQLite paths absolute. But the
-        # first connection is created before that import, so its path may still be relative.
+        # A SQLite path in the URL may be relative. This package patches Celery to make such paths
+        # absolute, but Celery creates its first connection before it imports this package. So a
+        # relative path must be resolved here too.
         with using_base_directory(default_directory()):
             self._address = urls.parse_url(self._unmasked_url)
         self._raw_options = redis_options.supported_broker_options(
             self._address, client.transport_options
         )
-        """Celery's setting `broker_transport_options`, without the options that only Redis
-        needs."""
+        """Celery's setting `broker_transport_options`. Options that only apply to a Redis broker
+        have been removed."""
         self.options = settings.parse_broker_options(self._address, self._raw_options)
         self.doorbell = Doorbell()
         self.channels: list[KombuChannel] = []
@@ -130,13 +131,14 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
         channel.close()
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
-        """Waits for one message and delivers it. Raises TimeoutError."""
+        """Waits for one message and delivers it. Raises TimeoutError if no message arrives within
+        `timeout` seconds."""
         deadline = None if timeout is None else monotonic() + timeout
         while True:
             self._reset_doorbell_and_fetch()
             if self._deliver_next():
                 if self.has_event_loop:
-                    self.doorbell.ring()  # the loop delivers the rest
+                    self.doorbell.ring()  # make the event loop deliver any further messages
                 return
             remaining_s = None if deadline is None else deadline - monotonic()
             if remaining_s is not None and remaining_s <= 0:
@@ -146,8 +148,8 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         self._loop = loop
         loop.add_reader(self.doorbell.wakeup_socket(), self._on_readable)
-        # Make the loop call `_on_readable` once. Clear the doorbell first, because `ring` does not
-        # write to the socket while an earlier ring is pending.
+        # Ring the doorbell, so that the loop calls `_on_readable` once. Clear the doorbell first,
+        # because ringing has no effect if the doorbell has already been rung.
         self.doorbell.clear()
         self.doorbell.ring()
 

@@ -1,21 +1,25 @@
 """Tracks the messages that a dispatcher holds, and chooses the queue to receive from next.
 
-The dispatcher receives messages and passes them to handlers, which may run in several processes.
-This module keeps the dispatcher from receiving more than those handlers can cope with. It tracks
-each received message as a `Claim`, until the handler's outcome is stored. The message is then
-*settled*. A `Batch` holds the claims for one handler call.
+The *dispatcher* receives messages and passes them to *handlers*, the application's functions. The
+handlers may run in several processes. This module keeps the dispatcher from receiving more messages
+than the handlers can cope with.
 
-Some handlers take a list of messages. If too few have arrived, the batch is *partial*: it waits a
-limited time for more messages before its handler starts.
+The terms:
 
-Each process has a *lane* (`QueueLane`) for each queue, and its lanes form a `LaneGroup`. A lane has
-a limited number of *slots*, each of which holds one batch. For example, a lane with 4 handlers
-normally has 4 slots. If 3 are in use, the dispatcher may receive one more batch for that lane. If
-the handlers are quick, the lane gets extra slots, so that it can *prefetch*: receive messages
-before a handler is free. The module `slots` computes these numbers.
+- A `Claim` is one received message. The claim is tracked until the message is *settled*, which
+  means that the handler's outcome is stored.
+- A `Batch` is the claims for one handler call. That is one claim, unless the handler takes a list
+  of messages. A *partial* batch is such a list that is not full yet, and waits briefly for more.
+- A *slot* is room for one batch. The dispatcher receives messages only for free slots.
+- A *lane* (`QueueLane`) counts the slots of one queue in one process. A `LaneGroup` is all the
+  lanes of one process.
 
-To avoid many small requests, a lane receives again only when the number of its slots in use has
-fallen to its `refill_threshold`.
+For example, a lane that may run 4 handlers at once normally has 4 slots. If 3 slots are in use, the
+dispatcher may receive one more batch for that lane. If the handlers are quick, the lane gets extra
+slots, so that it can *prefetch*: receive messages before a handler is free.
+
+To avoid many small requests, a lane does not receive whenever a slot becomes free. The lane waits
+until the number of slots in use has fallen to `lane.refill_threshold`.
 """
 
 from __future__ import annotations
@@ -84,7 +88,7 @@ class InFlight:
 
         # These three dicts are ordered sets.
         self._ready_queues = dict.fromkeys(self.lanes)
-        """The queues that might have messages."""
+        """The *ready* queues: those that might have messages."""
         self._lanes_with_partial_batch: dict[QueueLane, None] = {}
         """The lanes that have a partial batch."""
         self._unsettled: dict[Claim, None] = {}
@@ -124,8 +128,9 @@ class InFlight:
     def _reserve_in_group(self, group: LaneGroup) -> SlotReservation | None:
         """Reserves slots in the first lane that has free slots and might have messages.
 
-        Lanes are tried by `rank`, lowest first. Unless the order is strict, a lane's rank grows
-        with each batch that it receives, so that the queues take turns.
+        A lane's `rank` is its position in the order of lanes: the lowest rank is tried first. With
+        `strict_order`, ranks are fixed. Otherwise a lane's rank grows with each batch that it
+        receives, so that the queues take turns.
         """
         ready_lanes = [group.lanes[queue] for queue in self._ready_queues]
         for lane in sorted(ready_lanes, key=_BY_RANK):
@@ -135,8 +140,9 @@ class InFlight:
             max_slots = 1 if lane.settings.batch else MAX_RECEIVE_BATCH
             slots = min(count_reservable_slots(lane, capacity, idle_handlers), max_slots)
             if slots:
-                # Clear the queue's ready mark before the request is sent. If a new message arrives
-                # during the request, `mark_queues_ready` sets the mark again, and it must stay set.
+                # Remove the queue from the ready queues now, before the request is sent. If a new
+                # message arrives during the request, `mark_queues_ready` adds the queue again.
+                # Removing the queue after the request would lose that notification.
                 del self._ready_queues[lane.queue]
                 group.last_chosen_rank = lane.rank
                 self._add_slots_in_use(lane, slots)
@@ -181,10 +187,10 @@ class InFlight:
                 claim.message.delivery_count for batch in batches for claim in batch.claims
             ]
             lane.last_response_had_redelivery = max(delivery_counts, default=0) > 1
-            # The queue's delivery limit is not known here, so assume a last delivery in two cases:
-            # - A message was redelivered.
-            # - Exactly one batch arrived. The queue might have a limit of one delivery, because
-            #   such a queue returns only one message per request.
+            # The queue's delivery limit is unknown here. A message may be on its last delivery if:
+            # - It has been delivered before.
+            # - The queue allows only one delivery. Such a queue returns one message per request, so
+            #   this is possible whenever exactly one batch has arrived.
             may_have_last_delivery = lane.last_response_had_redelivery or len(batches) == 1
             if protect_last_delivery and may_have_last_delivery:
                 lane.batch_blocking_receive = batches[-1]  # batches start in order
@@ -237,8 +243,8 @@ class InFlight:
                 self._ready_queues[queue] = None
                 if self.strict_order:
                     continue
-                # A lane's rank does not grow while its queue is empty. Let it catch up with the
-                # others, or this queue would be preferred for a long time.
+                # A lane's rank does not grow while its queue is empty. Raise the rank to that of
+                # the lane chosen last, or this queue would be preferred for a long time.
                 for group in self.groups:
                     lane = group.lanes[queue]
                     lane.rank = max(lane.rank, group.last_chosen_rank)
@@ -268,7 +274,8 @@ class InFlight:
                 if lane.batch_blocking_receive is batch:
                     lane.batch_blocking_receive = None
 
-                # The more batches have ended recently, the more the lane prefetches.
+                # `recent_end_times` measures the handlers' speed, which decides how many batches
+                # the lane prefetches.
                 if batch.began_at is None:
                     # The batch went back to the queue before a handler was free for it. So the
                     # handlers have slowed down, and the lane must stop prefetching.

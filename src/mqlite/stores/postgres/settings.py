@@ -1,6 +1,7 @@
-"""Deals with server settings that would change the values that mqlite stores.
+"""Handles PostgreSQL settings that differ from what mqlite expects.
 
-Unsupported settings are refused. For a database encoding other than UTF8, parameters are adapted.
+mqlite refuses a connection whose settings would silently change stored values. A database encoding
+other than UTF8 is allowed, but the parameters of some statements must be adapted to it.
 """
 
 from __future__ import annotations
@@ -19,12 +20,14 @@ from mqlite.stores.postgres import statements
 IS_READ_COMMITTED_SQL: Final = """
     current_setting('transaction_isolation') IN ('read committed', 'read uncommitted')
 """.strip()
-"""SQL: whether each statement gets a new snapshot. PostgreSQL treats these two levels alike."""
+"""An SQL condition that is true if each statement of a transaction sees the latest committed data.
+PostgreSQL treats 'read uncommitted' the same as 'read committed'."""
 UNSUPPORTED_SETTING_SQL: Final = """
     CASE WHEN NOT current_setting('array_nulls')::boolean THEN 'array_nulls = off'
          WHEN current_setting('extra_float_digits')::int < 0 THEN 'a negative extra_float_digits' END
 """
-"""SQL: the description of a setting under which values would silently change, or NULL."""
+"""An SQL expression that checks for settings that would silently change values. The result is a
+description of the first such setting, or NULL if there is none."""
 _JSON_PARAMETER: Final = re.compile(r"\$(\d+)::text::jsonb")
 
 
@@ -40,14 +43,15 @@ def reject_unsupported_setting(setting_description: str | None) -> None:
 def adapt_parameters_to_encoding(
     encoding: str, sql: Sql, parameters: Sequence[Any]
 ) -> Sequence[Any]:
-    """Adapts the parameters of an engine statement for a database whose encoding is not UTF8.
+    """Adapts the parameters of a statement for a database whose encoding is not UTF8.
 
-    The server refuses characters that the encoding lacks. A statement that stores an error's text
-    must not fail for that reason, so such characters are escaped in its parameters.
+    The server refuses any character that the encoding lacks. That is acceptable for most
+    statements. But recording an error must not fail because of a character in the error's text. So
+    for a statement that stores such text, these characters are replaced by backslash escapes.
     """
     if encoding == "SQL_ASCII":
-        # This encoding stores any bytes, but cannot resolve \u escapes in JSON. So write the
-        # characters themselves.
+        # With this encoding, the server stores any bytes, but refuses JSON escapes such as \u00e9.
+        # So rewrite each JSON parameter to contain the characters themselves.
         json_numbers = _json_parameter_numbers(sql)
         return [
             json.dumps(json.loads(value), ensure_ascii=False) if number in json_numbers else value

@@ -33,7 +33,9 @@ _REASONS: Final = {
     sqlite3.SQLITE_NOTADB: ("storage", "{file} is damaged"),
     sqlite3.SQLITE_NOMEM: ("storage", "SQLite is out of memory"),
 }
-"""The `reason` and message of Unavailable, by SQLite's result code."""
+"""The result codes that count as a *database failure*: a problem with the file, the disk, memory or
+a lock, rather than with the statement. Each code maps to the `reason` and the message of the
+`Unavailable` error that mqlite raises for it."""
 DAMAGED_HELP: Final = "; see 'The database fails' in docs/operations.md"
 _HELP_BY_CODE: Final = {
     sqlite3.SQLITE_CORRUPT: DAMAGED_HELP,
@@ -43,15 +45,22 @@ _HELP_BY_CODE: Final = {
 
 
 class FileLost(sqlite3.OperationalError):
-    """The database file was moved or deleted. SQLite has this error code, but never checks for the
-    condition in WAL mode, so we raise it ourselves."""
+    """The database file was moved or deleted.
+
+    SQLite has an error code for this, but does not detect the situation when it uses a write-ahead
+    log. So mqlite detects it, and raises this imitation of SQLite's error.
+    """
 
     sqlite_errorcode = sqlite3.SQLITE_READONLY_DBMOVED
     sqlite_errorname = "SQLITE_READONLY_DBMOVED"
 
 
 def _result_code(error: sqlite3.Error) -> int:
-    """Returns the extended result code if `_REASONS` lists it, otherwise the primary code."""
+    """Returns the error's code for a lookup in `_REASONS`.
+
+    SQLite reports a specific *extended* code, such as SQLITE_IOERR_READ. If `_REASONS` does not
+    list that code, this function returns the general *primary* code, such as SQLITE_IOERR.
+    """
     code: int = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
     return code if code in _REASONS else code & 0xFF  # the low byte is the primary code
 
@@ -70,8 +79,8 @@ def is_disk_full(error: sqlite3.Error) -> bool:
 def as_unavailable_error(
     error: BaseException, file: str = "the database file"
 ) -> Unavailable | None:
-    """Returns an `Unavailable` if `error` is a database failure that wrote nothing, otherwise None.
-    `file` names the database in the message."""
+    """Converts a database failure to an `Unavailable` error. Returns None for any other error.
+    `file` is the text by which the error's message refers to the database."""
     if not isinstance(error, sqlite3.Error) or (code := _result_code(error)) not in _REASONS:
         return None
     reason, text = _REASONS[code]
@@ -83,7 +92,7 @@ def as_unavailable_error(
 
 
 def raise_if_database_failure(error: sqlite3.Error, file: str = "the database file") -> None:
-    """Raises Unavailable if `error` is a database failure. Otherwise it returns and the caller
-    re-raises, so that the error does not become its own cause."""
+    """Raises Unavailable if `error` is a database failure. For any other error, this function does
+    nothing, and the caller should re-raise the original error."""
     if (translated := as_unavailable_error(error, file)) is not None:
         raise translated from error
