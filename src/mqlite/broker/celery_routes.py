@@ -1,8 +1,14 @@
 """Checks a producer's change to the routing table of mqlite's Celery integration.
 
-The table is a set of bindings, each of which routes the matching messages of an exchange to a
-queue. A producer, which has only the permission `send`, may add one binding at a time. It may not
-add one that would let it copy the messages of another queue.
+In Celery, a producer sends a message to an *exchange*, together with a *routing key* such as
+"orders.eu". A *binding* connects an exchange to a queue, and has a pattern such as "orders.*". The
+queue gets a copy of each message whose routing key matches the pattern. The routing table is the
+set of all bindings.
+
+A producer has only the permission `send`, but needs to add bindings for the queues that it sends
+to. A new binding could be abused to get copies of the messages that are meant for another queue. So
+the broker lets a producer add only one binding per request, and checks that binding. Any other
+change to the table needs the permission `manage`.
 """
 
 from __future__ import annotations
@@ -20,10 +26,12 @@ DECODING_ERRORS: Final = (msgspec.DecodeError, ValueError, TypeError, RecursionE
 
 
 def check_routing_table_write(request: SetValue, stored_table: bytes, max_bytes: int) -> None:
-    """Raises PermissionDenied unless the write adds exactly one permitted binding to the stored
-    table, and changes nothing else."""
-    # A producer may fill only half of the maximum size. The rest is reserved for workers, which
-    # cannot start without their own bindings.
+    """Checks a producer's request to replace `stored_table` with the table in `request.data`.
+
+    Raises PermissionDenied unless the only difference is one new, permitted binding.
+    """
+    # A producer must not give the table a time to live, and may fill only half of `max_bytes`. The
+    # other half is reserved for workers, which cannot start without adding their own bindings.
     if not request.ttl_ms and len(request.data) <= max_bytes // 2:
         with suppress(*DECODING_ERRORS):
             old = msgspec.json.decode(stored_table, type=CeleryRoutes)
@@ -39,11 +47,11 @@ def check_routing_table_write(request: SetValue, stored_table: bytes, max_bytes:
 
 
 def _check_binding(added: ExchangeBinding, routes: CeleryRoutes) -> None:
-    """Raises PermissionDenied if the binding would copy another queue's messages, which needs
-    `manage`.
+    """Raises PermissionDenied if the added binding could match messages of another queue.
 
-    Bindings of the type "direct" may overlap, because by default Celery gives all queues the same
-    such binding, and sends to each queue by its name.
+    Two bindings whose exchange type is "direct" may match the same messages. This exception is
+    needed because, by default, Celery binds every queue to one direct exchange with one routing
+    key. Celery then bypasses those bindings, and sends each message to a queue by name.
     """
     for other in routes.bindings:
         if (
@@ -60,13 +68,15 @@ def _check_binding(added: ExchangeBinding, routes: CeleryRoutes) -> None:
 
 def _may_overlap(one: ExchangeBinding, other: ExchangeBinding) -> bool:
     """Whether a routing key might match both bindings. When in doubt, returns True."""
+    # A "fanout" exchange ignores routing keys, and sends every message to all its queues.
     if "fanout" in (one.exchange_type, other.exchange_type):
         return True
+    # A pattern consists of words that are separated by dots. The wildcard "*" matches one word, and
+    # "#" matches any number of words.
     left, right = one.pattern.split("."), other.pattern.split(".")
     if "#" not in (*left, *right) and len(left) != len(right):
         return False
-    # Compare the words from the start and then from the end, each time up to the first "#". In a
-    # pattern, "*" matches one word and "#" any number of words.
+    # Compare the words from the start and then from the end, each time up to the first "#".
     for pairs in (zip(left, right, strict=False), zip(left[::-1], right[::-1], strict=False)):
         for left_word, right_word in pairs:
             words = (left_word, right_word)

@@ -1,8 +1,17 @@
 """The sync client's pool of keep-alive connections to one broker.
 
-The pool sends attempts, which are single HTTP requests; retrying is up to its caller. An
-interrupt such as KeyboardInterrupt may strike at any point, and must not make `close` hang. The
-pool resets itself after a fork or gevent's monkey patching.
+An *attempt* is a single HTTP request to the broker. The pool never retries a failed attempt; the
+pool's caller decides whether to make another.
+
+The pool must cope with three events:
+
+- An interrupt, such as KeyboardInterrupt, can end an attempt at any line. `close` waits for the
+  running attempts, so an interrupted attempt must still be marked as ended.
+- After a fork, the child must not use the parent's connections and locks.
+- After the gevent library has monkey-patched `socket` and `threading`, the existing connections
+  and locks would block all of gevent's greenlets.
+
+In the last two cases, the pool drops its connections and creates new locks.
 """
 
 from __future__ import annotations
@@ -36,7 +45,7 @@ class BrokerConnectionPool:
     """A thread-safe pool of connections to one broker. Each attempt has a connection to itself."""
 
     def __init__(self, config: ClientConfig) -> None:
-        # After a fork or monkey patching, this runs the hooks at the end of this module.
+        # If the process has forked or been monkey-patched, reset the existing pools first.
         forks.reset_if_forked_and_get_pid()
         self._config = config
         self._origin = config.build_origin()
@@ -62,7 +71,8 @@ class BrokerConnectionPool:
             send_failure = self._try_to_send(connection, attempt)
             outcome = send_failure or connection.read_response()
         finally:
-            # Release this first: `close` waits for it, and an interrupt may cut this block short.
+            # `close` waits for this lock. Release the lock first, because an interrupt could stop
+            # the following lines from running.
             running.in_progress_lock.release()
             self._running_attempts.discard(running)
             self._return_connection(running.connection, usable=isinstance(outcome, Response))
@@ -71,8 +81,12 @@ class BrokerConnectionPool:
         return outcome
 
     def send_undo(self, attempt: Attempt) -> None:
-        """Sends the request that returns the messages of an interrupted receive to their queue, and
-        ignores the outcome. It uses a new connection, so it also works after `close`."""
+        """Sends an attempt that undoes an interrupted receive, and ignores the outcome.
+
+        The broker may already have handed out messages for that receive. The attempt asks the
+        broker to put those messages back in their queue. This method opens a new connection, so it
+        works even after `close`.
+        """
         connection = HttpClientConnection(self._origin)
         connection.timeout = attempt.timeout_s
         try:
@@ -85,14 +99,19 @@ class BrokerConnectionPool:
             connection.close()
 
     def sleep_unless_closed(self, seconds: float) -> Closed | None:
-        """Sleeps before a retry. If the client is closed meanwhile, immediately returns a Closed
-        error. The error is returned instead of raised, because the caller may have a more specific
-        one to raise."""
+        """Sleeps before a retry, and returns None.
+
+        If the client is closed during the sleep, this method wakes early and returns a Closed
+        error. It does not raise the error, because the caller may have a more specific error.
+        """
         return client_closed_error() if self._closed.wait(seconds) else None
 
     def close(self) -> None:
-        """Refuses new attempts, and aborts those that wait for messages or renew leases. Then waits
-        for the attempts of other threads to end."""
+        """Closes the pool, so that it refuses new attempts.
+
+        Running attempts that wait for messages or renew leases are aborted. This method then waits
+        until the attempts of all other threads have ended.
+        """
         forks.reset_if_forked_and_get_pid()
         with self._lock:
             self._closed.set()
@@ -122,8 +141,8 @@ class BrokerConnectionPool:
                 running.connection.close()
 
     def reset_for_gevent(self) -> None:
-        """Starts afresh after gevent's monkey patching, because the old TLS context would still
-        create blocking sockets."""
+        """Resets the pool after gevent's monkey patching. This includes rebuilding `_origin` (the
+        broker's address and TLS context), because the old context would create blocking sockets."""
         self._origin = self._config.build_origin()
         self.drop_inherited_state()
 
@@ -139,13 +158,17 @@ class BrokerConnectionPool:
     def _try_to_send(
         self, connection: HttpClientConnection, attempt: Attempt
     ) -> AttemptResult | None:
-        """Sends the request. Returns None on success, and otherwise the failure. That is normally
-        `RequestNotSent`, because the broker cannot act on an incomplete request."""
+        """Sends the request, and returns None if that succeeds.
+
+        If sending fails, this method normally returns `RequestNotSent`, because the broker cannot
+        act on an incomplete request. If the request was rejected as too large, it returns that
+        response instead.
+        """
         try:
             self._connect_and_send(connection, attempt)
         except OSError as error:
             if is_signal_timeout(error):
-                raise
+                raise  # The application's signal handler raised this error, not the socket.
             return self._read_early_rejection(connection, error) or RequestNotSent(
                 describe_network_error(error)
             )
@@ -157,7 +180,8 @@ class BrokerConnectionPool:
             connection.connect()
         assert connection.sock is not None
         if attempt.aborted_on_close and self._closed.is_set():
-            # `close` may have run before there was a socket to shut down.
+            # `close` aborts an attempt by shutting its socket. If `close` ran before the socket
+            # existed, the attempt has to abort itself.
             raise client_closed_error()
         # Setting the timeout costs a system call, so set it only if it has changed.
         if connection.sock.gettimeout() != attempt.timeout_s:

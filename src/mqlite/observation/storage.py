@@ -1,8 +1,8 @@
-"""Measures the outcomes and durations of storage operations, each of which is one transaction or
-read.
+"""Measures how long database operations take, and how they end.
 
-The statistics form a table, with one cell for each combination of kind (read, write or
-transaction), outcome and error code.
+An *operation* is one transaction or one read. `StorageMeter` keeps the statistics in a table. The
+table has one *cell* for each combination of the operation's kind (such as "read"), its outcome
+(such as "ok"), and its error code. Each cell holds a histogram of durations.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from mqlite.observation.vocabulary import (
 from mqlite.runtime.locks import new_lock
 
 _BUFFER_SIZE: Final = 1024
-"""Durations are buffered until there are this many, because appending to a deque is cheaper than
-taking a lock."""
+"""How many durations a cell buffers before they are added to its histogram. Updating the histogram
+needs a lock, whereas appending to the buffer does not."""
 
 
 class MeasurableOperation(Protocol):
@@ -53,8 +53,8 @@ class ResultWaiter(Protocol):
 
 
 class MeasuredBlock:
-    """A context manager that measures its block as one operation, which failed if the block
-    raises."""
+    """A context manager that measures its `with` block as one operation. If the block raises an
+    exception, the operation counts as failed."""
 
     __slots__ = ("_meter", "_operation", "_started")
 
@@ -128,9 +128,11 @@ class StorageMeter:
 
     def __init__(self, now: Callable[[], int], log: FailureLog) -> None:
         self.on_measurement: Callable[[int, float], None] = lambda cell_number, seconds: None
-        """A hook that is called with the cell number and the duration of every operation. It does
-        nothing by default. A store replaces it to share the measurements with other processes,
-        which pass them to `merge_from_process`."""
+        """A callback that receives the cell number and the duration of every operation.
+
+        By default, the callback does nothing. A store can replace it to share the measurements with
+        other processes. Those processes add the measurements with `merge_from_process`.
+        """
         self._now = now
         self._log = log
         self._lock = new_lock()
@@ -145,8 +147,8 @@ class StorageMeter:
         self._success_cells = {kind: self._cells[kind, "ok", ""] for kind in OPERATION_KINDS}
 
     def record_success(self, kind: OperationKind, started: float) -> None:
-        """Counts a successful operation. `started` is the `perf_counter` time at which it was
-        requested."""
+        """Counts a successful operation. `started` is the value of `perf_counter` at the time when
+        the operation was requested."""
         cell = self._success_cells[kind]
         buffered = cell.buffered
         seconds = perf_counter() - started
@@ -175,16 +177,19 @@ class StorageMeter:
     def merge_from_process(
         self, cell_number: int, bucket_counts: Sequence[int], seconds: float
     ) -> None:
-        """Adds another process's operations to a cell: their counts by bucket, and their total
-        duration."""
+        """Adds another process's operations to a cell. `bucket_counts` is the number of operations
+        in each bucket of the histogram, and `seconds` is their total duration."""
         with self._lock:
             for cell in self._cells.values():
                 if cell.number == cell_number:
                     cell.durations.merge(bucket_counts, seconds)
 
     def record_retry(self) -> None:
-        """Counts a retry after a transient error. It is attributed to the next write that finishes,
-        which is normally the one that retried."""
+        """Counts a retry after a transient error.
+
+        The retried operation has no outcome yet, so its cell is unknown. The retry is therefore
+        added to the cell of the next write that finishes, which is normally the retried operation.
+        """
         with self._lock:
             self._pending_retries += 1
 

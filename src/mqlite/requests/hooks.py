@@ -1,7 +1,8 @@
 """Lets a tracing integration, such as OpenTelemetry, wrap every request and handler call.
 
-A hook applies to the whole process. If none is installed, the only cost for a request is a check of
-`installed_hooks`, and a handler call costs nothing extra.
+A *request* is a call to mqlite, such as sending a message. A *handler* is the application's
+function that processes received messages. The integration installs a `Hook`, which applies to the
+whole process. While no hook is installed, this module adds almost no overhead.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ if TYPE_CHECKING:
 
 
 class RequestCall:
-    """The record of one request, which the hooks see. A hook may replace `request` before it runs.
-    Afterwards, `result` or `error` is set."""
+    """One request, as the hooks see it. Before the request runs, a hook may replace the attribute
+    `request`. After the request has run, either `result` or `error` is set."""
 
     result: Any = None
     error: BaseException | None = None
@@ -39,9 +40,11 @@ class HandlerCall:
 class Hook(Protocol):
     """Provides context managers that wrap each request and each handler call.
 
-    The context managers run in the thread or task that makes the request or calls the handler. They
-    are not passed an exception of the request or handler; it is recorded in `call` instead. An
-    exception that a context manager raises is only logged.
+    The context managers run in the thread or task that makes the request or calls the handler.
+
+    If the request or handler raises an exception, `__exit__` does not receive that exception. The
+    hook finds the exception in `call` instead. If a context manager itself raises an exception,
+    mqlite logs the exception and continues.
     """
 
     def around_request(self, call: RequestCall, /) -> AbstractContextManager[None]: ...
@@ -53,8 +56,11 @@ installed_hooks: tuple[Hook, ...] = ()
 
 
 def install(hook: Hook) -> None:
-    """Installs a hook, replacing any installed hook of the same class. A receiver that was started
-    while no hook was installed does not call hooks for its handlers."""
+    """Installs a hook, replacing any installed hook of the same class.
+
+    Install hooks before starting a receiver (the loop that calls a handler). A receiver that starts
+    while no hook is installed never calls `around_handler`.
+    """
     global installed_hooks
     uninstall(type(hook))
     installed_hooks += (hook,)
@@ -70,7 +76,7 @@ def _log_exceptions() -> Generator[None]:
     try:
         yield
     except Exception:
-        # Imported late, because it would slow down a script that only sends.
+        # Importing `logging` is slow, so this import is delayed until there is something to log.
         from mqlite.runtime.safe_logging import get_logger
 
         get_logger("mqlite").exception("tracing failed; the operation continues")
@@ -81,7 +87,7 @@ def _enter_all(hook_contexts: Iterable[AbstractContextManager[None]]) -> ExitSta
     entering or exiting one is only logged."""
     with ExitStack() as stack:
         for hook_context in hook_contexts:
-            # Entered first, so that it catches errors from the hook's `__exit__`.
+            # The stack exits in reverse order, so this catches errors from the hook's `__exit__`.
             stack.enter_context(_log_exceptions())
             with _log_exceptions():  # catches errors from the hook's `__enter__`
                 stack.enter_context(hook_context)
@@ -105,8 +111,11 @@ def enter_handler_hooks(
 
 @contextmanager
 def request_hooks(request: Any) -> Generator[RequestCall]:
-    """Enters the hooks for a request. The `with` block must run the yielded call's `request`, and
-    set its `result`."""
+    """Wraps a request in the installed hooks, and yields a `RequestCall`.
+
+    The `with` block must run `call.request`, which a hook may have replaced. The block must then
+    store the result in `call.result`.
+    """
     call = RequestCall(request)
     hook_contexts = _enter_all(hook.around_request(call) for hook in installed_hooks)
     try:

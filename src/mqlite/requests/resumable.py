@@ -1,12 +1,18 @@
 """Requests for *resumable* jobs, which can save their progress, pause, and continue later.
 
-A job can pause until a given time, until its child jobs have finished, or until a *signal* (a named
-value) is sent to it. A paused job does not occupy a worker: the worker gives up its lease on the
-job's message, and the job is run again when the wait is over. The job's results and waits are
-stored as named records, which `list_steps` returns.
+A job can pause in three ways, each of which is called a *wait*:
 
-Workers send the requests `SaveCheckpoint`, `Park` and `Gather`. The functions at the end of this
-module are for applications, and become methods of `MQ` and `AsyncMQ`.
+- It can sleep until a given time.
+- It can wait for a *signal*, which is a named value that the application sends to the job.
+- It can start child jobs, and wait until they have ended. This is called a *gather*.
+
+A worker holds a *lease* (a time-limited lock) on the message of the job that it runs. When the job
+pauses, the worker gives up the lease and is free for other jobs. When the wait is over, the job's
+code runs again from the start. So that no work is repeated, mqlite stores the job's intermediate
+results and its waits as named *records*.
+
+Workers send the requests `SaveCheckpoint`, `Park` and `Gather`. Applications call the functions at
+the end of this module, as methods of the clients `MQ` and `AsyncMQ`.
 """
 
 from __future__ import annotations
@@ -23,26 +29,33 @@ from mqlite.types.jobs import Job, OutJob, new_call_id
 
 
 class SaveCheckpoint(Request[bool]):
-    """Saves a named record for the job of a leased message, and returns whether it was stored."""
+    """Saves a record for a running job, and returns whether the record was stored. The first three
+    fields identify the job's message and the worker's lease."""
 
     queue: str = ""
     seq_number: Int64 = 0
     lock_token: str = ""
     kind: str = "checkpoint"
-    """One of:
+    """What the record holds:
 
     - "step": a result that is computed once. The first value that is saved under the name is kept.
     - "checkpoint": a value that the job may overwrite. The latest value is kept.
-    - "wait": records that a wait for a signal has timed out.
-    - "gather": records that a child job did not complete.
-    - "signal": sets the `fatal` flag of a signal that the job has received. The signal's value
-      does not change.
+    - "wait": the fact that a wait for a signal has timed out.
+    - "gather": the fact that a child job did not complete.
+    - "signal": a signal that the job has already received. A worker saves this kind only to change
+      `fatal`, so the signal keeps its stored value.
     """
     name: str = ""
     value: Any = None
     fatal: bool = False
-    """Whether this record made the job's attempt fail. If so, retrying the job restarts a "wait" or
-    "gather", and sending a new signal replaces a "signal"."""
+    """Whether this record made the job fail.
+
+    Suppose that a wait times out, and the job does not catch the error. Every later run would read
+    the stored timeout, and fail again. So mqlite allows a fatal record to be replaced:
+
+    - When the application retries the job, a fatal "wait" or "gather" starts again.
+    - When the application sends a signal again, the new signal replaces a fatal "signal".
+    """
 
 
 class Park(Release):
@@ -53,14 +66,14 @@ class Park(Release):
     """
 
     kind: str = ""
-    """What the job waits for: "sleep" for a time, "wait" for a signal, or empty to continue
-    immediately."""
+    """The kind of wait: "sleep" to wait until the deadline, or "wait" to wait for a signal. If this
+    is empty, the job can continue immediately."""
     name: str = ""
 
 
 class Gather(Release):
     """Gives up the job's lease, and pauses the job until the group of child jobs with this `name`
-    has ended. The first request for that name enqueues the children, which are `jobs`."""
+    has ended. The first request with that name also enqueues `jobs` as the children."""
 
     name: str = ""
     jobs: list[OutJob] = []
@@ -80,8 +93,11 @@ class SignalJob(Request[Job]):
 
 
 class ListSteps(Request[StepPage]):
-    """Lists a job's saved records: up to `limit` of those whose numbers are above `after`. If
-    `name` is given, it lists only records with that name."""
+    """Lists one page of a job's records.
+
+    Records are numbered. The page holds up to `limit` records whose numbers are above `after`. If
+    `name` is given, only records with that name are listed.
+    """
 
     id: str = ""
     name: str = ""
@@ -101,11 +117,11 @@ def signal_job(job: JobRef, name: str, value: Any = None) -> Request[Job]:
     of JSON, as the result of `wait_signal(name)`. You can send the signal before the job waits.
 
     If the job already has a signal with this name, the earlier signal is kept, and the returned
-    job's `duplicate` is true. There is one exception: if the job failed because the earlier value
-    did not fit the `type` of its `wait_signal`, the new signal replaces the earlier signal.
+    job's `duplicate` is true. There is one exception. If the job failed because the earlier value
+    did not match the `type` passed to `wait_signal`, the new signal replaces the earlier signal.
 
-    If the job had already ended, its `finished` is true. A failed job keeps the signal, and
-    receives it after `retry_job`.
+    If the job has already ended, the returned job's `finished` is true. A failed job keeps the
+    signal, and receives it after you call `retry_job`.
 
     Raises NotFound, MessageTooLarge.
     """

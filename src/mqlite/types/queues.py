@@ -19,17 +19,18 @@ ORDERING_MODES: Final[tuple[OrderingMode, ...]] = ("standard", "group_fifo", "st
 class QueueConfig(msgspec.Struct, kw_only=True, frozen=True):
     """A queue's settings.
 
-    The `dlq_*` settings limit the dead letters, the messages that have failed for good. 0 inherits
-    the limit given to `mqlite.open` or the broker, and -1 is unlimited.
+    A message that has failed for good is kept as a *dead letter*. The `dlq_*` settings limit the
+    age, number and total size of the queue's dead letters. For these settings, -1 means no limit.
+    The value 0 means that the queue uses the limit that was given to `mqlite.open` or the broker.
     """
 
-    # The text in each annotation is the help for that setting's command-line option. In it,
-    # "(0: 30s)" means that the value 0 stands for 30 seconds.
+    # The string in each annotation is the help text of the setting's command-line option. In a help
+    # text, "(0: 30s)" means that the value 0 stands for 30 seconds.
     lock_duration_ms: Annotated[int, "lease of a delivery (0: 30s)"] = 30_000
     max_delivery_count: Annotated[int, "deliveries before a message is dead-lettered (0: 10)"] = 10
     default_ttl_ms: Annotated[int, "default time to live (0: unlimited)"] = 0
     dead_letter_on_expire: Annotated[bool, "dead-letter what expires (default true)"] = True
-    """Whether a message whose time to live ends becomes a dead letter, or is discarded."""
+    """If true, an expired message becomes a dead letter. If false, it is discarded."""
     dedup_window_ms: Annotated[int, "dedup window (0: off)"] = 0
     ordering_mode: Annotated[OrderingMode, ", ".join(ORDERING_MODES)] = "standard"
     dlq_max_age_ms: Annotated[
@@ -38,7 +39,7 @@ class QueueConfig(msgspec.Struct, kw_only=True, frozen=True):
     dlq_max_count: Annotated[int, "keep this many dead letters (0, -1: as above)"] = 0
     dlq_max_bytes: Annotated[int, "keep dead letters up to this size (0, -1: as above)"] = 0
 
-    # Add new settings at the end: `PYTHON_ONLY_SETTINGS` is all the settings from here on.
+    # The settings from here on make up `PYTHON_ONLY_SETTINGS`. Add any new setting at the end.
     retry_initial_delay_ms: Annotated[int, "delay before the first retry"] = 0
     retry_max_delay_ms: Annotated[int, "upper bound of the retry delay"] = 0
     retry_multiplier: Annotated[float, "growth of the retry delay"] = 2.0
@@ -50,8 +51,11 @@ class QueueConfig(msgspec.Struct, kw_only=True, frozen=True):
     """Whether `max_delivery_count` counts all deliveries of a message, or only the failed ones."""
     retain_completed_ms: Annotated[int, "keep finished messages this long"] = 0
     keep_leases: Annotated[bool, "leases taken directly on the file outlive their process"] = False
-    """Whether leases always last until they expire. By default, a process that opens the database
-    itself, without a broker, loses its leases when it ends."""
+    """Whether a lease (a receiver's time-limited lock on a message) outlives the receiver.
+
+    This matters only for a process that opens the database directly, without a broker. By default,
+    its leases are released when the process ends. If this is true, they last until they expire.
+    """
     claim_order: Annotated[ClaimOrder, "sequence or due_time"] = "sequence"
     """Whether messages of equal priority are delivered by sequence number or by due time."""
 
@@ -59,8 +63,11 @@ class QueueConfig(msgspec.Struct, kw_only=True, frozen=True):
 SETTING_TYPES: Final[dict[str, Any]] = get_type_hints(QueueConfig)
 _NAMES: Final = list(SETTING_TYPES)
 PYTHON_ONLY_SETTINGS: Final = frozenset(_NAMES[_NAMES.index("retry_initial_delay_ms") :])
-"""The settings that Go mqlite, the original implementation, lacks. An update that omits one keeps
-its value, because the client may not know the setting."""
+"""The settings that do not exist in mqlite's original implementation, which is written in Go.
+
+A client may not know these settings. So if a request to update a queue omits such a setting, the
+queue keeps its current value for that setting.
+"""
 
 
 class QueueSettings(TypedDict, total=False):
@@ -86,8 +93,11 @@ class QueueSettings(TypedDict, total=False):
 
 
 class QueueInfo(msgspec.Struct, kw_only=True, frozen=True):
-    """A queue as `list_queues` returns it. `generation` changes when the queue is recreated;
-    `delete_queue` can check it, to spare a newer queue of the same name."""
+    """A queue as `list_queues` returns it.
+
+    `generation` changes when the queue is deleted and created again. Pass it to `delete_queue` to
+    make sure that you do not delete a newer queue with the same name.
+    """
 
     name: str
     kind: QueueKind
@@ -97,7 +107,7 @@ class QueueInfo(msgspec.Struct, kw_only=True, frozen=True):
 
 
 class SubscriptionInfo(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
-    """A subscription; an empty `expr` matches every message."""
+    """A subscription to a topic. `expr` is its filter. An empty filter matches every message."""
 
     topic: str
     name: str
@@ -114,9 +124,13 @@ class TopicInfo(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
 
 
 class FilterTest(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
-    """The result of `test_filter`. `valid` means that the filter compiles, `ran` that a sample
-    message was given, and `matched` that the filter accepts it. `error` says why it failed to
-    compile or to run."""
+    """The result of `test_filter`.
+
+    - `valid` is true if the filter compiles.
+    - `ran` is true if the filter was run on a sample message.
+    - `matched` is true if the filter accepted that message.
+    - `error` says why the filter failed to compile or to run.
+    """
 
     valid: bool
     error: str = ""
@@ -139,10 +153,13 @@ class QueueStats(msgspec.Struct, kw_only=True, frozen=True):
 
 
 class QueueOverview(QueueStats, kw_only=True, frozen=True):
-    """`QueueStats` with further details, as `list_stats` returns them. `retrying` counts the
-    messages that have failed and are not dead letters. `topic` is set for a subscription.
-    `next_lease_end_ms` is when the earliest lease expires unless it is renewed, or 0 if there is
-    none."""
+    """`QueueStats` with further details, as `list_stats` returns them.
+
+    - `topic` is the name of the topic if the queue belongs to a subscription.
+    - `retrying` counts the messages that have failed but are not dead letters.
+    - `next_lease_end_ms` is the earliest time at which a lease will expire unless it is renewed.
+      The value is 0 if no message is leased.
+    """
 
     kind: QueueKind
     topic: str = ""
@@ -153,7 +170,7 @@ class QueueOverview(QueueStats, kw_only=True, frozen=True):
 
 
 class StoreStatus(msgspec.Struct, kw_only=True, frozen=True):
-    """A snapshot of the database for an operator; never holds a credential.
+    """A snapshot of the database for an operator. It never contains a password or token.
 
     `pragmas` are the settings read from the open database, and `warnings` lists problems. Sizes are
     file sizes, so they are 0 for a database in memory.

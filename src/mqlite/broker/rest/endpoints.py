@@ -1,7 +1,11 @@
 """The small framework behind the REST API `/v1`.
 
-Handlers are registered in an `EndpointTable`, which finds them by path. `RestEndpoint` looks up the
-topic in the path, decodes the body and calls the handler, which returns a `RestReply`.
+A *handler* is an async function that takes a `RestRequest` and returns a `RestReply`. A
+`RestEndpoint` pairs a handler with an HTTP method and a path, such as `GET /topics/{topic}`. An
+`EndpointTable` finds the endpoints for a request's path.
+
+List endpoints return their items in pages. Each page comes with a *cursor*: a string that marks the
+page's last item. The client sends the cursor back to get the next page.
 """
 
 from __future__ import annotations
@@ -60,8 +64,11 @@ def first_query_value(query: str, name: str) -> str:
 def split_page(
     items: Sequence[T], limit: int, cursor_after: Callable[[T], str]
 ) -> tuple[Sequence[T], str]:
-    """Returns the first `limit` items and the cursor of the next page, which is empty if there are
-    no more. Fetch `limit + 1` items for this: the extra item shows that there is a next page."""
+    """Returns the first `limit` items, and the cursor that leads to the next page.
+
+    The caller must fetch `limit + 1` items, because the extra item shows that there is a next page.
+    Without an extra item, the returned cursor is empty.
+    """
     page_items = items[:limit]
     next_cursor = cursor_after(page_items[-1]) if len(items) > limit else ""
     return page_items, next_cursor
@@ -118,15 +125,18 @@ class RestRequest(msgspec.Struct):
         return first_query_value(self.query_string, name)
 
     def cursor_name(self) -> str:
-        """For a list sorted by name, returns the name after which the cursor continues. Raises
-        InvalidArgument."""
+        """Decodes the cursor of a list that is sorted by name. Returns the last name of the
+        previous page, or an empty string for the first page. Raises InvalidArgument."""
         cursor = self.query_parameter("cursor")
         return notation.decode_name_cursor(cursor) if cursor else ""
 
     def cursor_row_number(self, kind: RowKind) -> int:
-        """For a list sorted newest first, returns the row number at which the previous page ended,
-        or the largest integer for the first page. The cursor encodes that row number as a UUID of
-        this `kind`. Raises InvalidArgument."""
+        """Decodes the cursor of a list that is sorted newest first. Raises InvalidArgument.
+
+        Returns the number of the database row at which the previous page ended, or the largest
+        integer for the first page. The API shows row numbers as UUIDs, so the cursor holds a UUID.
+        `kind` is the kind of row that this UUID must refer to.
+        """
         cursor = self.query_parameter("cursor")
         if not cursor:
             return MAX_INT64
@@ -137,7 +147,8 @@ class RestRequest(msgspec.Struct):
         return row_number
 
     def page_size(self, default: int = 100) -> int:
-        """Returns the query parameter `limit`, or the default unless it is a positive integer."""
+        """Returns the query parameter `limit`, capped at `MAX_ITEMS`. Returns `default` if the
+        parameter is missing or is not a positive integer."""
         text = self.query_parameter("limit")
         number = int(text) if _INTEGER.fullmatch(text) else 0
         return min(number, fields.MAX_ITEMS) if number > 0 else default
@@ -158,7 +169,8 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
     is_body_optional: bool = False
     """Whether the body may be empty or null."""
     is_settlement: bool = False
-    """Whether the endpoint acts on leased messages. The broker keeps capacity free for that."""
+    """Whether the endpoint acts on messages that the client has already received, for example to
+    acknowledge them. The broker reserves some of its capacity for such requests."""
 
     # Only the OpenAPI document uses these.
     response_type: Any = None
@@ -180,8 +192,8 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
     def build_route(
         self, method: str, path_parameters: dict[str, str], query_string: str, raw_path: str
     ) -> HttpRoute:
-        """Returns the route through which the broker runs this endpoint for one URL. `method` is
-        the endpoint's own method, or HEAD."""
+        """Returns an `HttpRoute`, which tells the broker how to handle a request for one URL of
+        this endpoint. `method` is the endpoint's own method, or HEAD."""
         return HttpRoute(
             label=self.name,
             required_permission=self.required_permission,
@@ -248,8 +260,9 @@ class EndpointTable:
     def __init__(self) -> None:
         self.endpoints: list[RestEndpoint] = []
         self._routing_tree: dict[str | None, Any] = {}
-        """A tree of dictionaries by path segment. The key None holds a path's endpoints by
-        method."""
+        """Nested dictionaries, with one level for each path segment. At the end of a path, the key
+        None leads to the endpoints by method. For example, `GET /topics/{topic}` is stored at
+        `tree["topics"]["{}"][None]["GET"]`."""
 
     def endpoint(
         self, method: str, path: str, required_permission: RequiredPermission, **options: Any

@@ -1,14 +1,18 @@
-"""Restores the jobs that a failure canceled, when the failed job is retried.
+"""Restores the dependents of a failed job when that job is retried.
 
 A dependent is a job that runs after other jobs, its predecessors. Suppose that B runs after A:
 
-1. A fails, so B is canceled. B's message is kept in `mqlite_finished`. B gives up its unique key,
-   the key that stops duplicates of B from being enqueued.
+1. A fails, so B is canceled. B's message leaves its queue, but is *kept* in the table
+   `mqlite_finished`. B also gives up its *unique key*, which stopped duplicates of B from being
+   enqueued. B's row remembers that key in the column `former_key`.
 2. A is retried. This module moves B's message back to its queue, gives B its key back, and makes B
    wait for A again.
 
-A job and its message share one sequence number, `seq`. The generators here yield SQL to the store,
-which runs it and sends back the rows; see `engine/steps.py`.
+A job and its message share one sequence number, `seq`. A job's state is called its *phase*. For
+example, a job that waits for its predecessors has the phase "blocked".
+
+The generators here yield SQL to the store, which runs the SQL and sends back the rows; see
+`engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -60,8 +64,8 @@ RESTORE_MESSAGES: Final = Sql.write(f"""
 """)
 """Copies kept messages back into their queue.
 
-A message whose time is in the future becomes 'scheduled'. Any other message becomes 'deferred',
-which hides it from receivers while its job waits for predecessors.
+A message that is not due yet becomes 'scheduled'. Any other message becomes 'deferred', which hides
+the message from receivers while its job waits for predecessors.
 
 The column `line` names the message's FIFO group: a set of messages that are delivered in order. In
 a `strict_fifo` queue, all messages form one group, named ''. The column `head` is 1 if no earlier
@@ -79,7 +83,7 @@ RESTORE_JOBS: Final = Sql.write(f"""
            finished_at = 0, forget_at = 0, error = '', arguments = NULL
      WHERE {_SEQ_IN_LIST}
 """)
-"""Makes canceled dependents unfinished again, by resetting their `phase` (the job's state).
+"""Makes canceled dependents unfinished again, by resetting their phase.
 
 `waiting_for` is set to the number of all the job's predecessors. `_update_blocked_jobs` later
 subtracts the predecessors that have already ended.
@@ -89,15 +93,16 @@ subtracts the predecessors that have already ended.
 def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[RestoreOutcome]:
     """Restores the canceled dependents of the retried jobs, if those dependents can still run.
 
-    `retried_seq_by_id` normally has failed jobs. It can also have a canceled dependent that the
-    application retries directly. That dependent is then restored too.
+    `retried_seq_by_id` maps the id of each retried job to its sequence number. Most retried jobs
+    have failed. However, the application may also retry a canceled dependent directly, and this
+    function then restores that dependent too.
 
     The retried and restored jobs get their unique keys back, unless other jobs have taken the keys.
     """
     canceled = yield from dependents.find_canceled_dependents(retried_seq_by_id)
     retried_seqs = {*retried_seq_by_id.values()}
-    # The order of the locks matters. This transaction may have to wait for the lock of a unique key
-    # or FIFO group, and must not keep a predecessor's row locked while it waits.
+    # Lock the unique keys and FIFO groups first, and the rows of the predecessors last. Otherwise
+    # this transaction would keep a predecessor locked while it waits for a key or a group.
     free_key_by_seq = yield from _lock_former_keys(
         [*{*retried_seq_by_id.values(), *(dependent.seq for dependent in canceled)}]
     )
@@ -108,18 +113,18 @@ def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[Rest
         # Read the dependents again, because they may have changed before they were locked.
         canceled = yield from dependents.find_canceled_dependents(retried_seq_by_id)
 
-    # Decide which job gets each free key back. Several jobs may have held the same key at
-    # different times, but only one job can have it now. The failed jobs choose first, oldest first.
-    # The dependents choose in the next loop.
+    # A former key is free if no job holds it now. Several jobs may have held the same key at
+    # different times, but only one job can get the key back. This loop gives each free key to the
+    # oldest failed job that held it. The next loop gives the remaining keys to the dependents.
     owner_seq_by_key: dict[UniqueKey, int] = {}
     failed_seqs = retried_seqs - {dependent.seq for dependent in canceled}
     for seq in sorted(failed_seqs):
         if key := free_key_by_seq.get(seq):
             owner_seq_by_key.setdefault(key, seq)
 
-    # Decide which dependents to restore. Suppose that C runs after B, and both were canceled.
-    # `canceled` lists B first. If the loop chooses B, it records B as "blocked" (waiting for
-    # predecessors). `_can_run` then sees that C's predecessor is no longer canceled.
+    # Decide which dependents to restore. `canceled` lists each job after its predecessors. Suppose
+    # that C runs after B, and both were canceled. If the loop chooses B, it sets B's phase to
+    # "blocked" in `phase_by_id`. When the loop reaches C, B no longer counts as canceled.
     restorable = []
     for dependent in canceled:
         if not _can_run(dependent, queues.get(dependent.queue_id), phase_by_id):
@@ -128,7 +133,7 @@ def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[Rest
         if key is not None:
             owner_seq_by_key.setdefault(key, dependent.seq)
         gets_key_back = key is not None and owner_seq_by_key[key] == dependent.seq
-        # A dependent stays canceled if another job has taken its key and does the same work.
+        # If another job has taken the key to do the same work, the dependent stays canceled.
         is_duplicate = not gets_key_back and _key_identifies_its_work(dependent)
         if not is_duplicate:
             phase_by_id[dependent.id] = "blocked"
@@ -171,7 +176,7 @@ def _lock_fifo_groups(canceled: Collection[CanceledDependent]) -> OperationSteps
         if queue is not None:
             queues[queue_id] = queue
             fifo_groups = [*map(queue.fifo_group_of, group_ids_by_queue_id[queue_id])]
-            # This call locks the groups. Its result is not needed here.
+            # `compute_head_flags` is called only for its side effect, which is to lock the groups.
             yield from fifo.compute_head_flags(queue_id, fifo_groups)
     return queues
 
@@ -187,7 +192,7 @@ def _lock_with_predecessors(
         if dependent.message_is_kept
         for job_id in (dependent.id, *dependent.predecessor_ids)
     }
-    # The statement is an UPDATE, so it locks the rows that it returns.
+    # `MARK_FOLLOWED` is an UPDATE, so it locks the jobs' rows. It also returns their phases.
     rows = yield Statement(job_predecessors.MARK_FOLLOWED, (json.dumps([*job_ids]),))
     return {job_id: phase for job_id, phase, *_ in rows}
 
@@ -202,7 +207,8 @@ def _can_run(
     if dependent.is_replaced:  # the application has enqueued the same work again
         return False
     if dependent.limit_key and queue.is_strict_fifo:
-        # The queue has since become `strict_fifo`, which forbids concurrency and rate limits.
+        # The job has a concurrency or rate limit. After the job was enqueued, its queue became
+        # `strict_fifo`, and such a queue does not allow these limits.
         return False
     predecessor_phases = {phase_by_id.get(id_, "deleted") for id_ in dependent.predecessor_ids}
     if "deleted" in predecessor_phases:
@@ -217,9 +223,11 @@ def _can_run(
 def _key_identifies_its_work(dependent: CanceledDependent) -> bool:
     """Whether another job with the dependent's former key would be a duplicate of the dependent.
 
-    A dependent's key normally ends with a digest (a hash) of its predecessors. Two jobs with such a
-    key have the same predecessors, so they do the same work. mqlite 0.2 stored keys without the
-    digest. A job with different predecessors can have the same key of that older form.
+    A dependent's key normally ends with a digest (a hash) of its predecessors. Two jobs with the
+    same key then have the same predecessors, so they do the same work.
+
+    Keys that mqlite 0.2 stored have no digest. Two jobs can share such a key even though their
+    predecessors differ, so this function returns False for such a key.
     """
     return DIGEST_SEPARATOR in dependent.former_key
 

@@ -1,12 +1,15 @@
-"""Deletes expired bookkeeping rows, the rows of deleted queues, and orphaned rows.
+"""Deletes rows that are no longer needed. The module `sweeps` runs these functions periodically.
 
-The module `sweeps` runs these functions periodically. All are generators (see `engine/steps.py`),
-of two kinds:
+The rows are expired bookkeeping records, the rows of deleted queues, and *orphans*. An orphan is a
+row that belongs to a message, job or schedule that no longer exists.
 
-- An `@operation` is one transaction. It yields SQL to the store, and is sent back the rows. It
-  deletes only a small chunk of rows, so that other writers never wait long.
-- A `TransactionPlan` covers many chunks. It yields an operation for each, and is sent back that
-  operation's result.
+The functions are generators of two kinds (see `engine/steps.py`):
+
+- An `@operation` is one transaction. It yields SQL to the store (the database layer), which sends
+  back the rows. An operation deletes only a small *chunk* of rows, so other writers wait only
+  briefly.
+- A `TransactionPlan` works through many chunks. It yields one operation for each chunk, and the
+  store sends back that operation's result.
 """
 
 from __future__ import annotations
@@ -58,8 +61,11 @@ DELETE_DEDUP: Final = Sql.write("DELETE FROM mqlite_dedup WHERE queue_id = ? AND
 
 @operation()
 def forget_duplicates(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
-    """Deletes the records by which duplicate sends are detected, once they are older than the
-    longest deduplication window of any queue. Returns how many."""
+    """Deletes old deduplication records, and returns how many.
+
+    A queue uses these records to detect a message that is sent twice within the queue's
+    deduplication window. A record is deleted once it is older than the longest window of any queue.
+    """
     now: int = yield GET_TIME
     [(widest_window_ms,)] = yield Statement(SELECT_WIDEST_WINDOW)
     return (
@@ -96,9 +102,11 @@ DELETE_ATTEMPT: Final = Sql.write(
 
 @operation()
 def forget_attempts(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
-    """Deletes the expired rows of `mqlite_attempts`, and returns how many. Each row records a
-    *receive attempt*, so that a client that repeats a receive request gets the same messages
-    again."""
+    """Deletes the expired rows of `mqlite_attempts`, and returns how many.
+
+    Each row records a *receive attempt*: one request to receive messages. If the client retries the
+    request, mqlite uses the row to return the same messages again.
+    """
     now: int = yield GET_TIME
     return (yield from _select_and_delete(SELECT_ATTEMPTS, DELETE_ATTEMPT, now, limit))
 
@@ -107,8 +115,8 @@ SELECT_LAST_RECEIPT: Final = Sql.no_lock("""
     SELECT max(seq) FROM (
         SELECT seq FROM mqlite_receipts WHERE seq > ? ORDER BY seq LIMIT ?) AS chunk
 """)
-"""Selects the sequence number at which the next chunk of receipts ends, or NULL if no receipts are
-left."""
+"""Selects the sequence number at which the next chunk of `mqlite_receipts` ends, or NULL if no rows
+are left."""
 SELECT_RECEIPTS: Final = Sql.skip_locked("""
     SELECT seq, digest FROM mqlite_receipts WHERE seq > ? AND seq <= ? AND expires_at <= ?
 """)
@@ -116,8 +124,10 @@ DELETE_RECEIPT: Final = Sql.write("DELETE FROM mqlite_receipts WHERE seq = ? AND
 
 
 def delete_expired_receipts(*, full_scan: bool = False) -> TransactionPlan[None]:
-    """Deletes expired receipts. A receipt records that a message was settled (completed, for
-    example), so that a retry of that request is recognized.
+    """Deletes expired receipts.
+
+    When a client settles a message (completes it, for example), mqlite stores a *receipt*. If the
+    client retries that request, the receipt shows that the request has already succeeded.
 
     Receipts are scanned in the order of their messages' sequence numbers. The receipts of older
     messages usually expire first. So the scan stops at the first chunk that has no expired receipt,
@@ -201,7 +211,8 @@ def clear_deleted_queue(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
     if deleted_count:
         return deleted_count
     yield Statement(DELETE_QUEUE, (queue_id,))
-    return 1  # counting the queue's own row makes the caller go on to the next deleted queue
+    # Count the queue's own row. A result of 0 would tell the caller that no deleted queue is left.
+    return 1
 
 
 _RUN_HAS_NO_SCHEDULE: Final = """

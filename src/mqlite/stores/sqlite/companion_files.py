@@ -1,8 +1,11 @@
-"""Manages the files that mqlite keeps next to a database: their permissions and their locks.
+"""Opens and locks *companion files*, which are the files that mqlite keeps next to a database.
 
-The locks use `flock`, or `LockFileEx` on Windows. They belong to one open file, and end with the
-process. POSIX locks would not do: a process loses those when it closes any descriptor of the file,
-as happens if the application copies the database's folder.
+A companion file is named after the database, as in `jobs.db.lock`, and gets the same permissions.
+
+The files are locked with `flock`, or with `LockFileEx` on Windows. Such a lock belongs to one open
+file, and is released when the process ends. POSIX record locks are unsuitable, because a process
+loses them when it closes any descriptor of the file. That would happen if the application copied
+the database's folder, for example.
 """
 
 from __future__ import annotations
@@ -40,8 +43,11 @@ def remove_companion(database: Path, suffix: str) -> bool:
 
 
 def open_descriptor(path: Path, flags: int, mode: int = 0o600) -> int:
-    """Like `os.open`, but never returns the descriptor of a closed standard stream. Otherwise
-    output to that stream would be written into the file."""
+    """Like `os.open`, but never returns 0, 1 or 2, the descriptors of the standard streams.
+
+    If standard output is closed, for example, `os.open` could reuse descriptor 1 for the file.
+    Anything that the process printed would then be written into the file.
+    """
     # Fill any free descriptors among 0, 1 and 2 with the null device, and leave those open.
     while (descriptor := os.open(os.devnull, os.O_RDONLY)) <= _STDERR_DESCRIPTOR:
         pass
@@ -50,8 +56,8 @@ def open_descriptor(path: Path, flags: int, mode: int = 0o600) -> int:
 
 
 def copy_permissions(database: Path, file: Path | int) -> None:
-    """Gives a file the database's mode, group and access list, as far as this process may. Under
-    root it also copies the owner."""
+    """Copies the database's mode, group and access control list to a file, as far as this process
+    is allowed to. If the process runs as root, the owner is copied too."""
     if sys.platform == "win32":
         return
     with suppress(OSError):
@@ -65,8 +71,8 @@ def copy_permissions(database: Path, file: Path | int) -> None:
             try:
                 os.chown(file, user, database_stat.st_gid, follow_symlinks=isinstance(file, int))
             except PermissionError:
-                # The file keeps a different group, which must get no more rights than "others".
-                # So keep only those group bits that are also set for "others".
+                # The file could not be given the database's group. The file's own group must not
+                # gain access, so keep only the group permissions that all other users have too.
                 mode &= 0o606 | (mode & 0o006) << 3
                 os.chmod(file, mode)
                 return
@@ -77,7 +83,7 @@ def copy_permissions(database: Path, file: Path | int) -> None:
 
 
 class CompanionFile:
-    """An open file next to a database. A forked child closes its copy, and so holds no lock."""
+    """An open companion file. A forked child closes the file, so the child holds no lock on it."""
 
     def __init__(self, database: Path, suffix: str, *, create: bool = True) -> None:
         """Raises OSError."""
@@ -89,8 +95,9 @@ class CompanionFile:
                 raise
             self.descriptor = open_descriptor(self.path, os.O_RDWR | os.O_CREAT | _EXTRA_OPEN_FLAGS)
         _open_companions.add(self)
-        # On Windows a locked byte cannot be read, so we lock one far beyond the contents. In the
-        # `.lock` file it must be the first byte, because earlier versions of mqlite lock that one.
+        # Windows locks a range of bytes, and other processes cannot read that range. So we lock a
+        # byte far beyond the file's contents. The `.lock` file is an exception: earlier versions of
+        # mqlite lock its first byte, so we must lock the same byte to exclude them.
         self._windows_lock_offset = 0 if suffix == ".lock" else 2**31
         if create:
             copy_permissions(database, self.descriptor)
@@ -128,8 +135,10 @@ class CompanionFile:
             return False
 
     def try_lock(self, *, shared: bool = False) -> bool:
-        """Takes the lock without waiting. If this file already holds it, the lock changes to the
-        requested mode, but another process may take it in between.
+        """Tries to lock the file without waiting, and returns whether that succeeded.
+
+        If this object already holds the lock, the call switches between shared and exclusive mode.
+        The switch is not atomic, so another process may take the lock during the switch.
 
         If this returns False, no lock is held. Raises OSError if the file system has no locks.
         """
@@ -157,8 +166,8 @@ class CompanionFile:
             _open_companions.remove(self)
             try:
                 with suppress(OSError):
-                    # Closing would not release the lock while a child that was forked by C code
-                    # still has the file open.
+                    # C code can fork without running Python's hooks. Such a child still has the
+                    # file open, so closing our descriptor alone would not release the lock.
                     self.unlock()
             finally:
                 os.close(self.descriptor)

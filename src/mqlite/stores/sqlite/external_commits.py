@@ -1,19 +1,18 @@
 """Detects that another connection has committed to the SQLite file, and reacts to the commit.
 
-The store needs to know about such a commit for three reasons:
+The store (mqlite's database layer) needs to know about such a commit for two reasons:
 
 - The commit may have changed a queue or topic. The store's *name cache*, which holds the queues and
   topics by name, is then outdated.
-- The commit may contain messages that the application sent in its own transaction. mqlite does not
-  see that transaction end, so it cannot wake the receivers directly. Instead, the send stores its
-  *effects* (wake-ups and events) in the table `mqlite_effects`. This module collects those rows, so
-  that the store can carry out the effects.
-- The other connection may put the database at risk; see below.
+- The commit may contain messages that the application sent in its own transaction. A send has
+  *effects*, such as waking the receivers, which must wait for the commit. But mqlite is not told
+  when the application commits. So the send saves its effects as a row of `mqlite_effects`. This
+  module later collects the committed rows, and the store carries out the effects.
 
-A checkpoint copies SQLite's write-ahead log (WAL) into the database. Some SQLite versions have the
-*WAL-reset bug*: they can lose pages if two connections both write and run checkpoints. An
-application's connection is safe if it *delegates* checkpoints, which means that it leaves them all
-to mqlite. This module logs a warning if SQLite has the bug and a connection seems not to delegate.
+While collecting the rows, this module also warns of a bug in some SQLite versions, the *WAL-reset
+bug*. A checkpoint copies SQLite's write-ahead log (WAL) into the database file. With the bug, data
+can be lost if two connections both write and run checkpoints. To be safe, the application's
+connection must *delegate* checkpoints, which means that only mqlite runs them.
 """
 
 from __future__ import annotations
@@ -32,8 +31,8 @@ from mqlite.stores.sqlite.connection_state import has_configured_connection
 from mqlite.stores.sqlite.name_cache import SELECT_VERSION, SqliteNameCache
 
 DELEGATES_CHECKPOINTS_PREFIX: Final = "prepared "
-"""A row of effects starts with this text if the connection that wrote it delegates checkpoints, as
-it does after `mqlite.configure`."""
+"""A connection that delegates checkpoints starts each of its rows in `mqlite_effects` with this
+text. The application makes a connection delegate by passing it to `mqlite.configure`."""
 MAX_EFFECT_ROWS: Final = 1000
 """The most rows of effects that one operation collects."""
 
@@ -60,12 +59,14 @@ class ExternalCommitWatcher:
         self.detection_count = 0
         """How many checks have found a new commit. The first check always counts."""
         self.detection_count_at_invalidation = 0
-        """The value of `detection_count` when the store last discarded its cached maintenance
-        schedule. If `detection_count` is higher, another connection may have added maintenance work
-        since then."""
+        """The value that `detection_count` had when the store last reacted to it.
+
+        The store caches the times at which maintenance work, such as expiring messages, is next
+        due. Another connection's commit may add such work. So when the two counts differ, the store
+        invalidates the cached times, and updates this attribute.
+        """
         self.has_wal_reset_risk = False
-        """Whether SQLite has the WAL-reset bug, and a connection that runs its own checkpoints may
-        have committed."""
+        """Whether this watcher has logged the warning about the WAL-reset bug."""
         self._execute = connection.cursor().execute
         self._name_cache = name_cache
         self._logger = logger
@@ -90,9 +91,9 @@ class ExternalCommitWatcher:
         cache = self._name_cache
         if data_version == self._data_version and not cache.needs_verification:
             return True
-        # The catalog is the set of all queues and topics. A process that changes the catalog
-        # updates two version numbers: first in the database, and then in shared memory. Read the
-        # shared version first, so that a change between our two reads is not missed.
+        # The catalog version is a number that changes whenever a queue or topic changes. A process
+        # writes a new version to the database, and then announces the change in shared memory.
+        # Read the shared memory first, so that a change between our two reads is not missed.
         cache.record_shared_version()
         [(catalog_version,)] = self._execute(SELECT_VERSION).fetchall()
         cache_is_current = cache.adopt_version(catalog_version)
@@ -124,9 +125,9 @@ class ExternalCommitWatcher:
                 else:
                     self._warn_once_of_wal_reset_bug()
             elif is_application_commit and not self._knows_delegating_connection():
-                # The application has committed without storing effects, so no prefix shows whether
-                # its connection delegates checkpoints. We know of no connection that delegates, so
-                # assume that this connection does not delegate either.
+                # The application has committed, but left no row that we could check for the prefix.
+                # We have never seen a connection that delegates checkpoints, so assume that the
+                # application runs its own checkpoints.
                 self._warn_once_of_wal_reset_bug()
             for row_id, text in rows:
                 yield from self._decode_or_log(row_id, text.removeprefix(_PREFIX_BYTES))

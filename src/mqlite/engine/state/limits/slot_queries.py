@@ -14,8 +14,8 @@ limit's *key*. Jobs in different queues can share a key. Each job goes through t
 4. The attempt ends, and the `seq` in the slot's row becomes NULL. The row stays for as long as the
    attempt counts toward a rate limit. After that, the row has *expired*.
 
-The generators here yield SQL for the store (the database layer) to run; see `engine/steps.py`. The
-SQL writes `state || ''` for `state`, so that the query planner does not use an index on `state`.
+The generators here yield SQL to the store (the database layer), which runs the SQL and sends back
+the rows; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -46,8 +46,10 @@ def _if_occupied_sql(column: str) -> str:
 
 
 def _first_waiting_in_next_queue_sql(after_queue_id: str) -> str:
-    """Returns a query for one waiting job of the key `?1`. The query finds the lowest queue id
-    above `after_queue_id` that has waiting jobs, and selects the first of those jobs."""
+    """Returns a query that selects the first waiting job of the key `?1` in the next queue.
+
+    The next queue is the queue with the lowest id above `after_queue_id` that has such a job.
+    """
     return f"""
     SELECT {_WAITING_COLUMNS} {_FROM_WAITING} AND queue_id > {after_queue_id} ORDER BY queue_id, priority DESC, seq LIMIT 1
 """
@@ -101,7 +103,8 @@ SELECT_FIRST_WAITING_IN_LATER_QUEUES: Final = Sql.no_lock(
 """Selects a key's first waiting job in each queue whose id is above `?2`.
 
 PostgreSQL returns all these jobs at once. The SQLite version returns only one job, so the caller
-must repeat the query. That version also runs on the Turso database, which has no recursive queries.
+must repeat the query. The SQLite version avoids recursion, because it must also run on Turso, a
+SQLite-compatible database that has no recursive queries.
 """
 SELECT_UNSTARTED: Final = Sql.no_lock("""
     SELECT j.priority, -j.seq, j.queue_id, j.queue_name, s.kept_until,
@@ -111,10 +114,13 @@ SELECT_UNSTARTED: Final = Sql.no_lock("""
         SELECT m.delivery_count FROM mqlite_messages AS m
          WHERE m.seq = s.seq AND m.state || '' = 'active')
 """)
-"""Selects a key's `UnstartedJob` rows.
+"""Selects a key's unstarted jobs, as the fields of `UnstartedJob`.
 
 When a job gets a slot, its message's delivery count is copied to the slot's `attempts`. A claim
 increments the delivery count. So the job is unstarted while the two numbers are equal.
+
+The expression `state || ''` has the same value as `state`, but stops the query planner from using
+an index on that column.
 """
 LOCK_DEFERRED_OR_ACTIVE: Final = Sql.skip_locked("""
     SELECT seq, state, sort_at, delivery_count FROM mqlite_messages
@@ -137,7 +143,7 @@ class WaitingJob(NamedTuple):
     """How many attempts are allowed in `per_ms`; 0 means unlimited."""
     per_ms: int
     missed_claim: int
-    """1 if a worker tried to claim the job while it had no slot."""
+    """1 if a worker tried to claim the job while the job had no slot, and otherwise 0."""
 
 
 class UnstartedJob(NamedTuple):
@@ -151,8 +157,8 @@ class UnstartedJob(NamedTuple):
     reserved_until_ms: int
     """Until this time, the slot is reserved for the workers of the job's queue."""
     has_standby_flag: int
-    """1 if a job in another queue is waiting for this slot. A worker of that queue may then take
-    the slot by claiming first; see `standbys.py`."""
+    """1 if this job's slot may move to a waiting job in another queue. The slot moves if a worker
+    claims that other job before any worker claims this job."""
 
     @property
     def seq(self) -> int:
