@@ -20,7 +20,7 @@ What a client may write depends on its permission:
 - A client with only `listen` may write none of this.
 
 The checks recognize Celery's data by its key in the store, and Celery's commands by the name of
-their queue.
+their queue. The data is therefore protected even before it exists.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ encoding, permission checks, logging, and *long polls*. A long poll is a request
 example until a message arrives.
 
 A receive *claims* messages: the client gets a temporary lock on each, called a *lease*. A
-*settlement* is a request that ends a lease, such as Complete.
+*settlement* is a request that ends or renews a lease, such as Complete.
 
 Sends, receives and settlements are the most frequent requests, so they also have a *fast path*. The
 fast path uses callbacks, which saves the cost of an asyncio task.

@@ -7,8 +7,8 @@ receive messages and collect metrics through the store.
 A message is either *sent* to a queue or *published* to a topic. A topic passes the message on to
 its subscriptions, each of which may have a filter.
 
-Each object from `mqlite.open` or `mqlite.open_async` has an `OpenDatabase`. So does the broker,
-mqlite's HTTP server.
+Each object from `mqlite.open` or `mqlite.open_async` has an `OpenDatabase`. The broker, mqlite's
+HTTP server, uses the `OpenDatabase` of the object that it serves.
 """
 
 from __future__ import annotations
@@ -83,8 +83,8 @@ class OpenDatabase:
         self._stop_callbacks: set[Callable[[], object]] = set()
         """`close` calls these functions to stop the `run_plan` calls that are in progress."""
         if settings.is_short_lived and store.supports_visit:
-            # A short-lived process, such as a CLI command, only "visits" the database. It leaves
-            # background maintenance, such as expiring old messages, to other processes. The
+            # On libSQL, a short-lived process such as a CLI command only "visits" the database. It
+            # leaves background maintenance, such as expiring old messages, to other processes. The
             # messages that it has received stay locked after it closes, so that a later command can
             # complete them.
             store.keeps_leases_on_close = True
@@ -145,9 +145,8 @@ class OpenDatabase:
 
         `result_sink` is like a future: it gets the send's result or exception.
 
-        Sends normally wait briefly to share a transaction with other sends. `is_only_request` skips
-        that wait. It means that the caller expects no other request in this iteration of the event
-        loop.
+        The sends of one iteration of the event loop are normally batched. `is_only_request` means
+        that the caller expects no other request in this iteration, so the send starts immediately.
         """
         store = self.store
         if (

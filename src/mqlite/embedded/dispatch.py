@@ -60,8 +60,7 @@ _SKIP_MAINTENANCE: Final = frozenset(
     )
 )
 """`dispatch` normally runs overdue maintenance, such as expiring leases, before a request, so that
-the result shows the current state. These requests skip that step, because they only add data or
-read a setting."""
+the result shows the current state. These requests skip that step."""
 _NEEDS_BACKGROUND_THREADS: Final = frozenset(
     (
         receiving.ReceiveDeferred,
@@ -245,8 +244,9 @@ def operation_for_transaction(
 ) -> Operation[T]:
     """Returns the operation that runs a request inside an open transaction.
 
-    A message that is sent to a topic needs *routes*: the subscriptions whose filters accept it. If
-    `name_cache` has the topic, this function computes the routes now. Otherwise the returned
+    A message that is sent to a topic needs *routes*: the subscriptions whose filters accept it. A
+    send normally looks up the topic in a separate transaction, which is impossible here. So this
+    function computes the routes only if `name_cache` has the topic. Otherwise the returned
     operation loads the filters and computes the routes when it runs.
     """
     if isinstance(request, SendOrPublish):

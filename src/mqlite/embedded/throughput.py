@@ -143,8 +143,8 @@ class ThroughputEstimator:
         """Estimates one sample, by taking the largest count among the sources for each queue and
         metric. Call this method once for each sample, oldest first."""
         # Workers report late, so a report may repeat events that the last sample already counted.
-        # Suppose that sample counted 10 completions, of which workers had reported only 7. Then the
-        # next 3 completions that workers report are not new, and must be subtracted.
+        # Suppose that sample counted 10 completions, of which workers had reported only 7. Then 3 of
+        # the completions that workers report for this sample are not new, and are subtracted.
         from_workers = traffic.from_workers - self._unreported_by_workers
         # The union of Counters keeps the maximum of each key.
         estimate = traffic.from_rows | from_workers | from_counters

@@ -82,8 +82,8 @@ def count_by_task() -> TransactionPlan[tuple[StateCounts, int]]:
         # The name is missing if the queue was deleted.
         if not queue_name or not row.state:
             return
-        # Senders can invent any number of subjects. To bound memory, the tasks beyond a limit share
-        # one counter.
+        # Senders can invent any number of subjects. To bound memory, the tasks beyond a limit are
+        # counted together under the name "(other)".
         counter = counts[task_limit.assign_key((queue_name, row.task))]
         # Use the state names of jobs throughout. For example, "active" becomes "queued".
         job_state = JOB_STATE_BY_MESSAGE_STATE.get(row.state) or row.state
