@@ -169,8 +169,8 @@ class ProcessWatcher:
                 self._logger.exception("could not check for other processes' commits")
 
     def _handle_wakeups(self) -> None:
-        # Each wake-up carries a number, its *bucket*, which says what the wake-up is about. The
-        # number `OUTBOX_BUCKET` means that an outbox send has announced a commit.
+        # Each wake-up sets a flag in shared memory. The flag's *bucket* says what the wake-up is
+        # about. `OUTBOX_BUCKET` means that an outbox send has announced a commit.
         signaled_buckets = self._listener.take_signaled_buckets()
         if signaled_buckets:
             self._relay.relay(signaled_buckets)
@@ -222,10 +222,10 @@ class ProcessWatcher:
         send returns before the commit, so the send stores its effects as a row in the database.
         This method removes those rows, and carries out the effects.
         """
-        # Some SQLite versions have a bug that commits on the application's own connection can
-        # trigger. The `collect` operation warns about that bug, so we must tell it whether the
-        # application has committed. We know that only if another connection has committed, and no
-        # other mqlite process has opened the file.
+        # In some SQLite versions, it is unsafe for the application's connection to run its own
+        # checkpoints. The `collect` operation warns about that, so it must know whether the
+        # application has committed. That is certain only if another connection has committed, and
+        # no other mqlite process has opened the file.
         is_only_process = not self._coordinator.shared_state.numbers[OTHER_PROCESS_JOINED]
         # The first check always counts as a detection, so only a count above 1 proves a commit.
         saw_commit = self._external_commits.detection_count > 1

@@ -36,7 +36,8 @@ from mqlite.stores.sqlite.name_cache import SET_VERSION, SqliteNameCache
 
 MAX_INSERT_ROWS: Final = MAX_ROWS_PER_INSERT
 """The most rows in one INSERT. Inserting many rows with one statement is faster, because Python
-releases and reacquires the GIL for every statement."""
+releases and reacquires the GIL for every statement. A batch that fits into one statement may also
+avoid a savepoint; see `_execute_final_statement`."""
 _NUMBERED_PARAMS_NEED_DICT: Final = (3, 12) <= sys.version_info < (3, 12, 4)
 """Whether this Python version mistakes `?1` for a named parameter, and warns unless the values are
 passed in a dict (CPython gh-117995). Ubuntu 24.04's Python has this bug."""

@@ -2,7 +2,8 @@
 
 An *operation* is the work of one transaction, such as sending a message. SQLite allows only one
 writer at a time. So all operations that write go through one object, the *writer*, which has its
-own connection and can have its own thread. Other operations run on read-only connections.
+own connection and can have its own thread. Read-only operations run on other connections, unless
+the database is in memory.
 
 The store also schedules two kinds of recurring work:
 
@@ -15,8 +16,8 @@ A new store has no background threads. The threads start with `start`, or with t
 Before that, the recurring work runs *inline*: an application's thread first does the work that is
 due, and then runs its own operation.
 
-The inherited flag `_auto_maintenance` is true except in tests that control time with their own
-`clock`. In those tests, maintenance runs only when `maintain` is called.
+The inherited flag `_auto_maintenance` is true unless the store was given a `clock`, as in tests
+that control time. With a `clock`, maintenance runs only when `maintain` is called.
 """
 
 from __future__ import annotations
@@ -281,7 +282,7 @@ class SqliteStore(Store):
 
     def start(self, *, prefer_for_maintenance: bool = False) -> None:
         """Runs overdue maintenance, and starts the background threads. With
-        `prefer_for_maintenance`, other processes leave maintenance to this process."""
+        `prefer_for_maintenance`, this process has priority over others in running maintenance."""
         self._coordinator.is_server |= prefer_for_maintenance
         if not self._threads_started:
             self.check_usable()
@@ -403,8 +404,7 @@ class SqliteStore(Store):
 
     def postpone_expiry(self, until: int) -> int:
         """Keeps workers' leases from expiring before the time `until`. Returns the time at which
-        the postponement ends. With an `until` of 0, the call changes nothing and only returns that
-        time."""
+        the postponement ends. An `until` of 0 requests no new postponement."""
         return self._coordinator.expiry_postponement.postpone_until(until)
 
     def check_database_in_place(self) -> None:

@@ -172,7 +172,7 @@ class DiskReserve:
 
     def would_keep_half_of_reserve(self, growth_bytes: int) -> bool:
         """Whether the space left after this growth would be at least half the size of the reserve.
-        mqlite stores a job's large result or error only if this is true."""
+        On a nearly full disk, a job's result or error may grow the file only if this is true."""
         wal_bytes = self._disk.wal_bytes()  # counts as available, because the WAL can be truncated
         available_bytes = min(
             self._free_and_reserved_bytes() + wal_bytes, self._disk.bytes_below_size_limit()

@@ -4,10 +4,10 @@ Once all of the WAL's *frames* (changed pages) are copied, the next writer *rese
 writes from its beginning again. Another connection's open read can prevent both the copying and the
 reset.
 
-SQLite has a bug that can corrupt the database if the WAL is reset while a checkpoint is copying.
-So a checkpoint here uses two connections. The *checkpoint connection* copies the frames. Meanwhile
-the *writer connection*, which this process otherwise uses for its writes, prevents a reset in one
-of two ways:
+Some SQLite versions have a bug that can corrupt the database if the WAL is reset while a checkpoint
+is copying. So a checkpoint here uses two connections. The *checkpoint connection* copies the
+frames. Meanwhile the *writer connection*, which this process otherwise uses for its writes,
+prevents a reset in one of two ways:
 
 - Normally the writer connection holds SQLite's write lock, so that all writers wait.
 - In a checkpoint *without the write lock*, the writer connection only keeps a read open. Other
@@ -158,8 +158,8 @@ class Checkpointer:
         return monotonic() - self._last_attempt_at < self._retry_delay_s
 
     def would_block_others_for_long(self) -> bool:
-        """Whether other processes use the database, and this one would be slow to release the write
-        lock because its threads compete for the GIL."""
+        """Whether another process has opened the database, and this one would be slow to release
+        the write lock because its threads compete for the GIL."""
         return bool(self._shared_state.numbers[OTHER_PROCESS_JOINED]) and is_gil_contended()
 
     def checkpoint(

@@ -120,8 +120,8 @@ class DiskSpaceManager:
         Returns False if a reader or a full disk prevented this. No data is lost then, and the call
         can be retried.
 
-        If another program has replaced or overwritten the database's files, copying is unsafe. This
-        method then skips the copy and returns True, because a retry would not help.
+        If another program has replaced the WAL, or overwritten one of the database's files, copying
+        is unsafe. This method then skips the copy and returns True, because a retry would not help.
         """
         if not self._file_monitor.has_original_wal_files:  # another file has replaced the WAL
             return True

@@ -135,7 +135,7 @@ class FileUpkeep:
 
     def _on_database_gone_or_back(self) -> None:
         """Logs that the database file has disappeared or returned. If the file has disappeared,
-        this also empties the WAL."""
+        this also wakes the waiting receivers, and empties the WAL."""
         if not self._file_monitor.problem:
             self._logger.warning("%s is back in its place, and in use again", self._location)
             return

@@ -12,7 +12,7 @@ A process takes three locks:
 
 One of the processes that have the database open also describes itself in the *owner file*, next to
 the database. Error messages use that description to say who is using the database. The owner file
-also shows when the database is open on another machine.
+also keeps out processes on other machines, and those of earlier mqlite versions.
 """
 
 from __future__ import annotations

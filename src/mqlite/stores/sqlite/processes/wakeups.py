@@ -47,7 +47,7 @@ from mqlite.stores.sqlite.processes.shared_memory import (
 
 OUTBOX_BUCKET: Final = 0
 """An application can add messages to a queue inside its own transaction (the outbox pattern). This
-bucket is signaled just before such a transaction commits."""
+bucket is signaled after each such send, to announce that a commit will probably follow."""
 BUCKET_BY_DUE_KIND: Final = {kind: bucket for bucket, kind in enumerate(DUE_KINDS, start=1)}
 """The bucket for each kind of timed maintenance work, such as ending expired leases (locks on
 messages). A bucket is signaled when work of its kind will soon be due."""
@@ -267,7 +267,7 @@ _outbox_senders: Final[dict[Path, _CachedSender]] = {}
 
 
 def announce_outbox(database: Path) -> None:
-    """Signals `OUTBOX_BUCKET`, because the application is about to commit messages in its own
+    """Signals `OUTBOX_BUCKET`, because the application has sent messages in its own open
     transaction. This works even if mqlite has not opened the database in the calling process."""
     try:
         state_file_id = file_identity(companion_path(database, STATE_FILE_SUFFIX))

@@ -3,7 +3,8 @@
 Suppose that a SQLite transaction reads, another connection commits, and the transaction then tries
 to write. SQLite refuses the write, because the transaction has seen outdated data. To avoid this, a
 configured connection runs its first reads outside any transaction. Just before its first write, the
-connection begins the transaction and takes the database's write lock.
+connection begins the transaction and takes the database's write lock. Taking the lock any earlier
+would block all writers while the connection only reads.
 
 A configured connection also leaves *checkpoints* to mqlite. A checkpoint copies SQLite's
 write-ahead log (WAL) into the database file.

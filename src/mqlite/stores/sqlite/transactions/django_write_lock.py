@@ -5,7 +5,7 @@ another connection then commits, SQLite refuses the block's writes. This would h
 mqlite's workers commit all the time. `WriteLockWrapper` prevents the failure. It has two modes:
 
 - "first_query": take the write lock before the block's first statement, even if that is a read. No
-  other connection can then commit until the block ends.
+  other connection can then commit until the block ends, so transactions stay serializable.
 - "first_write": delay the BEGIN until the block's first write or `select_for_update`, and take the
   lock then. Earlier reads run outside the transaction. They block no writer, but they can see other
   connections' commits.

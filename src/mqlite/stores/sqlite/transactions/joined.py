@@ -7,7 +7,7 @@ a message.
 An operation can have *effects*: actions that must wait for the commit, such as waking receivers.
 But mqlite cannot act after the commit, because the application is the one that commits. So mqlite
 stores the effects as a row in the same transaction. After the commit, any process that has opened
-the database with mqlite can read that row and carry out the effects.
+the database with mqlite can read that row and carry out the effects. A rollback discards the row.
 
 SQLite's *snapshots* explain much of the code. A transaction's first read fixes the version of the
 data that the transaction sees. If another connection commits after that read, the snapshot is out

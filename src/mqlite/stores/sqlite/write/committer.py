@@ -76,9 +76,9 @@ class Committer:
     caller must hold the lock of the connection (`Writer.mutex`).
 
     A *send* is an operation that adds messages, and a *receive* is an operation that leases
-    messages to a consumer. `operation.estimated_bytes` is the disk space that a send needs, and is
-    0 for all other operations. On a nearly full disk, sends are refused first, so that consumers
-    can still empty the queues.
+    messages to a consumer. This class treats every operation with a nonzero `estimated_bytes` as a
+    send, which includes a few that add other data. On a nearly full disk, sends are refused first,
+    so that consumers can still empty the queues.
 
     Some private methods return a sentinel in place of the operation's result:
 
@@ -494,7 +494,8 @@ class Committer:
         has_other_processes = self._shared_state.numbers[OTHER_PROCESS_JOINED]
         # Other processes wait while this thread holds the write lock, so this thread should not
         # wait long for Python's GIL. Make Python switch threads more often until the transaction
-        # ends. mqlite's server (`is_server`) keeps the normal interval.
+        # ends. The broker and the main process of `mqlite worker` set `is_server`, and keep the
+        # normal interval.
         if has_other_processes and not self._coordinator.is_server:
             self._gil_switch_interval.shorten()
         try:

@@ -14,8 +14,7 @@ A ticket runs alone, *outside the group*, in these cases:
 
 Sends are treated differently from other operations when the disk is nearly full. mqlite keeps some
 disk space in reserve, so that consumers can still empty the queues. A send may not use that space.
-To recognize a send, the code looks at the operation's size in bytes, which is 0 for all other
-operations.
+Every operation with a nonzero estimated size counts as a send.
 """
 
 from __future__ import annotations
@@ -67,8 +66,8 @@ class GroupCommitter(Committer):
         """
         if self._try_run_first_outside_group(backlog, taken):
             return
-        # A checkpoint moves the contents of SQLite's write-ahead log into the database file. On a
-        # nearly full disk, that can free space.
+        # A checkpoint copies SQLite's write-ahead log into the database file, which makes the file
+        # grow. On a nearly full disk, run the checkpoint while there is still space for that.
         if self._reserve.needs_checkpoint:
             self.disk_full_recovery.checkpoint()
         try:
@@ -115,7 +114,7 @@ class GroupCommitter(Committer):
             return False
 
         # If this is the only ticket, a group would save nothing. `_run_outside_group` starts a
-        # transaction if the operation turns out to need a transaction.
+        # transaction if the operation turns out to need one.
         if len(backlog.waiting) == 1:
             if (ticket := backlog.take_operation(_ANY_SIZE)) is not None:
                 taken.append(ticket)
