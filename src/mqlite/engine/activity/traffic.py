@@ -135,7 +135,7 @@ CountsByMinute = defaultdict[int, Counter[int]]
 
 
 class AttemptTotals(NamedTuple):
-    """How many attempts of one task have succeeded and failed since the task first ran."""
+    """How many attempts of one task have succeeded and failed in total."""
 
     succeeded: int = 0
     failed: int = 0

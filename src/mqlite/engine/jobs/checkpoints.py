@@ -37,7 +37,7 @@ from mqlite.errors import InvalidArgument, Unavailable
 _SAVED_STATE_BY_KIND: Final = {
     "step": "completed",  # the result of a step
     "checkpoint": "completed",  # any value that the job wants to restore in a later run
-    "signal": "completed",  # a signal (a value sent to the job) that the job has received
+    "signal": "completed",  # a value sent to the job; `save` only changes its `fatal` flag
     "wait": "timed_out",  # a wait for a signal; `save` is called only if the wait times out
     "gather": "failed",  # a wait for child jobs; `save` is called only if the wait fails
 }
@@ -57,11 +57,11 @@ CHECK_LEASED: Final = Sql.no_lock(
         "set_config('mqlite.lease', seq || ' ' || lock_token, true)"
     ),
 )
-"""Checks the lease without locking the message, for use inside an application's own transaction.
-Such a transaction may stay open for a long time, so it must not lock the message's row.
+"""Checks the lease without locking the message, for use inside an application's own PostgreSQL
+transaction. Such a transaction may stay open for a long time, so it must not lock the message.
 
 Without the lock, the worker could lose the lease before the commit. So `set_config` stores the
-lease in a PostgreSQL session variable, and a trigger checks the lease again at the commit.
+lease in a setting of the transaction, and a trigger checks the lease again at the commit.
 """
 _SAVE_TEMPLATE: Final = """
     INSERT INTO mqlite_checkpoints (kind, name, state, saved_at, fatal, value, job_id) {}
@@ -86,8 +86,9 @@ SAVE_IF_LEASED: Final = Sql.write(
 )
 """Checks the lease and saves the checkpoint in one round trip.
 
-This statement handles only the usual case. It saves nothing if the message has a time to live, is
-not a job, or is locked by another transaction.
+This statement handles only the usual case. It saves nothing if the lease is lost or the step is
+already stored. It also saves nothing if the message has a time to live, is not a job, or is locked
+by another transaction.
 
 On PostgreSQL, an earlier run of the job may still have a transaction open that blocks the
 insert. The `set_config` call limits the wait for that transaction to 50 ms.
@@ -105,9 +106,9 @@ def save(
     """Saves a checkpoint for the job of the message `seq`, which is leased with `token`. Also
     clears the job's time to live, so that a job with saved progress does not expire.
 
-    Set `fatal` if the checkpoint is a wait that made the job fail, for example by timing out. A
-    manual retry of the job resets such waits. Otherwise the retried job would read the stored
-    timeout, and fail again.
+    Set `fatal` if the checkpoint made the job's attempt fail, such as a wait that timed out or a
+    signal that could not be decoded. A manual retry resets a fatal wait, and a client may replace a
+    fatal signal. Otherwise the retried job would read the same checkpoint, and fail again.
 
     Returns False if the checkpoint is a step that was already stored. Raises InvalidArgument,
     NotFound, LockLost.
@@ -145,7 +146,7 @@ def save(
     if expires_at:
         if in_app_transaction:
             # Clearing the time to live would lock the message, which the application's
-            # transaction must not do. Record a follow-up task that clears it after the commit.
+            # transaction must not do. Record a follow-up, which clears it after the commit.
             yield from follow_ups.record(follow_ups.CHECK_WAITS, names=[job_id])
         else:
             yield ExecuteMany(waits.CLEAR_TTL, [(json.dumps([seq]),)])

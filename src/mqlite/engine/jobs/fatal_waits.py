@@ -4,7 +4,7 @@ A job can pause to wait for a signal, or for its child jobs. A wait for child jo
 *gather*. Each wait is a row of `mqlite_checkpoints`, whose `kind` is 'wait' for a signal and
 'gather' for child jobs.
 
-A wait is marked `fatal` if it made the job fail: either the wait timed out, or a child failed. A
+A wait is marked `fatal` if it made the job fail: the wait timed out, or a child did not complete. A
 retried job runs its code from the start, and reads the stored outcome of each wait. Without a
 reset, the job would therefore fail again immediately.
 

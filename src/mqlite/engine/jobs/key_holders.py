@@ -7,8 +7,8 @@ The holder is then called the duplicate's *original*.
 Two features complicate this rule:
 
 - A *debounced* job waits a while before it runs, and each duplicate postpones it further. Once the
-  holder has started, it is too late to postpone it. The new job is then stored after all, and
-  *supersedes* (replaces) the holder.
+  holder has started or has reached its maximum wait, it is too late to postpone it. The new job is
+  then stored after all, and *supersedes* the holder, which will not be retried.
 - A *dependent* is a job that runs after other jobs, its *predecessors*. A report that runs after
   job A is not a duplicate of a report that runs after job B. A dependent is *ready* when it no
   longer waits for any predecessor.
@@ -242,11 +242,11 @@ class KeyHolderLookup:
                 self._ready_dependents[key] = KeyHolder(*rows[0])
 
     def find_supersedable_ids(self, keys: Sequence[UniqueKey]) -> OperationSteps[set[str]]:
-        """Returns the ids of the stored jobs that new debounced jobs with these keys supersede.
+        """Returns the ids of the stored jobs that new debounced jobs with these keys can supersede.
 
-        A new debounced job supersedes every holder of its key. It also supersedes the previous
-        debounced job with that key, even if that job has failed and no longer holds the key.
-        Otherwise the failed job could be retried later, although a newer job has replaced it.
+        These are the keys' holders, and the previous debounced job with each key. That job may be
+        unfinished without holding the key: it gave up the key when it failed, and has been put back
+        into its queue since.
         """
         if not keys:
             return set()

@@ -54,7 +54,8 @@ TOKEN_SUFFIX_CHARS: Final = 8
 """The length of a lock token's suffix.
 
 A lock token proves that a client holds a message's lease. Each token in a batch consists of the
-batch's random prefix, followed by the last 8 hex digits of the message's sequence number.
+batch's random prefix, followed by the last 8 hex digits of the message's sequence number. So only a
+client that holds another token of the same batch could guess a token.
 """
 
 
@@ -80,7 +81,8 @@ _MORE_READY: Final = """
              WHERE other.queue_id = mqlite_messages.queue_id AND other.state = 'active'
                AND other.head = 1 AND other.seq <> mqlite_messages.seq)
 """
-"""An expression for a RETURNING clause: whether the queue has another ready message."""
+"""An expression for a RETURNING clause: whether the queue has another ready message. Expiry is not
+checked, so an expired message can count too."""
 
 _BATCH_TEMPLATE: Final = f"""(
     SELECT seq, size FROM (

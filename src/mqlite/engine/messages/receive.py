@@ -71,10 +71,11 @@ from mqlite.types.limits import MAX_RESPONSE_BYTES, ReserveMemory
 from mqlite.types.messages import ReceiveMode
 
 UNLIMITED_DELIVERIES: Final = 1_000_000
-"""A `max_delivery_count` of this size or more is treated as no limit."""
+"""`claim` ignores `max_last_deliveries` if the queue's `max_delivery_count` is at least this high.
+The messages of such a queue practically never reach their last delivery."""
 _MAX_TRIES: Final = 100
 """The most times that one claim tries to take messages. Without this bound, a claim that keeps
-finding blocked jobs could hold its transaction open for a long time."""
+finding standbys (see `_remove_obstacles`) could hold its transaction open for a long time."""
 
 ClaimCallback = Callable[[ClaimedMessages], object]
 """A callback that gets the claimed messages before the commit. If an interrupt such as Ctrl-C then
@@ -136,13 +137,13 @@ def claim(
             yield MessagesReady(queue.id, count=1)
             return claimed
 
-    # `_limit_last_deliveries` enforces `max_last_deliveries` by releasing excess messages, which
-    # costs two extra round trips. The two cases below can skip that function.
+    # `_limit_last_deliveries` may have to release some of the leased messages. So the claim needs a
+    # transaction, which costs two extra round trips. The two cases below can skip that function.
     if max_last_deliveries is not None and queue.config.max_delivery_count == 1:
         limit = min(limit, max_last_deliveries)  # every delivery is a last one
         max_last_deliveries = None
     elif queue.config.max_delivery_count >= UNLIMITED_DELIVERIES:
-        max_last_deliveries = None  # no delivery is a last one
+        max_last_deliveries = None  # in practice, no delivery is a last one
 
     # Expire old messages, and return early if there is nothing to claim.
     if queue.is_delivery_paused or not limit:
@@ -151,12 +152,13 @@ def claim(
     if next_expiry_at <= now:
         yield from expire_active(queue, now)
     if (yield RUNS_WITHOUT_WRITE_LOCK):
-        # Read first, so that polling an empty queue never takes the database's write lock.
+        # Read first, so that polling an empty queue does not take the database's write lock.
         has_ready_message = yield Statement(ANY_READY, (queue.id, now))
         if not has_ready_message:
             return claimed
     if (yield FOLLOW_UPS_EXPECTED):
-        # Follow-ups can make messages ready, so run them before claiming.
+        # An application's transaction has recently recorded follow-ups. Run them now, because a
+        # program that commits and then claims must see all effects of its commit.
         yield from follow_up_runner.run_due(wait_for_lock=True).create_steps()
 
     # If the receiver is in this process, the lock token identifies the process. Maintenance can
@@ -321,7 +323,10 @@ def _limit_last_deliveries(
     queue: Queue, claimed: ClaimedMessages, max_last_deliveries: int, now: int
 ) -> OperationSteps[None]:
     """Shortens the batch until at most `max_last_deliveries` of its messages are on their last
-    delivery. The removed messages go back into the queue."""
+    delivery. The removed messages go back into the queue.
+
+    A batch rarely needs shortening, so this is done afterwards instead of in the claim's SQL.
+    """
     last_delivery_indexes = [
         index
         for index, message in enumerate(claimed)

@@ -282,7 +282,7 @@ def check_messages(
     `error_prefix`, formatted with the message's index.
 
     `max_bytes` is the size limit of a body. None skips all checks. A recurring schedule passes
-    None, because its message was already checked when the schedule was stored.
+    None, because its message was accepted under the limits that applied when it was stored.
     """
     if max_bytes is None:
         return
