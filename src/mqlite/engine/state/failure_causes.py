@@ -34,7 +34,8 @@ JOIN_LATEST_FAILURE: Final = f"""
         SELECT l.id FROM mqlite_failures AS l WHERE l.seq = m.seq AND l.{IS_COUNTED_FAILURE_SQL}
          ORDER BY l.id DESC LIMIT 1)
 """
-"""Joins the latest recorded failure `f` of the message `m`."""
+"""Joins the latest recorded failure `f` of the message `m`. The history also records events that
+are not failures, such as snoozes and interruptions, and the join leaves these out."""
 CAUSE_COLUMNS: Final = f"""
     m.state, m.failure_count, m.dead_lettered_at, m.dead_letter_reason,
     substr(m.dead_letter_description, 1, {MAX_ERROR_CHARS}), f.failed_at, f.rejected,

@@ -5,6 +5,10 @@ sequence number (`seq`). The head is marked with `head = 1`, so that a claim nev
 group's other messages. When the head is removed, the next message is *promoted* to head. A message
 without a group always has `head = 1`.
 
+A group that has messages normally has exactly one head. But a transaction that cannot promote the
+next message records a *follow-up*: a row that asks mqlite to promote it after the commit. Until the
+follow-up has run, the group has no head.
+
 In the table `mqlite_messages`, the column `line` holds the name of a message's group. That is
 normally the `group_id` that the sender gave. A *strict* FIFO queue instead delivers all its
 messages one at a time, so they form a single group, whose name is the empty string.
@@ -182,9 +186,8 @@ def make_group_heads_claimable(queue_id: int, groups: Iterable[str | None]) -> O
     """
     group_names = {group for group in groups if group is not None}
     if group_names and (yield IN_APP_TRANSACTION):
-        # This call runs inside a transaction that the application owns. Promoting the next messages
-        # would lock them until the application commits, which can take long. So record a follow-up
-        # instead: a row that asks mqlite to promote them after the commit.
+        # This is the application's own PostgreSQL transaction. Promoting the next messages would
+        # lock them until the application commits, which can take long. So record a follow-up.
         yield from follow_ups.record(follow_ups.PROMOTE_GROUP_HEAD, group_names, queue_id)
         return
     claimable_count = 0

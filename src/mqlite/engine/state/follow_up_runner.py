@@ -46,7 +46,7 @@ LOCK_AND_DELETE: Final = Sql.with_advisory_lock(
 
 The second parameter is a JSON list of lock names. On PostgreSQL, the store takes an advisory lock
 on each name before it runs the statement. So the statement waits for any other transaction that is
-running the same follow-ups.
+running the same follow-ups. A receive that comes next therefore sees their results.
 
 The DELETE itself does not need the lock names, but a statement must use every parameter that it is
 given. That is the only purpose of the `length(...)` condition, which is always true.
@@ -64,7 +64,8 @@ class _PendingFollowUp(NamedTuple):
 
     @property
     def lock_name(self) -> str:
-        """The name of the advisory lock for this follow-up's FIFO group, job or limit."""
+        """The name of the advisory lock for this follow-up's FIFO group, job or limit. It must
+        match the name under which other operations lock the same group or limit."""
         return f"{self.queue_id}\n{self.name}" if self.queue_id else self.name
 
 

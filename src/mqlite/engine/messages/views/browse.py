@@ -240,6 +240,7 @@ def _add_matches_to_page(
                 # However, earlier messages may have used up the budget. In that case, end the page,
                 # so that the next page tries this message again with a new budget. The chunk's
                 # first message gets no second try, because it already had the whole budget.
+                # Otherwise the search would never get past that message.
                 budget_is_used_up = budget.remaining_work < 0
                 if budget_is_used_up and index > 0:
                     return True

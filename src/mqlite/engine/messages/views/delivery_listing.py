@@ -55,7 +55,7 @@ def list_deliveries(
 ) -> OperationSteps[tuple[list[DeliveryListEntry], bool]]:
     """Returns a page of deliveries, newest first, and whether more follow.
 
-    The page has at most `limit` deliveries, and fewer if their size would exceed 32 MiB.
+    The page has at most `limit` deliveries, and ends early once their size reaches 32 MiB.
 
     - `dead`: lists dead letters, instead of waiting and leased deliveries.
     - `before`: only deliveries with a lower sequence number are listed.

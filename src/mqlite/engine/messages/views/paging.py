@@ -38,6 +38,8 @@ SEQ_SORT_EXPRESSIONS: Final = dict.fromkeys(INDEX_RANGE_CONDITIONS, "seq") | {"l
 
 Most indexes are already ordered by `seq`. The exception is the index of locked messages, which
 receivers are working on. That index is ordered by lock deadline, so its messages must be sorted.
+They have no second index by `seq`, because every receive would have to update it.
+
 The sort is cheap, because few messages are locked at a time. But to avoid the sort, SQLite might
 scan the whole table in `seq` order. Writing `+seq`, which has the same value, prevents that scan.
 """

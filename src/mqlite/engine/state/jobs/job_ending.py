@@ -82,9 +82,9 @@ def end_job_set_clause(
     - `timing`: a JSON summary of the last attempt, such as its worker and running time.
     """
     # The column `awaited` is above 0 if a parent waits for this job. When such a job ends, a
-    # PostgreSQL trigger asks background maintenance to resume the parent. That is unnecessary here,
-    # because mqlite resumes the parent in the same transaction. The trigger fires only if `awaited`
-    # is unchanged, so add 1 to suppress the trigger. A 0 ("no parent waits") stays 0.
+    # PostgreSQL trigger asks background maintenance to resume the parent. The trigger exists for
+    # mqlite 0.2, which does not know about parents. This version handles the parent itself, so it
+    # adds 1 to suppress the trigger, which fires only if `awaited` is unchanged. A 0 stays 0.
     increment_if_awaited = "awaited = awaited + min(awaited, 1)"
     return f"""phase = {phase}, error = {error}, finished_at = {now}, forget_at = {now} + retain_ms,
            unique_key = '', {increment_if_awaited}, waiting_for = 0,
@@ -207,9 +207,9 @@ def mark_ended(
         yield job_ended_signal(job.job_id)
         if job.lease_until:
             yield running_job_canceled_signal(job.queue_name)
-            # The worker polls for cancellation by job id, and each poll can wait for up to
-            # `MAX_WAIT_MS`. Keep the job's row until the last poll has ended. Otherwise a new job
-            # could reuse the id, and appear to be canceled.
+            # Workers poll for canceled jobs, and each poll can wait for up to `MAX_WAIT_MS`. Keep
+            # the job's row until the last poll has ended. Otherwise a new job could reuse the id,
+            # and a worker would mistake it for the canceled job.
             yield ExecuteMany(EXTEND_RETENTION, [(job.lease_until + MAX_WAIT_MS, job.seq)])
     if awaited_ids := [job.job_id for job in ended if job.is_awaited]:
         parent_ids = yield from waits.select_parent_ids(awaited_ids)

@@ -9,8 +9,8 @@ whether anything holds the job back:
 - "limited": the job waits for a *slot*: permission to run under a concurrency or rate limit. A
   concurrency limit of 2, for example, has two slots.
 
-The message of a blocked or limited job has the state "deferred", which hides it from workers. The
-message becomes "active" when the job may run.
+The message of a blocked or limited job normally has the state "deferred", which hides it from
+workers. The message becomes "active" when the job may run. For an exception, see `standbys`.
 
 A job is blocked or limited only once it is *due*, which means that its scheduled time has come.
 Until then the job is "open", even if it depends on other jobs, and its message is "scheduled".
@@ -38,6 +38,9 @@ JOB_PHASE_SQL: Final = """(
 """SQL for the phase of a message's job, or NULL if the message has no unfinished job.
 
 `forget_at` is the time at which a finished job will be deleted. It is 0 for an unfinished job.
+
+A message can outlive the end of its job, for example when a receive-and-delete is undone. It then
+counts as a plain message.
 """
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 SET_PHASE_WHEN_DUE: Final = Sql.write(f"""

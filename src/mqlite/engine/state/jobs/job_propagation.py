@@ -11,7 +11,7 @@ A running job can also enqueue *child jobs*, and pause until they have ended. Ca
 cancels its children. Every canceled job can have dependents and children of its own, so the
 functions here call each other recursively.
 
-A job may end inside a transaction that the application controls (`IN_APP_TRANSACTION`). Such a
+A job may end inside the application's own PostgreSQL transaction (`IN_APP_TRANSACTION`). Such a
 transaction can stay open for a long time, so it must not lock other jobs. The transaction therefore
 stores a *follow-up*: a row that asks background maintenance to update those jobs after the commit.
 
@@ -76,8 +76,8 @@ def end_jobs_and_update_dependents(
         canceled = yield from _cancel_dependents(
             {job_id: _dependent_error(ending, job_id) for job_id in predecessor_ids}
         )
-    # Cancel the children too. A parent always pauses to wait for its children, so a job that has
-    # never paused has no children.
+    # Cancel the children too. A parent pauses while it has unfinished children, so a job that has
+    # never paused has no children to cancel.
     if ending == "canceled" and (parent_ids := [job.job_id for job in ended if job.has_paused]):
         _merge_into(canceled, (yield from cancel_children(parent_ids, depth)))
     # A concurrency or rate limit has a number of *slots*, and each of its jobs needs a slot to run.

@@ -8,7 +8,11 @@ application, or the end of the child jobs that it has enqueued. Three tables rec
 - `mqlite_jobs` has the id of the wait's checkpoint, in the column `parked_in`.
 - `mqlite_dependencies` links the waiting parent (`job_id`) to each child (`after_id`). The table
   also holds other kinds of dependency. A link to a child has a negative number in the column
-  `place`, which tells it apart from those other kinds.
+  `place`, which tells it apart from those other kinds. The link keeps the child from being deleted
+  while its parent can still run. A child that fails does not cancel its parent.
+
+A parked job has no state of its own. If its wait has a deadline, its message is scheduled for that
+time. Otherwise the job is "blocked". Version 0.2, which may share the database, understands both.
 
 Each job has a message, which delivers the job to a worker. The job and its message have the same
 sequence number, `seq`. To resume or cancel a job, a transaction must lock the job's message. If the
@@ -159,8 +163,8 @@ def prepare_to_resume(job_ids: Collection[str]) -> OperationSteps[list[int]]:
     if not job_ids:
         return []
     if (yield IN_APP_TRANSACTION):
-        # This is the application's own transaction. It can stay open for a long time, and so must
-        # not lock the messages. Leave the work to a follow-up.
+        # This is the application's own PostgreSQL transaction. It can stay open for a long time,
+        # and so must not lock the messages. Leave the work to a follow-up.
         yield from follow_ups.record(follow_ups.CHECK_WAITS, job_ids)
         return []
     job_id_by_seq = dict((yield Statement(SELECT_UNFINISHED, (json.dumps([*job_ids]),))))

@@ -7,10 +7,12 @@ slots.
 A worker starts a job by *claiming* (receiving) the job's message from a queue. Until then, a job
 that is due is in one of these states:
 
-- A *waiting* job has no slot, so its message is hidden from workers. Free slots go to the waiting
-  jobs by priority and then by age.
+- A *waiting* job has no slot, so its message is normally hidden from workers. Free slots go to the
+  waiting jobs by priority and then by age.
 - An *unstarted holder* has a slot, and workers can claim it. Until a worker does so, the job can
   still lose its slot to another job.
+
+Because jobs get their slots in advance, an ordinary claim does no work for limits.
 
 Another transaction may have locked a job's message. This module does not wait for such a lock. It
 *skips* the job, and adds the job's `seq` (its sequence number) to the key's `skipped_seqs`.
@@ -52,8 +54,8 @@ def assign_slots(
     if not (key_names := sorted({*limit_keys})):
         return
     if (yield IN_APP_TRANSACTION):
-        # We are inside a transaction of the application, which may stay open for a long time. Do
-        # not lock the keys for that long. Instead record a *follow-up*: a request to call this
+        # This is the application's own PostgreSQL transaction, which may stay open for a long time.
+        # Do not lock the keys for that long. Instead record a *follow-up*: a request to call this
         # function again after the commit.
         yield from follow_ups.record(follow_ups.ASSIGN_SLOTS, key_names)
         return

@@ -49,7 +49,7 @@ SELECT_QUEUE_FRONT: Final = Sql.no_lock(f"""
 the job's limit, if the job has a limit.
 
 The messages of a FIFO group are delivered one at a time, and `head = 1` excludes those that still
-wait for their turn. `sort_at > 0` excludes messages that were never given a position.
+wait for their turn. `sort_at > 0` excludes messages that are ordered only by `seq`.
 """
 MOVE_AHEAD: Final = Sql.write(
     "UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE seq IN (SELECT value FROM json_each(?))"

@@ -40,7 +40,8 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 
 SLOT_RESERVATION_MS: Final = 1000
-"""How long a job's new slot is reserved: only workers that serve the job's queue may use the slot.
+"""How long a job's new slot is reserved. During this time, a claim can move the slot only if the
+worker also serves the job's queue. A waiting job of higher priority can still take the slot.
 
 Reservations keep one queue from starving another. Suppose that queues A and B share one slot:
 
@@ -56,9 +57,9 @@ _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 ACTIVATE: Final = Sql.write(f"""
     UPDATE mqlite_messages SET state = 'active', standby = ?, sort_at = max(sort_at, ?) WHERE {_SEQ_IN_LIST}
 """)
-"""Makes messages active. A queue delivers messages in the order of their `sort_at` time, so raising
-that time moves a message toward the end of the queue. Parameters: the `standby` flag, the lowest
-allowed `sort_at`, and the sequence numbers."""
+"""Makes messages active. Messages of equal priority are delivered in the order of their `sort_at`
+time, so raising that time moves a message toward the end of the queue. Parameters: the `standby`
+flag, the lowest allowed `sort_at`, and the sequence numbers."""
 SET_STANDBY: Final = Sql.write(f"UPDATE mqlite_messages SET standby = ? WHERE {_SEQ_IN_LIST}")
 DEFER: Final = Sql.write(
     f"UPDATE mqlite_messages SET state = 'deferred', standby = 0 WHERE {_SEQ_IN_LIST}"
@@ -158,8 +159,8 @@ def revoke_slots(
     """Takes the slots away from jobs that have not started, and returns the keys that gained a free
     slot.
 
-    The jobs become standbys if `make_standbys` is set. Otherwise their messages are deferred. If a
-    worker has claimed a job in the meantime, that job keeps its slot.
+    The jobs become standbys if `make_standbys` is set. Otherwise their messages are deferred. A job
+    keeps its slot if a worker has claimed it meanwhile, or another transaction has locked it.
     """
     if not holders:
         return []

@@ -157,8 +157,8 @@ class UnstartedJob(NamedTuple):
     reserved_until_ms: int
     """Until this time, the slot is reserved for the workers of the job's queue."""
     has_standby_flag: int
-    """1 if this job's slot may move to a waiting job in another queue. The slot moves if a worker
-    claims that other job before any worker claims this job."""
+    """1 if the job's message has the `standby` flag. A claim that finds a flagged message first
+    calls `standbys.reassign_slots`, which may move the slot to a job in another queue."""
 
     @property
     def seq(self) -> int:

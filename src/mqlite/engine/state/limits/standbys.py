@@ -10,14 +10,13 @@ Suppose that there is only one slot:
 1. A job in queue A has the slot, but has not started. A job in queue B waits for the slot, although
    B has an idle worker.
 2. The `admission` module makes B's job a *standby*: workers can see its message although it has no
-   slot. The messages of both jobs get the `standby` flag, which means that the slot may move.
+   slot. The messages of both jobs get the `standby` flag.
 3. B's worker claims first. The claim finds the flag and calls `reassign_slots`, which moves the
    slot from A's job to B's job. Had A's worker claimed first, A's job would have kept the slot.
 
 A's workers could win that race every time, and B's job would never run. So mqlite records that B's
 worker tried to claim the job and failed. When B's job later gets a slot, the slot is *reserved* for
-a short time. During that time, only a worker that also serves queue B may move the slot to another
-job.
+a short time. During that time, a claim can move the slot only if the worker also serves queue B.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
 sequence number of its message.
@@ -45,7 +44,7 @@ class Claimant(NamedTuple):
     """The worker or other receiver that is claiming messages."""
 
     is_worker: bool = False
-    """False if the application itself calls `receive`."""
+    """Whether the claimant is a job worker, and not some other receiver."""
     queues: Sequence[str] = ()
     """The names of the queues that the claimant serves, if it serves several."""
     strict_order: bool = False
