@@ -385,8 +385,8 @@ class WorkerStamp(msgspec.Struct, array_like=True):
 class QueueLane:
     """One queue's settings and counters in one process.
 
-    The counters decide when the dispatcher receives more messages. The dispatcher changes them only
-    under its lock.
+    The counters decide when the dispatcher receives more messages. The dispatcher's `InFlight`
+    object changes them while it holds its own lock.
 
     A *slot* is room for one batch, and a lane normally has one slot for each handler that may run
     at once. If handlers are quick, the lane gets extra slots. It then *prefetches*: it receives
@@ -415,8 +415,8 @@ class QueueLane:
         self.refill_threshold = 0
         """The lane receives more messages when `slots_in_use` has fallen to this number."""
         self.queue_seems_empty = False
-        """Whether the queue appeared to have no more messages after the last receive request. The
-        lane then does not prefetch."""
+        """True if there is no sign that more messages are waiting in the queue. The lane then does
+        not prefetch."""
         self.last_response_had_redelivery = False
         """Whether the last receive request returned a message that had been delivered before. That
         message may have crashed a process, and may do so again, so the lane does not prefetch."""

@@ -1,7 +1,7 @@
 """Describes the exception that made a message handler fail.
 
 mqlite stores the exception's type, location and traceback, so that users can see later why the
-handler failed.
+handler failed. The traceback has source lines, but not the values of local variables.
 """
 
 from __future__ import annotations
@@ -45,6 +45,7 @@ def describe_failure(result: HandlerResult, *, with_traceback: bool) -> Exceptio
     - For an ordinary exception, this function describes that exception.
     - The outcomes `Abandon` (retry later) and `Reject` (give up) report a failure. If the handler
       raised the outcome because of another exception, this function describes the other exception.
+      Otherwise it describes the outcome itself, or returns None if the handler only returned it.
     - Other outcomes do not report a failure, so this function returns None.
     """
     error: BaseException = result
@@ -52,8 +53,8 @@ def describe_failure(result: HandlerResult, *, with_traceback: bool) -> Exceptio
         # `InvalidPayload` is a `Reject`, but it comes from mqlite and not from the handler.
         if not isinstance(result, Abandon | Reject) or isinstance(result, InvalidPayload):
             return None
-        # Go back up to two steps, because mqlite may have wrapped the handler's outcome. Example:
-        # a ValueError causes the handler's `Abandon`, which causes a second `Abandon` from mqlite.
+        # Go back up to two steps, because `mqlite.tasks` replaces an `Abandon` that a task raised
+        # with a new outcome. The original exception can then be the cause of the cause.
         error = _cause_of(_cause_of(result))
         if not location_of(error):  # the application's code did not raise it
             return None

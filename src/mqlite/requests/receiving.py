@@ -48,7 +48,7 @@ class Receive(Request[Received]):
 
     A worker may claim more messages than it can start at once. If the worker then crashes, a
     message on its last delivery fails for good without having been handled. To prevent that, the
-    worker claims only as many such messages as it can start immediately.
+    worker claims no more such messages than it can start immediately.
     """
     served_queues: list[str] = []
     """All queues that the worker receives from. When jobs in several queues share a concurrency

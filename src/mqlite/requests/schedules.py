@@ -112,6 +112,7 @@ def create_schedule(
     - `timezone`: the time zone of `cron`, by default "UTC".
     - `misfire_policy` and `misfire_grace`: whether to make up for missed runs.
     - `overlap_policy`: what a run does if the previous run's message is still unfinished.
+    - `clock_change`: how to treat a time that a daylight saving change skips or repeats.
 
     Deleting the queue deletes its schedules.
 
@@ -221,7 +222,7 @@ def list_schedules(
             page: list[Schedule] = yield PageSchedules(
                 after_queue=queue, after_name=name, limit=page_size
             )
-        except Unsupported:  # an older server has no paging, so fetch all and cut the page here
+        except Unsupported:  # an older broker has no paging, so fetch all and cut the page here
             page = yield ListSchedules()
             remaining = [each for each in page if (each.queue, each.name) > (queue, name)]
             return remaining[: limit or None]

@@ -1,9 +1,12 @@
 """Locks, events, calls and logging that survive exceptions raised by signal handlers.
 
 A signal handler can raise an exception in the middle of any Python code. For example, Ctrl-C raises
-KeyboardInterrupt. This module calls such an exception an *interrupt*. CPython can raise an
-interrupt at three kinds of places: after a C function returns, on entry to a Python function, and
-when a loop jumps back to its start. This has three consequences for code that holds a resource:
+KeyboardInterrupt. `PyThreadState_SetAsyncExc` has the same effect. This module calls such an
+exception an *interrupt*.
+
+CPython can raise an interrupt at three kinds of places: after a C function returns, on entry to a
+Python function, and when a loop jumps back to its start. This has three consequences for code that
+holds a resource:
 
 - An interrupt cannot split a single C call. So `with lock:` is safe. A `finally` block is safe if
   its first call is to a C function, such as `lock.release`. Consecutive reads and writes of
@@ -97,7 +100,7 @@ class InterruptibleEvent(threading.Event):
 
 
 def run_in_new_thread(call: Callable[[], object]) -> None:
-    """Runs `call` in a new `threading.Thread`, where no signal handler can interrupt it.
+    """Runs `call` in a new `threading.Thread`. Signal handlers interrupt only the main thread.
 
     Invoke it as `_thread.start_new_thread(run_in_new_thread, (call,))`. That starts two threads:
 
@@ -105,7 +108,7 @@ def run_in_new_thread(call: Callable[[], object]) -> None:
        cannot leave half done.
     2. This function starts a `threading.Thread`, which runs `call`. The second thread is needed
        because `call` may log. Logging registers a raw thread in `threading.enumerate()`, and Python
-       never removes that entry.
+       before 3.13 never removes that entry.
     """
     try:
         new_daemon_thread(call, "mqlite-call").start()

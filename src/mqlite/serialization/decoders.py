@@ -105,7 +105,8 @@ def make_annotation_decoder(annotation: Any) -> Callable[[bytes], Any]:
 
     - `object` is decoded as `Any`.
     - `Iterable[T]` is decoded as `list[T]`.
-    - If msgspec does not support a union, the decoder tries each member of the union in turn.
+    - If msgspec does not support a union, the first member that accepts the JSON decodes it. The
+      exception is a union with a pydantic class as a member, which is decoded as a whole.
 
     Raises InvalidArgument for an unsupported type.
     """

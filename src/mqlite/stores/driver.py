@@ -115,8 +115,7 @@ class Driver(ABC):
         self.lease_holder_id = ""
         """The *process mark*: a text that identifies this process. A process holds a lease on each
         message that it has received, and the lease's token includes the mark. So if the process
-        dies, the store can find and end its leases. The mark is "" if the store cannot detect that
-        a process has died."""
+        dies, the store can find and end its leases. The mark is "" unless the store sets it."""
         self.get_expiry_postponed_until: Callable[[], int] = lambda: 0
         """Returns the time before which no worker's lease may expire. Workers cannot renew their
         leases while the database is locked, so the store gives them extra time afterwards."""

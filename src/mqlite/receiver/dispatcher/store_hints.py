@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 _POLL_MS: Final = 50
-"""The polling interval if the store cannot send notifications."""
+"""The polling interval if the store is not notified of other processes' commits."""
 _MAX_QUEUES_WITHOUT_PRECHECK: Final = 2
 """How many queues may be marked ready without a *precheck*: a single query that finds out which of
 the queues have messages. The precheck saves one receive request for each empty queue."""
@@ -68,7 +68,7 @@ class StoreHints(QueueHints):
 
     def _handle_notifications(self, now: int) -> None:
         """Handles the store's notifications of new messages and cancellations."""
-        # Poll if the store cannot send notifications.
+        # Poll if the store is not notified of other processes' commits.
         if not self._watcher.receives_commit_notifications():
             self._fallback_timer.schedule_by(now + _POLL_MS)
         if self._stopped_claiming:

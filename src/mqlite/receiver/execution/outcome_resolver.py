@@ -142,9 +142,9 @@ def describe_exception(error: BaseException) -> str:
 def _drop_tracebacks(error: BaseException | None) -> None:
     """Removes the tracebacks of an exception and of those chained to it.
 
-    This frees memory: a traceback keeps the handler's local variables alive, often until the
-    garbage collector runs. An error that is not an `Exception`, such as SystemExit, keeps its
-    traceback because that error stops the worker.
+    This frees memory: a traceback keeps the handler's local variables alive, often in a reference
+    cycle that lasts until the garbage collector runs. An error that is not an `Exception`, such as
+    SystemExit, keeps its traceback because that error stops the worker.
     """
     pending: list[BaseException | None] = [error] if isinstance(error, Exception) else []
     while pending:

@@ -193,9 +193,9 @@ class Workers:
     ) -> Callable[[HandlerT], HandlerT]:
         """Run the decorated function on a cron schedule.
 
-        Each time the schedule is due, it sends one message to the queue `cron.<name>`. So the
-        function is called once, however many processes run the workers. The function may take that
-        message as a parameter.
+        Each run of the schedule sends one message to the queue `cron.<name>`. So only one process
+        handles that run, however many processes run the workers. The function may take the message
+        as a parameter.
 
         `name` is the schedule's name, and defaults to the function's name. `timeout` limits each
         call. `settings` are the same as for `create_schedule`. The schedule is created or updated
@@ -348,8 +348,8 @@ class Workers:
     ) -> DispatcherStarter:
         """Returns a function that starts a dispatcher for all handlers."""
         queue_handlers = self.prepare()
-        # The `mqlite worker` command must exit if its credentials are refused, so that a process
-        # manager can restart it with new credentials. Only that command sets `wait_for_queues`.
+        # The `mqlite worker` command must stop if the database keeps refusing its credentials, so
+        # that it can be restarted with new ones. Only that command sets `wait_for_queues`.
         is_worker_command = wait_for_queues
         return partial(
             start_dispatcher,

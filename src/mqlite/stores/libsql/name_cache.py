@@ -6,9 +6,9 @@ detect that, the database holds a *catalog version*: a random string that every 
 Asking the server for the version would cost an extra round trip. So a transaction adds a *version
 query* to a request that it sends anyway. There are two version queries:
 
-- `SELECT_VERSIONS` reads the current version. A transaction sends this query if it has not used the
-  cache yet, and then switches to the cache of that version.
-- `_CHECK_VERSIONS` makes the whole request fail if the cache is outdated. A transaction sends this
+- `SELECT_VERSIONS` reads the current version. A write transaction sends this query if it has not
+  used the cache yet but may do so later. It then switches to the cache of that version.
+- `_CHECK_VERSIONS` stops the rest of the request if the cache is outdated. A transaction sends this
   query if it has already used the cache.
 
 Both queries also cover the number of the last schema migration, to detect that a newer mqlite has
