@@ -195,7 +195,7 @@ class LibsqlStore(RemoteStore):
         - The catalog cache was outdated. The next try does not use the cache.
         - The operation exceeded a size limit of the server. The next try has a smaller `row_limit`.
 
-        `row_limit` is the maximum number of rows to lease or read at a time; 0 means no limit.
+        `row_limit` is the maximum number of rows to claim or read at a time; 0 means no limit.
         """
         runner = LibsqlRunner(
             self.server,
@@ -235,7 +235,8 @@ class LibsqlStore(RemoteStore):
         return result if check_leases is None else check_leases(self.clock.now())
 
     def _wake_after_unknown_outcome(self, operation: Operation[Any]) -> None:
-        """Makes maintenance and all waiting calls check the database again.
+        """Makes maintenance and all waiting calls check the database again, if the operation adds
+        data or settles messages.
 
         Call this if the outcome of a commit is unknown. The commit may have succeeded and added
         work, but the store has not woken any receiver for that work.

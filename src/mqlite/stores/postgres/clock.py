@@ -37,7 +37,8 @@ class DatabaseClock(SystemClock):
         110, and reports the server time 5000. The offset is then between 4890 and 4900.
 
         The offset changes only if it is outside the measured range, and then moves to the middle of
-        that range. The middle is only a guess, and can be far off if the round trip was slow.
+        that range. A busy process measures slow round trips, whose wide ranges must not replace a
+        better estimate.
         """
         samples = []
         for _ in range(_MAX_SAMPLES):

@@ -12,11 +12,12 @@ which becomes stale when another process changes the catalog. To detect that, th
 database, the operation must restart.
 
 The runner normally checks the version when it begins a transaction. An operation that runs without
-a transaction is checked in one of these ways:
+a transaction is checked only in these cases:
 
-- An INSERT includes a condition on the version, and writes nothing if the cache is stale.
-- If any other statement finds no rows, a stale cache may be the reason. So the runner checks the
-  version after the operation.
+- An INSERT of messages includes a condition on the version, and writes nothing if the cache is
+  stale.
+- If the operation's final statement finds no rows, a stale cache may be the reason. So the runner
+  checks the version after the operation.
 - If the operation ran no statement at all, its result came from the cache alone. Here too, the
   runner checks the version after the operation.
 """

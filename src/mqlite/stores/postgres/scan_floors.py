@@ -1,4 +1,4 @@
-"""Keeps receiving fast while a long transaction stops PostgreSQL from removing finished messages.
+"""Keeps claims fast while a long transaction stops PostgreSQL from removing finished messages.
 
 A *claim* is the statement that takes a queue's next messages for a receiver. A claim scans the
 index of the messages that are ready to be received. That index is sorted by priority, highest

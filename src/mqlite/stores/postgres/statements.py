@@ -108,9 +108,9 @@ def render_insert(
 ) -> str:
     """Returns an INSERT statement for one or more rows, which returns the keys of the new rows.
 
-    `insert_prefix` looks like "INSERT INTO t (a, b) VALUES", and `row_template` looks like "(?,
-    ?)". The resulting statement takes one parameter for each column. A parameter can be an array
-    that has the column's value for every row.
+    `insert_prefix` looks like "INSERT INTO t (a, b) VALUES", and `row_template` looks like
+    "(?, ?)". The resulting statement takes one parameter for each `?`. A parameter can be an array
+    that has the value for every row.
 
     `guard_query` is a SELECT that makes the INSERT conditional: if the SELECT finds no row, nothing
     is inserted. The SELECT must take one parameter, `$1`, which comes before the parameters for the

@@ -72,8 +72,8 @@ _FIRST_LOCK_WAIT_S: Final = 0.05
 """How long an operation waits for a database lock on its first try.
 
 The wait is short, so that blocked operations cannot occupy every connection. If the short wait
-times out, the thread pool runs the operation again with a long wait. The thread pool lets only half
-of the connections wait that long at the same time.
+times out, the thread pool runs the operation again with a long wait. The thread pool limits how
+many operations wait that long at the same time.
 """
 _FAIL_FAST_LOCK_WAIT_S: Final = 0.25
 """How long an operation with `fail_fast_if_locked` waits for a lock before it gives up. This is
@@ -82,11 +82,15 @@ _SHORT_POOL_WAIT_S: Final = 1
 """How long a notification, poll or status query waits for a connection."""
 REPLAN_S: Final = 1.0
 """A connection discards its cached query plans each time it has spent this many seconds running
-operations. A plan that was made for a nearly empty table gets slow as the table grows."""
+operations. A plan that was made for a nearly empty table gets slow as the table grows.
+
+Only working time counts. So the slower the plans are, the sooner they are discarded, and an idle
+connection keeps its plans.
+"""
 _MAX_CATALOG_CONFLICTS: Final = 2
 """The *catalog* is the set of queues and topics. An operation that changes the catalog must
 restart if another operation changes it at the same time. After this many restarts, the operation
-blocks all other catalog changes, so that it can finish."""
+blocks all other catalog changes. Otherwise short changes could restart a long one indefinitely."""
 _EXPECT_FOLLOW_UPS_S: Final = 10.0
 """An application can call mqlite inside its own transaction. Such a call may store *follow-ups*:
 work that mqlite must do after the application commits. For this long after the call, each receive
@@ -191,14 +195,14 @@ class PostgresStore(RemoteStore):
         pool.run(work, _SHORT_POOL_WAIT_S)
 
     def start(self, *, prefer_for_maintenance: bool = False) -> None:
-        # A receive does not check that its cached queue is current. It relies on the poller, which
-        # clears the cache when another process has changed a queue. So keep the poller running.
+        # A receive does not always check that its cached queue is current. It relies on the poller,
+        # which clears the cache when another process has changed a queue. So poll every second.
         self._wakeups.polls_without_waiters = True
         super().start()
 
     def delegate_maintenance(self) -> None:
-        """Leaves periodic maintenance to another process. The poller also stops, until a caller in
-        this process waits for something (such as a message) or calls `start`."""
+        """Leaves periodic maintenance to another process. Until this process has a waiter (such as
+        a receiver) or calls `start`, it polls only when it must read the server's clock again."""
         self._wakeups.polls_without_waiters = False
         self._maintenance.runs_at_intervals = False
 
@@ -213,8 +217,8 @@ class PostgresStore(RemoteStore):
         is_interruptible = (
             threading.current_thread() is threading.main_thread() or forks.is_gevent_patched()
         )
-        # A *send* is an operation that adds messages. It has no flag of its own, but it is the only
-        # kind of operation that sets both of these fields.
+        # Here, a *send* is an operation that adds messages (`estimated_bytes`), and that might need
+        # only one statement to do so (`try_without_write_lock`).
         is_send = operation.try_without_write_lock and operation.estimated_bytes
         # A send may always run inline, because an interrupted one leaves nothing to undo. Any other
         # operation goes to the thread pool in two cases:
@@ -256,7 +260,7 @@ class PostgresStore(RemoteStore):
                 # The wait for a lock has timed out. There are two ways to retry:
                 # - LockContended asks the thread pool to retry with a long wait. That helps if this
                 #   was the short first wait, and the wait lasted its full `lock_timeout_s`.
-                # - Otherwise, re-raise the error, so that `with_retries` retries in the same way.
+                # - Otherwise, re-raise the error, so that `with_retries` does an ordinary retry.
                 #   In particular, the runner ends a wait early if the wait could deadlock, and a
                 #   longer timeout would not change that.
                 if waits_for_locks or monotonic() - started < lock_timeout_s:
@@ -311,7 +315,7 @@ class PostgresStore(RemoteStore):
             except NeedsTransaction:  # a send cannot run as one autocommitted statement after all
                 connection.rollback()
                 allow_autocommit_send = False
-            except NeedsExclusiveLock:  # it changes queues or topics that other writers rely on
+            except NeedsExclusiveLock:  # it must run while no other transaction writes
                 connection.rollback()
                 allow_autocommit_send = False
                 exclude_other_writers = True

@@ -110,8 +110,8 @@ class ExternalCommitWatcher:
         The operation deletes the rows, and yields their effects for the store to carry out. Its
         result is the number of rows.
 
-        Pass `is_application_commit=True` if no other mqlite process has the file open. The detected
-        commit must then have come from an application's connection.
+        Pass `is_application_commit=True` if a commit was detected although no other mqlite process
+        has the file open. That commit must have come from an application's connection.
         """
 
         def steps() -> OperationSteps[int]:

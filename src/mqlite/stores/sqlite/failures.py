@@ -71,7 +71,7 @@ def is_busy(error: sqlite3.Error) -> bool:
 
 
 def is_disk_full(error: sqlite3.Error) -> bool:
-    """Whether the error means that the disk is full."""
+    """Whether the error means that the disk is full, or that a quota or size limit was hit."""
     reason, _message = _REASONS.get(_result_code(error), ("", ""))
     return reason == "disk_full"
 
@@ -93,6 +93,7 @@ def as_unavailable_error(
 
 def raise_if_database_failure(error: sqlite3.Error, file: str = "the database file") -> None:
     """Raises Unavailable if `error` is a database failure. For any other error, this function does
-    nothing, and the caller should re-raise the original error."""
+    nothing. The caller then re-raises the error, so that the error does not become its own cause.
+    """
     if (translated := as_unavailable_error(error, file)) is not None:
         raise translated from error

@@ -15,7 +15,8 @@ There are three types of lock. Two are PostgreSQL advisory locks, which lock a n
   engine locks, so unrelated keys can share a lock. For that reason, only mqlite's own transactions
   take engine locks.
 - A *row lock* locks a row that stands for the key, in the table `mqlite_locks`. A row lock blocks
-  no other key, so an application's transaction may hold row locks.
+  no other key, so an application's transaction may hold row locks. Unlike an advisory lock, a row
+  lock uses none of the server's shared memory.
 - A *legacy lock* is the advisory lock that mqlite 0.2 takes for the key, in exclusive mode.
   Processes of version 0.2 may still run during an upgrade. The current version takes the lock in
   shared mode, so its transactions block version 0.2, but do not block each other.

@@ -14,9 +14,9 @@ substitutes for each key. Two types matter here:
 There are two rules against deadlocks:
 
 1. A transaction that holds an engine lock never waits for another key. Suppose that an operation
-   holds the key A, and finds that the key B is taken. The operation restarts in a new transaction,
-   which begins by locking both A and B, in a fixed order. Locks that a transaction takes at its
-   beginning are its *initial locks*.
+   holds the engine lock of key A, and finds that key B is taken. The operation restarts in a new
+   transaction, which begins by locking both A and B, in a fixed order. Locks that a transaction
+   takes at its beginning are its *initial locks*.
 2. If a statement might deadlock while it waits for a row, the statement gets a short lock timeout.
    If the timeout expires, the operation is retried.
 """

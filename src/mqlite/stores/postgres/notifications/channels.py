@@ -45,7 +45,7 @@ miss their code are woken later, by polling."""
 
 
 def has_follow_ups(effects: Sequence[Effect]) -> bool:
-    """Whether a transaction has postponed any work as a follow-up.
+    """Whether an application's transaction has postponed any work as a follow-up.
 
     `effects` are the actions that must happen after the transaction commits. A `WorkDue` effect
     sets the maintenance timer that its `kind` names.

@@ -34,7 +34,7 @@ long as the previous pause, up to the longest. Longer pauses make larger batches
 
 
 class NotificationSender:
-    """Collects wake-up codes from any thread, and sends them on the thread that calls `run`."""
+    """Collects wake codes from any thread, and sends them on the thread that calls `run`."""
 
     def __init__(
         self,

@@ -237,7 +237,7 @@ class Wakeups:
 
     def _receive_until(self, connection: Connection, deadline: float) -> bool:
         """Wakes the waiters whose ids arrive in notifications. Returns True as soon as a
-        notification arrives on the private channel, or False at the deadline.
+        notification arrives on the private channel, or False at the deadline or after `stop`.
 
         A notification's payload is a comma-separated list of ids, called *wake codes*. A plain id
         such as "7" wakes one receiver of queue 7. An id with a minus sign, such as "-9", wakes all

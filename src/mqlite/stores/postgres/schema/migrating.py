@@ -55,8 +55,8 @@ _DISABLE_TIMEOUTS: Final = "SET LOCAL statement_timeout = 0; SET LOCAL lock_time
 while another process migrates."""
 
 # An older release of mqlite may use the schema at the same time as this release. The older release
-# locks differently, so it cannot safely delete a queue or change a queue's delivery order. The SQL
-# below installs the *old version trigger*, which refuses those changes from an older release.
+# locks differently, so it cannot safely delete a queue, or switch one to or from `strict_fifo`. The
+# SQL below installs the *old version trigger*, which refuses those changes from an older release.
 #
 # The SQL also gives `mqlite_catalogue` a replica identity. That table has no primary key, so under
 # logical replication the server would otherwise refuse to update the table.
@@ -95,7 +95,8 @@ def migrate(
 ) -> tuple[Migration, ...]:
     """Applies the missing migrations in one transaction, and returns them.
 
-    If no migration is missing, the database role needs no privilege to change the schema.
+    The database role needs the privilege to change the schema only if a migration or the old
+    version trigger is missing.
 
     The command `mqlite copy` copies one database into another. If the command is interrupted, its
     target is incomplete, and this function refuses that target. Set `allow_unfinished_copy` to

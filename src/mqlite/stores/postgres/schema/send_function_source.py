@@ -1,8 +1,9 @@
 """Builds the source of `mqlite_send`, a PostgreSQL function that sends one message.
 
 With `mqlite_send`, a trigger or a program in any language can send a message in its own
-transaction. The function follows the same rules as a send from Python. The sender names either a
-queue or a *topic*. A topic copies the message to the queue of each of its subscriptions.
+transaction. The function does what `engine/messages/send.py` does for one message. The sender names
+either a queue or a *topic*. A topic copies the message to the queue of each of its subscriptions.
+The function refuses a topic that has filters, because running a filter requires Python.
 
 Each phase of the function is a PL/pgSQL fragment below. The fragments are in the order in which
 they run, and `SEND_BYTES_SOURCE` joins them.
@@ -70,7 +71,8 @@ def _key_locking_sql(kind: LockKind, key_expression: str) -> str:
     """Returns SQL that locks one key of the queue, so that sends with the same key take turns.
 
     The key is a FIFO group or a deduplication key, as `kind` says. In the SQL, the variable
-    `target` holds the queue's row.
+    `target` holds the queue's row. The locks are the same as those of a send from Python in an
+    application's transaction.
     """
     key = f"target.id || E'\\n' || {key_expression}"
     # The two locking statements take one array of keys for each of mqlite's three types of lock:
@@ -192,7 +194,8 @@ _REQUIRE_GROUP_ID: Final = """
     END IF;"""
 
 # Skips a duplicate message. If an earlier send used the same deduplication key within the queue's
-# deduplication window, the function returns the sequence number of the earlier message.
+# deduplication window, the function returns the sequence number of the earlier message. If the two
+# bodies differ, the function raises an error instead.
 _SELECT_EARLIER_SEND: Final = _inline_parameters(
     dedup.SELECT_STORED_KEY, "target.id", "identity", "sent_at - target.dedup_window_ms"
 )
