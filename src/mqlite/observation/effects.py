@@ -52,8 +52,8 @@ class _DeletedQueueCounts:
         self.total: Counter[str] = Counter()
         """The total for all deleted queues, including evicted ones."""
         self.names_by_id: dict[int, str] = {}
-        """The names of recently deleted queues, by id. An event can be reported after its queue was
-        deleted. This mapping then tells under which name to count the event."""
+        """The names of recently deleted queues, by id. An event that another process committed may
+        be noticed only after its queue was deleted, and is then counted under this name."""
         self._evict_above = MAX_DELETED_QUEUES
         """Eviction starts when `counts_by_name` has more entries than this."""
 
@@ -209,7 +209,8 @@ class MessageEventCounter:
                 self._names_by_id[committed.queue_id] = name
             counts = self._counts_by_queue.setdefault(committed.queue_id, counts)
         # If Ctrl-C interrupts this method, the store reports the same event again. So the increment
-        # must come last, or the event could be counted twice.
+        # must come last, with no function call at which the interrupt could strike. Otherwise the
+        # event could be counted twice.
         counts[committed.event] += committed.count
 
 

@@ -39,7 +39,7 @@ _celery_files: Final[set[str]] = set()
 
 def register_celery_file(path: str) -> None:
     """Records that Celery uses this file, and configures this thread's open Django connections to
-    the file."""
+    the file. Later connections are configured when they connect."""
     _celery_files.add(os.path.realpath(path))
     for connection in _open_connections():
         if connection.vendor == "sqlite":
@@ -68,7 +68,7 @@ def _sqlite_files_of(app: Any, raw_connection: sqlite3.Connection) -> set[str]:
     """Returns the paths of the SQLite files that hold a Celery app's queues and results. Returns an
     empty set if it is too early to read the app's settings."""
     files: set[str] = set()
-    # The first access to `app.conf` loads the app's settings and runs its hooks. That side effect
+    # Reading a value from `app.conf` loads the app's settings and runs its hooks. That side effect
     # is acceptable only if mqlite's tables show that Celery may be using this database. If
     # `app.configured` is true, the settings are already loaded, so there is no side effect.
     if app.configured or _has_mqlite_tables(raw_connection):

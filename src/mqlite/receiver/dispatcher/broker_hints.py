@@ -77,7 +77,7 @@ class _PollerThread:
 class BrokerHints(QueueHints):
     """Runs the two pollers, and passes their results to the dispatcher.
 
-    This class uses three attributes of its base class:
+    The base class provides these attributes, among others:
 
     - `_inflight` tracks the ready queues, and the messages that the worker holds. Marking a queue
       as ready there makes the dispatcher try to receive from the queue.

@@ -80,8 +80,8 @@ class _PendingReceive:
 
         # A queue delivers a message only a limited number of times. If the *last delivery* fails
         # too, the message is set aside as a dead letter. A message on its last delivery should
-        # therefore not wait here for a free handler: if this process died meanwhile, that delivery
-        # would be wasted.
+        # therefore not wait here for a free handler: if this process died meanwhile, the message
+        # would become a dead letter although its handler had not started.
         #
         # `max_last_deliveries` limits how many such messages the response may contain. For example,
         # with two idle handlers, the worker accepts at most two such messages.
@@ -284,8 +284,8 @@ class Claimer:
         # messages remain.
         got_full_response = len(messages) == pending.max_messages
         more_are_likely = got_full_response and (self._remote or pending.max_messages > 1)
-        # With a limit of 0, the request has skipped all messages that are on their last delivery.
-        # The queue may therefore have messages even if the response was empty.
+        # With a limit of 0, the response ends before the first message on its last delivery. The
+        # queue may therefore have messages even if the response was empty.
         may_have_skipped_messages = pending.max_last_deliveries == 0
         if self._uses_long_polls or more_are_likely or may_have_skipped_messages:
             self._inflight.mark_queues_ready([lane.queue])

@@ -1,14 +1,15 @@
 """Waits for the running handlers to end when a worker shuts down.
 
 This wait is called the *drain*. Each queue has a setting that limits the wait, the *drain timeout*.
-Handlers that are still running after the timeout are interrupted, and then killed. Their messages
-are *released*: they return to their queues, so that another worker can receive them.
+Handlers that are still running after the timeout are interrupted, and then killed, where that is
+possible (a thread cannot be killed). Their messages are *released*: they return to their queues, so
+that another worker can receive them. A job that must never run twice is dead-lettered instead.
 
 The *dispatcher* is the part of a worker that receives messages. It groups them into *batches*, one
 batch for each handler call. An *executor* then calls the handlers.
 
-The drain runs on the *watchdog*, the thread that runs the dispatcher's timers. The timers keep
-running during the drain.
+The drain runs on the *watchdog*, the thread that detects handler timeouts and expired leases. The
+watchdog's timers keep running during the drain.
 """
 
 from __future__ import annotations
@@ -57,9 +58,11 @@ class HandlerDrain:
     def run(self, hard_stop_ms: int) -> None:
         """Waits for the handlers until the drain timeout, and then interrupts and kills the rest.
 
-        Two more waits can follow the drain timeout, and each lasts at most `hard_stop_ms`. The
-        first lets the interrupted handlers end. The second lets the dispatcher write the last
-        results and releases to the database.
+        Three more waits can follow the drain timeout:
+
+        1. Up to `hard_stop_ms`, for the interrupted handlers to end.
+        2. Up to `_KILL_WAIT_S`, for the killed processes to end.
+        3. Up to `hard_stop_ms`, for the last results and releases to be written to the database.
         """
         for group in self._groups:
             group.executor.announce_shutdown()

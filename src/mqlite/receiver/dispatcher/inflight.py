@@ -18,8 +18,8 @@ For example, a lane that may run 4 handlers at once normally has 4 slots. If 3 s
 dispatcher may receive one more batch for that lane. If the handlers are quick, the lane gets extra
 slots, so that it can *prefetch*: receive messages before a handler is free.
 
-To avoid many small requests, a lane does not receive whenever a slot becomes free. The lane waits
-until the number of slots in use has fallen to `lane.refill_threshold`.
+To avoid many small requests, a lane that prefetches does not refill each slot as it becomes free.
+The lane waits until the number of slots in use has fallen to `lane.refill_threshold`.
 """
 
 from __future__ import annotations
@@ -189,8 +189,8 @@ class InFlight:
             lane.last_response_had_redelivery = max(delivery_counts, default=0) > 1
             # The queue's delivery limit is unknown here. A message may be on its last delivery if:
             # - It has been delivered before.
-            # - The queue allows only one delivery. Such a queue returns one message per request, so
-            #   this is possible whenever exactly one batch has arrived.
+            # - It arrived alone. The queue may allow only one delivery, so that every delivery is
+            #   a last one. With `protect_last_delivery`, a request accepts only one such message.
             may_have_last_delivery = lane.last_response_had_redelivery or len(batches) == 1
             if protect_last_delivery and may_have_last_delivery:
                 lane.batch_blocking_receive = batches[-1]  # batches start in order

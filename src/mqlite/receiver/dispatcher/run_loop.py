@@ -290,7 +290,7 @@ class Dispatcher:
             elif claim.reply is not None or (claim.is_dead_lettered and claim.message.reply_to):
                 # The handler has settled the message, but the message's sender still waits for a
                 # reply, or for a report that the message was dead-lettered. The settler sends that
-                # response. It also settles the message again, which has no effect.
+                # response. With a reply, it also completes the message again, which has no effect.
                 to_settle.append(claim)
             else:  # The message is settled, and nothing remains to be sent.
                 batch.lane.reporter.increment_count(claim.outcome.counted_as)

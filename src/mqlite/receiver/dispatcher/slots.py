@@ -31,7 +31,8 @@ MAX_UNSETTLED: Final = 2 * MAX_RECEIVE_BATCH
 stops receiving when it has about this many unsettled messages."""
 PREFETCH_WINDOW_MS: Final = 50
 """A lane that prefetches gets one slot for each handler call that ended in the last
-`PREFETCH_WINDOW_MS`. So the lane holds only as many batches as it can finish in about that time."""
+`PREFETCH_WINDOW_MS`. So the lane holds only as many batches as it can finish in about that time.
+The `prefetch` setting limits the number of extra slots."""
 
 
 def count_idle_handlers(lane: QueueLane) -> int:
@@ -50,7 +51,8 @@ def refresh_capacity(lane: QueueLane, clock: Clock) -> int:
     capacity = lane.concurrency
     must_not_prefetch = (
         # A *redelivery* is a message that was received before, but not completed. Such a message
-        # may have crashed the process last time, and may crash it again.
+        # may have crashed the process last time. If it does so again, every prefetched message
+        # uses up one of its limited deliveries too.
         lane.last_response_had_redelivery
         # Prefetched messages would delay messages that arrive later in a queue of higher priority.
         or lane.group.has_queue_priorities
