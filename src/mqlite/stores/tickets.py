@@ -1,8 +1,8 @@
 """Tickets: the futures with which callers wait for their database operations.
 
-A *store* (a database backend) runs operations on a thread of its own. A caller puts a ticket into
-the store's *backlog*, the queue of waiting work. The store's thread takes the ticket, runs the
-ticket's operation, and delivers the *outcome*: a result or an error.
+A *store* (a database backend) has one or more threads that run operations for its callers. A caller
+puts a ticket into the store's *backlog*, the queue of waiting work. The store's thread takes the
+ticket, runs the ticket's operation, and delivers the *outcome*: a result or an error.
 
 A thread waits with a `SyncTicket`, and a coroutine waits with an `AsyncTicket`. If no caller waits
 for the outcome, a plain `Ticket` is enough.
@@ -79,8 +79,8 @@ class Ticket:
         self.size_bytes = 0 if operation is None else operation.estimated_bytes
         self.may_use_reserve = operation is None or operation.is_settlement
         """Whether this ticket may use the capacity that the backlog keeps in reserve. The reserve
-        is for lock requests and for settlements: operations that end the processing of a message,
-        for example by completing the message."""
+        is for lock requests and urgent operations, such as completing a message or renewing a
+        lease."""
         self.result: Any = None
         self.error: BaseException | None = None
         self._init_subclass_fields()
@@ -113,7 +113,7 @@ class SyncTicket(Ticket):
 
     A signal handler, such as the handler for Ctrl-C, can raise an exception at almost any point in
     that thread. The statements in this class are ordered so that no result is lost when that
-    happens.
+    happens; see `runtime/interrupts.py`.
     """
 
     __slots__ = ("_caller_left", "_pending_lock")

@@ -108,10 +108,10 @@ class Child:
         self._executor.listener = self
         self._executor.link = self._link
         self._workers.attach(self)
-        # Loading the application normally writes its cron schedules to the database. But a child
-        # that joins an already running worker may have outdated code, and must not overwrite newer
-        # schedules. Such a child suspends the writes while it loads. Loading is now over, so allow
-        # the writes again.
+        # Loading the application normally writes its cron schedules to the database. A child that
+        # joins an already running worker suspends those writes while it loads, because a newer
+        # release of the application may have stored its own schedules. Loading is now over, so
+        # allow the writes again.
         reconciler.set_suspended(suspended=False)
         self._last_measured_memory_bytes = processes.resident_memory_bytes(os.getpid())
         descriptions = [
@@ -164,8 +164,8 @@ class Child:
                     ]
                 )
             case protocol.Revoke(slot_indexes):
-                # The supervisor wants these batches back. Return each batch whose handler has not
-                # started, by reporting it without outcomes.
+                # The supervisor has taken these batches back. Report them as skipped, so that it
+                # can reuse their slots.
                 revoked = [batch for index in slot_indexes if (batch := batches.get(index))]
                 for unstarted in self._executor.withdraw_unstarted(revoked):
                     self.submit_outcomes(unstarted, outcomes=[])
@@ -267,8 +267,9 @@ class Child:
         timed_out = batch.forced_error is not None
         if timed_out:
             # At the timeout, the claims were marked as `taken_from_handler`, so that the handler
-            # could no longer settle its messages. The executor would now skip the marked claims,
-            # and never report the timeout. So remove the mark until `submit_outcomes` restores it.
+            # could no longer settle its messages. A marked claim counts as lost, and the executor
+            # neither logs the error of a lost claim nor passes it to `on_error`. So remove the mark
+            # until `submit_outcomes` restores it.
             for claim in batch.claims:
                 claim.set_taken_from_handler(taken=False)
         return True
@@ -298,8 +299,8 @@ class Child:
             claim.set_taken_from_handler(taken=timed_out)
             claim.hand_over_to_supervisor()
 
-        # If the handler succeeded and returned no result, the child can record that in the batch's
-        # slot instead of sending a frame.
+        # If the handler succeeded and returned no result, the child can report that through shared
+        # memory instead of sending a frame. This works only while the supervisor polls that memory.
         fits_in_slot = type(report) is protocol.MessageCompleted and report.result is None
         reported_in_shared_memory = fits_in_slot and self._shared_slots.try_report_completion(
             batch.slot_index, batch.ended_at

@@ -22,8 +22,8 @@ UNRESPONSIVE_MS: Final = 10_000
 """How long the supervisor waits for a sign of life from a child that has failed to start a job in
 time. After that it kills the child, unless the child is running a handler."""
 DISCONNECTED_GRACE_MS: Final = 3000
-"""How long a child may live after its socket has closed. Such a child is usually dying already, and
-this delay lets the supervisor learn the child's own exit status."""
+"""How long a child may live after its socket has closed. A dying process closes its socket shortly
+before its exit status is available, and this delay lets the supervisor learn that status."""
 EXIT_GRACE_MS: Final = 10_000
 """How long a child may take to exit. In this time it runs the application's cleanup code, and waits
 for any threads that jobs left running."""
@@ -34,7 +34,7 @@ class ChildState(StrEnum):
     """The child is loading the application."""
     READY = "ready"
     STALLED = "stalled"
-    """The child failed to start a job in time, and has sent nothing since."""
+    """The child failed to start a job in time, and has shown no sign of life since."""
     RETIRED = "retired"
     """The child gets no more work, but finishes its current jobs."""
     EXITING = "exiting"
@@ -66,8 +66,8 @@ class ChildLifecycle:
         self.state = _STARTING
         self.started_at = now
         self.last_heard_at = now
-        """When the child last sent something. `record_stall` also sets this time, so that a stalled
-        child gets the whole of `UNRESPONSIVE_MS` to respond."""
+        """When `record_message` was last called. `record_stall` also sets this time, so that a
+        stalled child gets the whole of `UNRESPONSIVE_MS` to respond."""
         self.ready_at: int | None = None
         """When the child reported that it is ready; None until then."""
         self.connected = True
@@ -85,8 +85,8 @@ class ChildLifecycle:
         """Whether the child has an *overdue* handler. A handler that is asked to stop, for example
         after a timeout, gets a grace period. It is overdue if it still runs after that."""
         self.overdue_handler_affected_others = False
-        """Whether an overdue handler has blocked other jobs in this child, or has put them at risk
-        of being killed together with the child."""
+        """Whether a handler has blocked other jobs in this child, or an overdue handler has put
+        them at risk of being killed together with the child."""
 
     @property
     def available(self) -> bool:
@@ -121,7 +121,7 @@ class ChildLifecycle:
         self._transition("become_ready")
 
     def record_message(self, now: int) -> None:
-        """Records that the child has sent something, which ends a stall."""
+        """Records that the child has sent a sign of life, which ends a stall."""
         self.last_heard_at = now
         self._transition("respond")
 

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 _MIN_AGE_TO_CHECK_MS: Final = 25
-"""Younger assignments are not checked. Most quick jobs end before they reach this age."""
+"""Most checks skip younger assignments, because quick jobs end before they reach this age."""
 _START_TIMEOUT_MS: Final = 1000
 """An assignment that the child has not started within this time returns to its queue."""
 _ABOUT_TO_TIME_OUT_MS: Final = 1000

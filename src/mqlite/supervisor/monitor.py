@@ -16,7 +16,8 @@ child has not finished yet.
 Two threads of the supervisor call the monitor:
 
 - The *loop thread* reads the children's reports as they arrive.
-- The *watchdog thread* checks the children periodically.
+- The *watchdog thread* checks the children periodically. It also reads their reports, so that
+  timeouts, kills and crashes are handled even while the loop thread waits for the database.
 """
 
 from __future__ import annotations
@@ -55,7 +56,8 @@ class ChildConfigurationChanged(Exception):
 class Monitor:
     """Manages the children of one pool. Times are milliseconds of the monotonic clock.
 
-    Callers must hold the pool's lock, except for `wake`, `is_waiting_for_exit` and `close`.
+    Callers must hold the pool's lock, except for `wake`, `is_waiting_for_exit` and `close`. The
+    callbacks `_on_socket_ready` and `_on_check_timer` take the lock themselves.
     """
 
     def __init__(
@@ -192,7 +194,7 @@ class Monitor:
                 self._pool.dispatcher.abandon()
                 raise
             interval_ms = self._check_interval_ms(now)
-        # Round up to a multiple of the interval, so that all pools are checked at the same time.
+        # Round up to a multiple of the interval, so that the checks of all pools share one wake-up.
         return (now // interval_ms + 1) * interval_ms
 
     def _send_waiting_work(self) -> None:
@@ -210,7 +212,6 @@ class Monitor:
     def _check_all(self, now: int) -> None:
         for child in [*self.children]:
             exit_code = child.process.poll()
-            # The loop thread normally reads the reports, but it may be waiting for the database.
             self._report_reader.read(child)
             if exit_code is None:
                 self._health_checker.check(child, now)

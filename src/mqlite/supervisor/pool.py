@@ -5,9 +5,9 @@ the application's handlers. A `Batch` is the messages of one handler call. Each 
 the worker, and a `Claim` tracks that lease.
 
 1. The supervisor's `Dispatcher` receives messages, and passes them to a `ChildPool` as batches.
-2. The pool normally sends each batch to one child, the *main child*. The exception is a batch with
-   a message that has already crashed or blocked a child. To protect the other batches, the pool
-   sends such a batch to an *isolated child*, which runs nothing else.
+2. The pool normally sends each batch to one child, the *main child*. The exception is a batch that
+   has crashed or blocked a child, or is suspected of that. To protect the other batches, the pool
+   sends such a batch to an *isolated child*, which runs one batch at a time.
 3. The pool gives the batch a *slot*: an entry in the memory that the supervisor shares with the
    child. The child writes the handler's start time to the slot. An `Assignment` records which child
    and which slot a batch has.
@@ -46,8 +46,8 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 _DECISION_TIMEOUT_MS: Final = 15_000
-"""When a child dies, the pool may ask another child to decide the outcomes of the interrupted
-batches, such as whether to retry them. This is how long the pool waits for the decision."""
+"""How long a batch that has failed in a dead child waits for another child to decide its outcome,
+by calling the application's `on_error` and `retry_delay`."""
 _TIMEOUT_ACK_MS: Final = 1000
 """How long a child may take to acknowledge that a handler has timed out. A child that stays silent
 is assumed to be stuck in a C call that holds the GIL."""
@@ -86,7 +86,7 @@ class ChildPool:
         self.assignments: dict[Batch, Assignment] = {}
         """The batches that have been sent to a child."""
         self.undecided_failures: dict[Batch, _UndecidedFailure] = {}
-        """The batches whose child has died, and whose outcomes another child must decide."""
+        """The batches that have failed in a dead child. Another child must decide the outcomes."""
         self._now = mq.clock.elapsed
         self._max_running = first_hello.pool.max_running or _UNLIMITED
         self._queues_with_failure_callbacks = {

@@ -120,7 +120,7 @@ class AppConnection:
     def use_worker_handle(self, handle: MQ | AsyncMQ) -> None:
         """Makes the app use a worker's handle, unless the app already has a handle.
 
-        A task that enqueues jobs then uses the same database or broker as the worker that runs it.
+        A task then enqueues jobs to the database or broker that the worker's flags have selected.
         """
         if self._mq is None:
             self._mq = handle.blocking()

@@ -35,7 +35,7 @@ forked processes would share its state."""
 
 
 def attempt_number_of(message: BaseMessage) -> int:
-    """Returns the number of the current attempt, which is one more than the number of failures."""
+    """Returns the number of the current attempt, from 1. Snoozes and releases do not count."""
     return message.failure_count + 1
 
 

@@ -90,7 +90,8 @@ def open_app(
     with ExitStack() as stack:
         test_mq = mq or stack.enter_context(open_memory())
         if isinstance(test_mq.clock, _OffsetClock):  # the handle comes from `open_file`
-            # Close the file when the block ends, so that the next test can use it.
+            # Close the file when the block ends, so that the next test can use it. The handle
+            # reopens the file if it is used again.
             stack.callback(test_mq.opened.close_until_next_use)
         # The app may allow larger job results than the handle does. Use the larger limit until the
         # block ends.

@@ -113,7 +113,7 @@ class SavepointTracker:
     def collect_effects(self) -> Operation[None]:
         """Returns an operation to run just before the commit. The operation yields the stored
         effects that were not rolled back, and deletes their rows."""
-        return Operation("tell", self._read_back_effects)  # "tell" is the operation's name
+        return Operation("tell", self._read_back_effects)
 
     def _read_back_effects(self) -> OperationSteps[None]:
         for row_id in sorted(self._row_ids):

@@ -6,8 +6,8 @@ A client publishes a *message* to a *topic*. Each *subscriber* of the topic gets
 has failed permanently is a *dead letter*.
 
 A publisher may give a message an *idempotency key*, so that publishing the message twice stores it
-only once. A publisher may also choose not to wait for the database. The broker then responds while
-the message is still *buffered* in memory. A *schedule* publishes a message at recurring times.
+only once. Unless the publisher asks for `wait_for=commit`, the broker responds while the message is
+still *buffered* in memory. A *schedule* publishes a message at recurring times.
 
 The class docstrings and `describe_field` texts become the API's OpenAPI descriptions.
 """
@@ -299,6 +299,6 @@ class Problem(msgspec.Struct, kw_only=True, omit_defaults=True):
     status: int
     detail: Annotated[str, describe_field("Human-readable; do not parse it.")]
     code: Code
-    # The path of the request. This field is set only if the path caused the error.
+    # This field is set only for an unknown topic or a failed authentication.
     instance: Annotated[str, describe_field("The request path, if that is the problem.")] = ""
     reason: Annotated[str, describe_field("Distinguishes causes that share a `code`.")] = ""
