@@ -29,7 +29,7 @@ class QueueWatcher(Protocol):
         ...
 
     def claimable_by_queue(self, queues: Collection[str]) -> dict[str, bool]:
-        """Returns whether each queue has a claimable message."""
+        """Returns whether each queue has a claimable message. Omits queues that do not exist."""
         ...
 
     def take_cancellation_flag(self, queues: Collection[str]) -> bool:

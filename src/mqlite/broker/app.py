@@ -122,9 +122,9 @@ class Broker:
         self.last_fast_path_connection_id = 0
         """The `id()` of the connection that sent the latest request on the fast path.
 
-        The database may delay a commit so that the requests of several clients can share it.
-        With a single client, that delay is wasted. So the built-in server asks for no delay when
-        two requests in a row come from the same connection.
+        Concurrent requests are normally batched, so that they share a commit. With a single client,
+        there is nothing to batch. The built-in server assumes a single client when two requests in
+        a row come from the same connection.
         """
 
     def _attach_database(self, core: OpenDatabase) -> None:
@@ -241,8 +241,8 @@ class Broker:
     def admit_request(self, call: ServerCall, route: HttpRoute) -> BudgetShare:
         """Checks a request before its body is read, and counts the request in the budget.
 
-        Returns the share of the budget that this request may use. Settlements (requests that finish
-        a message, for example by completing it) may use more than other requests.
+        Returns the share of the budget that this request may use. Settlements (requests that end or
+        renew a message's lease) may use more than other requests.
 
         Raises if the permission or the method is wrong, or if the broker is stopping or overloaded.
         """

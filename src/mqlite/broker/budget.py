@@ -1,8 +1,8 @@
 """Keeps the broker's memory bounded, by limiting the requests and responses in progress.
 
 These limits are called the *budget*. A request counts against the budget while it is *pending*,
-which is until its handler has finished. A response counts until the client has read it. The
-response's bytes are then *released*.
+which is until its handler has finished. A response that is large, or for whose messages memory was
+reserved, counts until the client has read it. The response's bytes are then *released*.
 
 A *settlement* is a request that completes, abandons or otherwise acts on a received message.
 Part of the budget is kept free for settlements. During an overload, workers can thus still finish
@@ -30,8 +30,8 @@ _MAX_WAITING_REQUESTS: Final = 256
 
 
 class BudgetFull(MqliteError):
-    """The response does not fit in the budget now. No message was read or leased, so the request
-    can be retried."""
+    """The response does not fit in the budget now. The request leaves no message leased, so it can
+    be retried."""
 
 
 class BudgetShare(NamedTuple):
@@ -57,8 +57,8 @@ class RequestBudget:
         self.pending_bytes = 0
         """The total size of the bodies of pending requests."""
         self.response_bytes = 0
-        """The bytes of all responses that are being built or that clients have not read yet. Hold
-        `lock` to change it."""
+        """The bytes reserved for responses that are being built or that clients have not read yet.
+        Hold `lock` to change it."""
         self.lock = new_lock()
         self._waiting = 0
         """The number of requests that wait in `retry_when_full`."""

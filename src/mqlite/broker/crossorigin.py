@@ -123,6 +123,7 @@ class CrossOriginProtection:
             # A browser normally adds Origin or Sec-Fetch-Site. It adds neither to a GET for the
             # page's own origin without TLS, but such a GET still has Accept-Language. Programs such
             # as Node.js send Accept-Language too, but they also send a body or Sec-Fetch-Mode.
+            # A browser would have added Origin or Sec-Fetch-Site to such a request.
             looks_like_page_get = has_accept_language and not has_body_or_fetch_mode
             is_from_page = bool(origin or fetch_site) or looks_like_page_get
             _check_host(host, self._allowed_hosts, is_from_page)

@@ -21,7 +21,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     """The maximum number of long polls, which are requests that wait for messages or changes."""
     pending_bytes: int = 128 * 1024 * 1024
     """The maximum total size of the request bodies in progress. The same limit applies separately
-    to all responses that are being built or that clients have not read yet. Processing a request
+    to the responses that are being built or that clients have not read yet. Processing a request
     can take up to twice its size in additional memory."""
     request_bytes: int = MAX_REQUEST_BYTES
     """The maximum size of one request body."""

@@ -78,8 +78,8 @@ class FastPathRoute(HttpRoute, frozen=True, kw_only=True):
 
 class RouteFinder(Protocol):
     def __call__(self, method: str, path: str, target: str) -> HttpRoute | None:
-        """Returns the route for a request, if there is one. `target` is the path as the client sent
-        it: percent-encoded, and followed by the query."""
+        """Returns the route for a request, if there is one. `target` is the same path as `path`,
+        but still percent-encoded, and followed by the query."""
 
 
 class HttpApi(NamedTuple):
@@ -118,8 +118,8 @@ class ServerCall(msgspec.Struct):
     started_at_s: float
     """The `time.perf_counter()` at which handling began."""
     is_only_request: bool = False
-    """True if the broker expects no concurrent request. The database then commits immediately,
-    instead of waiting for other writes that could share the commit."""
+    """True if the broker expects no concurrent request. The request may then run immediately,
+    instead of being batched with others."""
 
     # The result of authentication.
     authenticated_at_s: float | None = None
@@ -182,7 +182,7 @@ class ServerCall(msgspec.Struct):
 
     @property
     def reserve_memory(self) -> ReserveMemory:
-        """The function that reserves memory for the response's messages before they are read."""
+        """The function that reserves memory in the budget for the response's messages."""
         return self.reservation.reserve_for_bodies
 
     @property

@@ -67,7 +67,7 @@ def _shared_delivery_fields(
         "priority": message.priority,
         "receipt_token": token,
         "lease_expires_at": format_optional_time(message.locked_until_ms),
-        # `visible_at` is 0 for a redriven message, so its creation time is shown instead.
+        # A redriven dead letter can have a `visible_at` of 0. Show its creation time then.
         "visible_at": format_rfc3339(visible_at or message.enqueued_at_ms),
         "created_at": format_rfc3339(message.enqueued_at_ms),
     }
@@ -95,7 +95,7 @@ async def claim_deliveries(request: RestRequest) -> RestReply:
     if lease_text := request.query_parameter("lease"):
         lease_ms = parse_duration_ms(lease_text, "lease", above="0", at_most=LONGEST_LEASE)
     topic, subscriber = request.topic_and_subscriber
-    # The engine calls this before it reads the messages, to keep the broker's memory bounded.
+    # The engine calls this with the size of the messages, to keep the broker's memory bounded.
     reserve_memory = call.reservation.reserve_for_bodies
     operation = deliveries.claim(topic, subscriber, limit, lease_ms, reserve_memory)
 

@@ -33,7 +33,7 @@ class _LinkSpec(NamedTuple):
     """The expression for each path parameter of those operations."""
     receipt_token: str = ""
     """The expression for a delivery's receipt token, if the response has one. Links to the
-    operations that end a delivery, such as an acknowledgement, pass it in the request body."""
+    operations that settle a delivery or extend its lease pass the token in the request body."""
 
 
 _ENDPOINTS: Final = [each for each in TABLE.endpoints if not each.path.endswith("/")]
