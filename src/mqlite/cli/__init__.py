@@ -313,7 +313,7 @@ def _report_unknown_command(name: str) -> int:
     if name.startswith("-"):
         streams.print_error(f"the command comes before its flags, got {name!r}")
     elif name == "http":
-        # This command starts BlockQueue, a Go queue server that mqlite can replace.
+        # `http` is the server command of BlockQueue, a Go queue server that mqlite can replace.
         streams.print_error(
             "unknown command 'http'; use 'mqlite serve --config FILE' to run a broker"
         )

@@ -171,21 +171,21 @@ def session_command(
 
 
 def _missing_file_policy(command_name: str) -> MissingFilePolicy:
-    """Decides what a command does if the database file does not exist. Most commands refuse to
-    run, because creating an empty file would hide a wrong path."""
+    """Decides what a command does if the database file does not exist. Creating an empty file
+    would hide a wrong path, so the default is to refuse."""
     if command_name in _CREATING_COMMANDS:
         return "create"
     if has_location_option():
         return "refuse"
     if os.environ.get("MQLITE_DB"):
-        return "create"  # Existing scripts expect any command to create the file in MQLITE_DB.
+        return "create"  # Existing scripts rely on the file in MQLITE_DB being created.
     return "empty" if command_name in _LISTING_COMMANDS else "refuse"
 
 
 def command_from_method(
     name: str, method: Callable[..., object], arguments: ParameterDecorator, help: str
 ) -> Command:
-    """Builds a command that calls one method of the client class `MQ`, and prints a confirmation.
+    """Builds a command that calls one method of the handle (`MQ`), and prints a confirmation.
 
     `arguments` is a decorator that declares the command's positional arguments. Their values are
     passed to the method in order.

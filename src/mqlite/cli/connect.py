@@ -198,7 +198,7 @@ def open_existing_database(database: str | None = None) -> AbstractContextManage
     if problem := _missing_file_message(database):
         raise CommandError(problem)
     # `visit=True` tells mqlite that this process exits soon. On a libSQL server, mqlite then skips
-    # its background maintenance, so the command needs no permission to write.
+    # its background maintenance, so a read-only token suffices for a command that only reads.
     return embedded_handle(database, visit=True)
 
 

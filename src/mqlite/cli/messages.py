@@ -50,9 +50,8 @@ MAX_BATCH_BYTES: Final = 256 * 1024 * 1024
 class _BatchLine(PeekedMessage, forbid_unknown_fields=True):
     """One line of the file for `send --batch`: a message as a JSON object.
 
-    Users can pass the JSON output of `peek` or `receive` as that file. So a line may have fields
-    that a sender cannot set, such as the sequence number, and these fields are ignored. An unknown
-    field is an error.
+    Fields that a sender cannot set, such as the sequence number, are ignored, so that a message
+    from the JSON output of `peek` or `receive` can be sent again. An unknown field is an error.
     """
 
 

@@ -44,8 +44,8 @@ _PARSE_CHUNK_BYTES: Final = 16 * 1024
 # How many headers a connection remembers for route 3. A client typically repeats only a few kinds
 # of request, such as receive and send, and each kind has its own header.
 _MAX_CACHED_HEADERS: Final = 4
-# The largest body that the fast path accepts. If uvicorn has buffered more than this, it stops
-# reading until the application fetches the body with the ASGI `receive` function.
+# If uvicorn has buffered more of a body than this, it stops reading until the application calls the
+# ASGI `receive` function. So a larger body that goes through the parser cannot bypass `receive`.
 _SMALL_BODY_BYTES: Final = 64 * 1024
 _UPGRADE_FIELDS: Final = (b"upgrade", b"http2-settings")
 
@@ -80,7 +80,8 @@ class HttpConnection(LimitedConnection):
     """The header, cycle and body of a fast-path request that has arrived completely. It starts once
     the parser has finished with the available data."""
     reusable_cycle: RequestResponseCycle | None = None
-    """The cycle that all fast-path requests of this connection use, one after another."""
+    """The cycle that this connection's fast-path requests use, one after another. It is replaced
+    after a task has started."""
     can_skip_parser = False
     """Whether new data may be compared with `cached_headers` instead of being parsed. It is set
     when the previous data was exactly one fast-path request, so that the parser holds no partial
@@ -116,7 +117,7 @@ class HttpConnection(LimitedConnection):
                     broker = header.broker
                     must_close = self.config.closing_connections or broker.stopping
                     cycle = self._prepare_fast_path_cycle(header, keep_alive=not must_close)
-                    # The database may delay a commit, so that several requests can share it. That
+                    # Concurrent requests are normally batched, so that they share a commit. That
                     # is pointless with a single client. Assume a single client if the broker's
                     # previous fast-path request came from this connection too.
                     is_only_request = broker.last_fast_path_connection_id == id(self)
@@ -293,7 +294,7 @@ class HttpConnection(LimitedConnection):
         *,
         is_only_request: bool,
     ) -> None:
-        """Starts a request without a task. With `is_only_request`, the database does not wait for
+        """Starts a request without a task. With `is_only_request`, the store need not wait for
         other requests to commit together with this one."""
         header.broker.last_fast_path_connection_id = id(self)
         asgi_receive: Any = cycle.receive

@@ -34,7 +34,7 @@ StartTask = Callable[[Callable[[Scope, Receive, Send], Awaitable[None]]], None]
 _CONTENT_LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d+)(?=\r\n)", re.IGNORECASE)
 _MAX_LENGTH_DIGITS: Final = 5
 _MAX_CACHED_HEADER_BYTES: Final = 8 * 1024
-"""Larger headers are not cached, because a cached header stays in memory until its connection
+"""Larger headers are not cached, because a cached header may stay in memory until its connection
 closes."""
 
 
@@ -123,9 +123,9 @@ class FastPathCall:
     result to a future. This object stands in for that future, so it has the methods `done`,
     `set_result` and `set_exception`. The last two send the HTTP response.
 
-    The broker's *budget* limits the total memory of all requests and responses in progress. The
-    request's body counts toward the budget until there is a response. The response then counts
-    until the client has received it.
+    The broker's *budget* limits the memory of the requests and responses in progress. The
+    request's body counts toward the budget until there is a response. A large response, or one for
+    which memory was reserved, then counts until the operating system has accepted all of it.
     """
 
     __slots__ = ("_broker", "_call", "_header", "_is_done", "_request", "_route", "_start_task")
@@ -205,13 +205,13 @@ class FastPathCall:
             if response is None:
                 self._continue_in_task()
             elif self._call.undo_if_undelivered is None:
-                # The request has received no messages, so there is nothing to undo if the client
+                # The response carries no leased messages, so there is nothing to undo if the client
                 # has disconnected.
                 self._send_response(response)
             else:
-                # The request has received messages, which are now reserved for this client. If the
-                # client has disconnected, the messages must return to their queue. Send the
-                # response a little later, so that the event loop can notice a disconnect first.
+                # The response carries messages that are now leased to this client. If the client
+                # has disconnected, the messages must return to their queue. Send the response a
+                # little later, so that the event loop can notice a disconnect first.
                 call_soon = asyncio.get_running_loop().call_soon
                 if self._call.is_only_request:
                     # The store may have run the request immediately, inside the socket's read
@@ -223,7 +223,7 @@ class FastPathCall:
 
     def set_exception(self, error: BaseException, /) -> None:
         if isinstance(error, BudgetFull):
-            # The budget has no room for the response. A task can wait for room, and then retry.
+            # The response does not fit in the budget. A task can wait for memory, and then retry.
             self._continue_in_task()
         else:
             self._send_response(self._broker.handle_error(error, self._call))

@@ -79,7 +79,7 @@ class SavedSteps(msgspec.Struct, omit_defaults=True):
 
 def get_awaited_signal_name(mq: MQ, job: Job) -> str:
     """Returns the name of the signal that the job waits for, or an empty string."""
-    # `waiting_for` counts the other jobs that must finish first. Such a job awaits no signal.
+    # A job that still waits for other jobs to finish does not wait for a signal.
     waits_for_other_jobs = bool(job.waiting_for)
     if job.state not in ("scheduled", "blocked") or waits_for_other_jobs:
         return ""

@@ -152,7 +152,8 @@ class WriterSection(Section, frozen=True):
 
 
 class MaintenanceSection(Section, frozen=True):
-    """How long to keep old data. The default of 0 keeps dead letters forever."""
+    """How long to keep old data, in seconds. `dead_letter_retention` defaults to 0, which keeps
+    dead letters forever."""
 
     processed_retention: PositiveSeconds = 7 * 24 * 3600
     schedule_run_retention: PositiveSeconds = 30 * 24 * 3600
