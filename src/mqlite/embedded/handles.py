@@ -111,7 +111,7 @@ class _Handle:
         has_leases = hasattr(result, "check_leases_after_commit")
         if not has_leases:
             return result
-        if isinstance(result, RenewResult):  # Renewing a single lease returns nothing to the user.
+        if isinstance(result, RenewResult):  # A single renewal returns None, as it does over HTTP.
             return None
         clock = self.opened.clock
         # Adding this offset converts a wall-clock time to a monotonic one.

@@ -173,9 +173,10 @@ class Observer:
         error_code = ""
         meters = self._store.meters
         meters.merge_other_processes()
-        # Note which queues have in-memory totals now. If the count below does not find one of these
-        # queues, that queue has been deleted. Skip this check for cached counts, where a queue may
-        # be missing only because it is newer than the cache.
+        # A queue that has in-memory totals, but is missing from the count, has been deleted. List
+        # the queues with totals before counting, or a queue that is created in between would look
+        # deleted. Skip this check for cached counts, where a queue may be missing only because it
+        # is newer than the cache.
         queue_ids_before_count = (
             set() if get_cached_counts else meters.message_events.counted_queue_ids()
         )

@@ -1,4 +1,4 @@
-"""Plans for the queue and topic requests that take more than a single transaction.
+"""Plans for the queue and topic requests that are not just a single transaction.
 
 A plan is a generator. It yields operations, each of which is one transaction, and slow functions
 (`BlockingCall`) to run outside any transaction. The result of each is sent back in.

@@ -96,8 +96,9 @@ class BufferEntry(msgspec.Struct, eq=False):
 def _combine_key(entry: BufferEntry) -> tuple[str, int | None]:
     """Returns a key for grouping entries. Entries with equal keys can be published together.
 
-    Only entries for the same topic can be combined. They must also share their `routes` object,
-    because routes are valid only for the messages that they were computed for.
+    Entries can be combined if they are for the same topic and have no routes. Routes are valid only
+    for the messages that they were computed for. An entry with routes has a `Routes` object of its
+    own, so `id` keeps that entry apart from all others.
     """
     return entry.topic.uuid, (None if entry.routes is None else id(entry.routes))
 
@@ -194,7 +195,7 @@ class BackgroundPublisher:
         )
         limits = self._limits
         size_bytes = estimate_bytes(messages)
-        # The master process of a pre-fork server, such as Gunicorn, must not run threads. In that
+        # The master process of some pre-fork servers, such as uWSGI, must not run threads. In that
         # process, this call writes the messages itself.
         write_inline = forks.is_prefork_master()
         with self._lock:

@@ -7,7 +7,7 @@ The *store* (the database backend) runs each transaction as an `Operation`. Batc
 two ways:
 
 - For async code, `SendBatcher` collects the sends of one event loop iteration into one operation.
-- For sync code, the store itself collects the sends of different threads.
+- For sync code, a store that talks to a server collects the sends of different threads.
   `SendBatcher.build_merge_spec` tells the store how to combine those sends.
 
 A send goes to a queue or to a topic. A topic copies each message to those of its subscriptions
@@ -122,7 +122,7 @@ class SendBatch:
             self._create_steps,
             estimated_bytes=estimated_bytes,
             # One send may need a lock that another transaction holds, and must not delay the other
-            # sends. With this flag, the store reports LockContended instead of waiting.
+            # sends. With this flag, the store may report LockContended instead of waiting.
             # `set_exception` then retries each send separately.
             combines_requests=len(self.sends) > 1,
             is_quick=True,  # It may run on the event loop's thread.

@@ -52,9 +52,9 @@ def encode_result_or_empty(result: Any, max_bytes: int = DEFAULT_MAX_RESULT_BYTE
 
 
 def _fail_fast_for_worker(operation: Operation[Any], lock_token: str) -> None:
-    """If the lock token belongs to a worker, makes the operation fail instead of waiting when
-    another transaction has locked the message's row. Waiting would delay the worker's other
-    messages."""
+    """If the lock token belongs to a worker, makes the operation give up quickly when another
+    transaction has locked the message's row. Waiting would delay the worker's other messages. This
+    has an effect only on PostgreSQL."""
     operation.fail_fast_if_locked = is_worker_token(lock_token)
 
 

@@ -57,7 +57,8 @@ class StoreWakeups:
 
     def receives_commit_notifications(self) -> bool:
         """Whether the store is notified when another process commits. This is false if the store
-        cannot start a thread to listen for commits, and has to poll instead."""
+        cannot start a thread to listen for commits, as in a pre-fork server's master process. The
+        store then has to poll."""
         return self._store.waiters.poll_other_processes is None
 
     def take_woken_queues(self) -> list[str]:

@@ -324,7 +324,8 @@ def _decode_key(key_json: str) -> TaskKey:
 
 
 def _encode_totals(sample: TaskSample) -> str:
-    """Returns the JSON for a `totals` column."""
+    """Returns the JSON for a `totals` column: the array `[succeeded, failed, waiting, running]`.
+    The last two are histograms, each stored as `[buckets, sum_ms]`."""
     waiting = sample.waiting.buckets, sample.waiting.sum_ms
     running = sample.running.buckets, sample.running.sum_ms
     return msgspec.json.encode((sample.succeeded, sample.failed, waiting, running)).decode()

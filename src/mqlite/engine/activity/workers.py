@@ -102,7 +102,8 @@ def heartbeat(
     """Stores a worker's report, and adds its `samples` to the statistics of their tasks.
 
     The worker numbers each batch of samples, so that a retried heartbeat does not add them twice.
-    The worker's row holds the last number, so the row is kept for a while after the worker stops.
+    The worker's row holds the last number. The row is kept for a while after the worker stops, so
+    that a retry of its last heartbeat is still recognized.
 
     A worker belongs to the access key that registered it, until that key is revoked or expires.
     Callers without an access key share the empty `key_id`. Raises InvalidArgument, MessageTooLarge,

@@ -22,8 +22,9 @@ from mqlite.types.messages import MESSAGE_STATES
 from mqlite.types.queues import QueueKind, QueueOverview
 
 QUEUES_PER_PAGE: Final = 64
-"""How many queues one SQL statement counts. A single statement for all queues could keep a read
-transaction open for a long time."""
+"""How many queues one SQL statement counts. A single statement for all queues could hold one
+snapshot of the database for a long time. The store can switch to a newer snapshot only between two
+statements."""
 
 COUNT_LOCKED: Final = Sql.no_lock("""
     SELECT l.queue_id, l.number, l.ends, m.enqueued_at FROM (
@@ -153,7 +154,8 @@ def _count_all_queues() -> OperationSteps[list[QueueCounts]]:
     """Returns the counts of all queues that are not deleted, sorted by name."""
     locked_rows = yield Statement(COUNT_LOCKED)
     locked_by_queue_id = {queue_id: columns for queue_id, *columns in locked_rows}
-    # Keyed by name, because a queue that is deleted and recreated between two pages appears twice.
+    # Keyed by name, because a queue that is deleted and recreated between two pages can appear
+    # twice.
     counts_by_name: dict[str, QueueCounts] = {}
     last_id = 0
     while page := (yield Statement(SELECT_QUEUE_COUNTS_PAGE, (last_id, QUEUES_PER_PAGE))):

@@ -208,8 +208,8 @@ def delete_queue(
     """Deletes a queue that is not a backing queue. Its messages are deleted too if
     `discard_messages` is set; otherwise it must be empty.
 
-    A queue's *generation* is an identifier that changes if the queue is deleted and created again.
-    So `expected_generation` guards against deleting a newer queue of the same name. Raises
+    A queue's *generation* is its id as text, which changes if the queue is deleted and created
+    again. So `expected_generation` guards against deleting a newer queue of the same name. Raises
     InvalidArgument, NotFound, QueueChanged, QueueNotEmpty.
     """
     queue = yield from require_queue(name, field="name")

@@ -3,7 +3,7 @@
 A topic copies each published message to its subscriptions. Each subscription stores its copies in a
 queue of its own, the *backing queue*.
 
-A topic is *permanent* if it was created explicitly or if a schedule publishes to it. Otherwise, the
+A topic is *permanent* if it was created explicitly or has ever had a schedule. Otherwise, the
 topic is created with its first subscription, and deleted with its last subscription.
 
 This module has two sets of operations on subscriptions, because two APIs identify them differently.
