@@ -132,7 +132,8 @@ class FilterInput:
         }
 
     def _body_as_json(self, budget: Budget) -> dict[str, Value]:
-        """Returns the body as a JSON object, or an empty one if the body is anything else."""
+        """Returns the body as a JSON object, or an empty one if the body is anything else or has a
+        content type that is not JSON."""
         if self.content_type and "json" not in self.content_type.lower():
             return {}
         # A body that is declared as JSON must not have a byte order mark; Go mqlite treats it as

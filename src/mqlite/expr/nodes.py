@@ -47,7 +47,8 @@ class FoldedConstant(Node):
 
 @dataclass(slots=True, eq=False)
 class Name(Node):
-    """A variable, a `let` name, or a function or builtin named without a call."""
+    """An identifier: a variable, a `let` name or a function. A call of a builtin has no `Name`; it
+    is a `Builtin` node."""
 
     name: str
 
@@ -153,7 +154,7 @@ class Builtin(Node):
     stop_at_count: int | None = field(default=None, compare=False)
     """The number of matches at which `count` may stop early: 3 in `count(xs, p) > 2`."""
     fails_if_not_found: bool = field(default=False, compare=False)
-    """Whether it is an error if `find` or `findLast` finds nothing. It is one if the call replaces
+    """Whether it is an error if `find` or `findLast` finds nothing. Set when the call replaces
     `filter(...)[0]` or `filter(...)[-1]`."""
 
 

@@ -3,8 +3,8 @@
 This file has `not`, the string operators, `in` on a set, and array and map literals. Their results
 and error messages match the Go implementation of expr-lang. The language's `nil` is Python's None.
 
-Each function takes a `Budget`, which limits the work and memory that one evaluation may use. A
-function that does significant work charges that work to the budget.
+Each operator takes a `Budget`, which limits the work and memory that filters may use. An operator
+that does significant work charges that work to the budget.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def logical_not(budget: Budget, value: Value) -> bool:
 def in_set(items: Set[Value], budget: Budget, value: Value) -> bool:
     """`value in items`, for an expression such as `x in [1, 2, 3]`.
 
-    The optimizer has turned the list of literals into the set `items`. The set is never empty, and
+    The optimiser has turned the list of literals into the set `items`. The set is never empty, and
     holds only strings or only integers. A nil value counts as "" or as 0, to match the items' type.
     """
     item_type = type(next(iter(items)))

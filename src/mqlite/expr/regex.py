@@ -3,8 +3,8 @@
 The RE2 library does the matching. The filter language comes from Go, so this module accepts only
 Go's syntax, and rewords RE2's error messages to match Go's.
 
-Each evaluation of a filter has a `Budget`, which limits its work and time. This module keeps every
-search within that budget.
+Each evaluation of a filter has a `Budget`, which limits its work and time. A running search cannot
+check the budget, so this module splits a search that might be slow into steps.
 """
 
 from __future__ import annotations
@@ -91,8 +91,8 @@ class Pattern:
         """Searches a long text in steps, and checks the budget between the steps.
 
         Each step searches a longer prefix of the text, starting from the beginning again. RE2
-        spends most of its time building the states of an automaton as it scans. If those states are
-        cached, scanning the previous prefix again is nearly free.
+        builds the states of an automaton as it scans, and caches them. So scanning the previous
+        prefix again is nearly free, and each step pays only for its new bytes.
 
         The pattern is compiled as an `re2.Set`, because a set always uses that cache. With an
         ordinary compiled pattern, RE2 may give up on the cache and switch to a slower algorithm.

@@ -96,8 +96,11 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def call_with_retries(self, call: Callable[[MQ | Outbox], T]) -> T:
         """Calls `call` with the open database, and retries transient errors by the retry policy.
 
-        If the application has a transaction open on the database, `call` gets an `Outbox` instead.
-        An `Outbox` reads and writes inside that transaction. Errors are then not retried.
+        In two cases `call` instead gets an `Outbox`, which works inside the application's
+        transaction, and errors are not retried:
+
+        - In a block of this package's `transaction`, if the results are in the broker's database.
+        - In a Django transaction that holds the write lock of the results' SQLite file.
         """
         database = self._database
         if self._shares_broker_database:

@@ -52,8 +52,8 @@ class ChannelOwner(ConsumerConnection, Protocol):
 class KombuChannel(StdChannel):  # type: ignore[misc]
     """Implements the methods that kombu calls on an AMQP channel.
 
-    A parameter named `queue` is kombu's name for a queue. The queue's name in the database is
-    `declaration.name`, which differs only for a queue of remote-control commands.
+    kombu passes its own name for a queue as `queue`. The queue's name in the database is
+    `declaration.name`, which differs only for the queues of remote-control commands and replies.
     """
 
     def __init__(self, transport: ChannelOwner) -> None:
@@ -142,7 +142,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         """Arranges for a temporary queue to be deleted if no consumer uses it.
 
         This writes the queue's first *heartbeat*: a record with an expiry time. A consumer keeps
-        refreshing the heartbeat, and the queue is deleted once the heartbeat expires.
+        refreshing the heartbeat. Once it has expired, any process that consumes a temporary queue
+        may delete this one.
         """
         # If our access token only allows sending, the queue's consumer writes the heartbeat.
         with suppress(PermissionDenied):
@@ -249,7 +250,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         """Sends a message to one queue.
 
         A missing queue is created if the message is a task, or if this connection has declared the
-        queue as permanent. Any other message to a missing queue is dropped.
+        queue as permanent. But a temporary queue that an exchange selected is never recreated. If
+        the queue is not created, the message is dropped.
         """
         # The sender writes in the application's transaction, if there is one.
         sender = self._transport.database.outbox_or_handle()

@@ -121,7 +121,7 @@ class ChordCounter:
         position = self._append_result(chord_key, request, state, result)
         values = backend.call_with_retries(lambda mq: mq.get_values(keys))
         if chord_key not in values or not values[chord_key].data:
-            return  # the number of parts is not stored yet, or the chord has already finished
+            return  # the header is still being sent, or the chord has already finished
         header_size = int(values[chord_key].data)
         added_count = values[added_key].item_count if added_key in values else 0
         if position == header_size + added_count:

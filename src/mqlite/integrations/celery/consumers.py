@@ -157,8 +157,7 @@ class ChannelConsumers:
     def _on_fetched(self, messages: list[Message]) -> None:
         """Buffers a batch of messages from one queue. Runs in the fetcher's thread."""
         self._leases.keep_renewing(messages)
-        # Commands and tasks arrive through different queues, so a task could overtake the `revoke`
-        # command that should stop it. To prevent that, wait until the earlier commands are handled.
+        # Wait until earlier commands are handled, so that a task does not overtake its `revoke`.
         # Waiting costs a database read, so a busy channel does not wait.
         is_task = messages[0].subject != ""  # a task's name is its subject; others have no subject
         # A channel is busy if it settles messages so quickly that it fetches extra ones in advance.
