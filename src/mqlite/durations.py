@@ -138,8 +138,8 @@ def normalize_time(value: When, field: str) -> When:
     """Normalizes a caller's time or delay: text that is a time becomes a datetime, and a leading
     "in " is removed.
 
-    Raises InvalidArgument naming `field` for a number that looks like a Unix time, which would be
-    read as a delay of decades.
+    Raises InvalidArgument naming `field` for a time without a zone, and for a number that looks
+    like a Unix time, which would be read as a delay of decades.
     """
     if isinstance(value, str):
         try:

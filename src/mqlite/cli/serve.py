@@ -148,8 +148,8 @@ def _print_ready(url: str, auth: Auth, config_path: str) -> None:
             f"  {_shell_command()} receive jobs\n"
         )
     if auth.generated_token and config_path:
-        # A configuration file has the format of BlockQueue, a Go queue server. So whoever passes
-        # one probably has BlockQueue clients.
+        # A configuration file has the format of BlockQueue, a Go queue server. So a user who
+        # passes one probably has BlockQueue clients.
         streams.print_note(
             "BlockQueue clients send no token, and are refused. To accept all local clients, "
             f"set http.tokens to off in {config_path}\n"

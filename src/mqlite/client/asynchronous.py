@@ -40,9 +40,8 @@ from mqlite.wire.responses import BrokerStatus
 T = TypeVar("T")
 
 _MAX_CONCURRENT_ATTEMPTS: Final = 64
-"""The most HTTP requests in progress at once; further ones wait. Long polls do not count, because
-they would make the others wait for a long time. Lease renewals do not count, because they must not
-wait."""
+"""The limit on concurrent HTTP requests. Long polls do not count, because they would occupy the
+slots for a long time. Lease renewals do not count, because they must not wait for a slot."""
 _IDLE_CHECK_SECONDS: Final = 0.05
 """After this long without a request, check for closed connections before reusing one."""
 _UNDO_TIME_LIMIT_S: Final = 5.0

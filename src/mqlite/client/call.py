@@ -67,9 +67,8 @@ class ClientCall(Generic[T]):
 
     @property
     def is_aborted_by_close(self) -> bool:
-        """Whether closing the client aborts this call. That applies to long polls, and to renewals,
-        which ask for more time to handle a received message. A closed client has no use for their
-        results."""
+        """Whether closing the client aborts this call. That applies to long polls and lease
+        renewals, because a closed client has no use for their results."""
         return self.wait_ms > 0 or type(self.request) in (Renew, RenewBatch)
 
     @property

@@ -52,8 +52,8 @@ class ClientTimeouts(NamedTuple):
     """A client's timeouts."""
 
     response_ms: int
-    """How long to wait for a response. If a call asks the broker to wait, for example for a
-    message, that waiting time is added."""
+    """How long to wait for a response. The time that the broker may spend waiting for a message, or
+    working on a bulk request, is added to it."""
     retry_ms: int
     """How long to keep retrying after a response was lost."""
     connect_ms: int
@@ -91,8 +91,8 @@ def plan_attempts(
     """Yields the attempts and pauses of one call, and returns the call's result.
 
     `unknown_fields` names the optional request fields that this broker is too old to know. This
-    function omits those fields from the request. If the broker rejects a further field, the
-    function adds that field to the set.
+    function omits those fields from the request. If the broker rejects another optional field,
+    the function adds that field to the set.
 
     Raises the broker's error, OutcomeUnknown or Closed. Raises Unavailable if the broker was not
     reached or a read got no response.
@@ -257,8 +257,7 @@ def build_undo_attempt(undo_call: ClientCall[None]) -> Attempt:
     """Returns the attempt that undoes an aborted call to receive messages. The broker may have
     reserved messages for that call, and the caller will never see them.
 
-    The attempt has a short timeout and is not retried, because the interrupted caller must wait
-    until the attempt ends.
+    The sync client sends this attempt once, with a short timeout.
     """
     return Attempt(
         undo_call.rpc.path,

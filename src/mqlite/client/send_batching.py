@@ -1,4 +1,5 @@
-"""Batches the async client's concurrent single sends into one HTTP request.
+"""Batches the async client's concurrent single sends into one HTTP request, so that they share
+the overhead of that request.
 
 Sends can share a request if they have the same destination: the same queue and options. Each send
 still succeeds or fails individually. The broker reports a result for each message, and if it

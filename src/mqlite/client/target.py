@@ -59,7 +59,7 @@ class ClientConfig:
         self.headers = _build_headers(self.token)
         self.options = options
         self.unknown_fields: set[str] = set()
-        """The names of request fields that the broker has rejected because it does not know them.
+        """The optional request fields that the broker has rejected because it does not know them.
         The client omits these fields from later requests."""
         self.clock = options.get("clock") or SystemClock()
         with_defaults = _DEFAULTS | options

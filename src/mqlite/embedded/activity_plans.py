@@ -1,7 +1,7 @@
 """Plans for the statistics and bulk actions that the web console and the CLI request.
 
-A plan is a generator that yields operations, each of which is one transaction, and gets their
-results back. Counts that scan many rows go through the cache `OpenDatabase.recent_counts`. In the
+A plan is a generator that yields operations and gets their results back. Each operation runs as one
+transaction. Counts that scan many rows go through the cache `OpenDatabase.recent_counts`. In the
 requests for statistics, an empty `queue` or `task` matches every queue or task.
 """
 

@@ -1,7 +1,8 @@
 """`mqlite worker`: runs an application's handlers, the functions that process its messages.
 
-This module parses the options and chooses where the handlers run. They normally run in supervised
-child processes, and otherwise in this process.
+This module parses the options and chooses where the handlers run. They run in supervised child
+processes, unless `--in-process` is given or a child could not load the application or share its
+database.
 """
 
 from __future__ import annotations

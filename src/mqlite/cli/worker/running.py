@@ -1,9 +1,9 @@
 """Runs an application's message handlers, either in child processes or in this process.
 
 With child processes, this process is their *supervisor*: it receives messages and hands them to the
-children. Only the children normally import the application. So the supervisor starts one child
-first, and reads that child's `hello`. The `hello` is a report that lists the application's queues,
-and says how to connect to its database or broker.
+children. The supervisor normally does not import the application. Instead it starts one child
+first, and reads that child's `hello` message, which lists the application's queues and says how to
+connect to its database or broker.
 """
 
 from __future__ import annotations
@@ -194,7 +194,8 @@ def _log_start(mq: MQ | AsyncMQ, handlers: list[_HandlerSummary], max_running: i
     for position, (queue, name, concurrency) in enumerate(handlers):
         level = logging.INFO if position < _MAX_LOGGED_HANDLERS else logging.DEBUG
         _log.log(level, "working on %s: %s, concurrency %d%s", queue, name, concurrency, total_note)
-    # Log the location, so that the user can notice if the worker has opened the wrong database.
+    # Log the location, so that the user can notice if the worker has opened the wrong database, for
+    # example because MQLITE_DB was not set.
     database = getattr(mq, "opened", None)  # None if `mq` is a client of a broker
     if database:
         _log.info("the database is %s", database.location)
