@@ -67,7 +67,7 @@ class DeleteWithReceipts(_Step, frozen=True):
     A receipt is a row that records the deletion. If the client retries its request, the receipt
     shows that the first try succeeded.
 
-    The store may commit right after this step. So use this step only if no other write has to be in
+    The store may commit right after this step. So use this step only if no later write has to be in
     the same transaction as the deletion.
     """
 
@@ -214,7 +214,7 @@ class MarkSafeToRetry(_Step, frozen=True):
 class FinalStatement(_Step, frozen=True):
     """Wraps the operation's last statement, so that the store can save work in two ways:
 
-    - A store that talks to a server sends the statement and the commit in one round trip.
+    - A store that talks to a server can send the statement and the commit in one round trip.
     - When several operations share a transaction, each normally gets a savepoint, so that it can be
       rolled back alone. An operation whose only write is this statement needs no savepoint, because
       a failed statement changes nothing.
@@ -309,7 +309,8 @@ class Operation(msgspec.Struct, Generic[T], eq=False):
     needed. The PostgreSQL store ignores this flag if `estimated_bytes` is 0."""
     fail_fast_if_locked: bool = False
     """Set this if the caller should not wait long for a lock that an open transaction holds. The
-    store then soon raises Unavailable, with the reason `open_transaction`."""
+    PostgreSQL store then soon raises Unavailable, with the reason `open_transaction`. The other
+    stores ignore this flag."""
     claim_queue_name: str = ""
     """The queue from which the operation receives messages, or "" if it receives none. If the
     SQLite store knows that this queue has messages, the store takes the write lock from the
@@ -382,9 +383,10 @@ class MaintenancePass(NamedTuple):
 
     name: str
     interval_ms: int
-    """The longest time between two runs."""
+    """How often the plan runs when no work is known to be due. A store may lengthen this
+    interval."""
     create_plan: Callable[[], TransactionPlan[Any]]
     due_kind: str | None = None
-    """If set, the store also runs the plan as soon as this kind of work is due. Each time the plan
-    runs, it must yield an operation that announces the next due time with a `WorkDue` effect.
+    """If set, the store also runs the plan as soon as this kind of work is due. If work remains
+    after a run, one of the plan's operations must announce its due time with a `WorkDue` effect.
     Without that effect, the store assumes that no work remains."""

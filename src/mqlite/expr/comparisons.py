@@ -56,8 +56,9 @@ def equal_ints(budget: Budget, a: Value, b: Value) -> bool:
 def equal(budget: Budget, a: Value, b: Value) -> bool:
     """a == b
 
-    Numbers are compared by value, and arrays element by element with these same rules. Everything
-    else is compared by `_deep_equal`.
+    Numbers are compared by value, whatever their types, and times by their instant, whatever their
+    zones. Most arrays are compared element by element with these same rules. Maps and the remaining
+    arrays are compared by `_deep_equal`, which is stricter.
     """
     # A stack replaces recursion, because values can be nested more deeply than Python allows.
     pairs = [(a, b)]

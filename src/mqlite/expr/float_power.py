@@ -74,8 +74,8 @@ def _fractional_power(base: float, fraction: float) -> float:
 
 
 def _integer_power(base: float, exponent: int, mantissa: float) -> tuple[float, int]:
-    """Computes `mantissa * base ** exponent`. Returns a pair `(m, scale)` that stands for `m * 2 **
-    scale`. Keeping the power of two separate avoids overflow in intermediate results."""
+    """Computes `mantissa * base ** exponent`. Returns a pair `(m, scale)` that stands for
+    `m * 2 ** scale`. Keeping the power of two separate avoids intermediate overflow."""
     scale = 0
     # `factor * 2 ** factor_scale` starts as `base`, and is squared once for each bit of `exponent`.
     factor, factor_scale = math.frexp(base)

@@ -1,6 +1,8 @@
-"""SQL conditions for reading a queue's messages by state, without scanning or sorting.
+"""SQL conditions for reading a queue's messages by state, without scanning the table.
 
-Each condition selects one range of an index, in which messages are in order of sequence number.
+Each condition selects one range of an index, in which messages are in order of sequence number. The
+exception is the index of locked messages, which is ordered by lock deadline and mixes all queues.
+
 Most states have one range. Active messages, which are waiting to be received, are split between two
 indexes, so a query for them must read two ranges.
 """

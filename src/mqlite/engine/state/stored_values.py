@@ -6,7 +6,7 @@ In `mqlite_values`, the `items` column is the length of the key's list. In `mqli
 A read returns one *page* of data, which ends once it has reached `PAGE_BYTES`. So it first selects
 only the sizes, and then the data of the entries that belong on the page.
 
-The generators here yield SQL for the database backend to run; see `engine/steps.py`.
+The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -185,7 +185,7 @@ def get_values(
     keys: Sequence[str], known_versions: Mapping[str, int]
 ) -> OperationSteps[list[StoredValue]]:
     """Returns a page of the values whose versions differ from `known_versions`. Raises
-    InvalidArgument."""
+    InvalidArgument, or MessageTooLarge for too many keys."""
     sizes = yield Statement(SELECT_SIZES, (_validated_keys_json(keys),))
     now: int = yield GET_TIME
     changed_keys = _first_page(
@@ -232,11 +232,12 @@ def _first_page(entries_with_sizes: Iterable[tuple[T, int]]) -> list[T]:
     return page
 
 
-# `is_settlement` makes the backend treat this like the completion of a message. The backend may
+# `is_settlement` makes the store treat this like the completion of a message. The store may
 # then retry the deletion, and lets it use the write capacity that is reserved for completions.
 @operation(is_settlement=True)
 def delete_values(keys: Sequence[str]) -> OperationSteps[None]:
-    """Deletes keys with their lists. Raises InvalidArgument."""
+    """Deletes keys with their lists. Raises InvalidArgument, or MessageTooLarge for too many
+    keys."""
     keys_json = _validated_keys_json(keys)
     yield Statement(DELETE_VALUES, (keys_json,))
     yield Statement(DELETE_ITEMS, (keys_json,))

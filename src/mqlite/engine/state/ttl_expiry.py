@@ -25,7 +25,7 @@ CHUNK_ROWS: Final = 500
 """The most messages that one transaction expires, so that other writers never wait long."""
 _POSTPONE_MS: Final = 1000
 """If a job's time to live ends while the job is running, its expiry is postponed by this much, as
-often as necessary."""
+often as necessary. If the attempt fails, the job therefore expires soon afterwards."""
 
 SELECT_EXPIRED_ACTIVE: Final = Sql.skip_locked(
     f"""
@@ -35,7 +35,7 @@ SELECT_EXPIRED_ACTIVE: Final = Sql.skip_locked(
     """,
     lock_fifo_groups=True,
 )
-"""Selects and locks one queue's expired messages that are *active*, which means ready to be
+"""Selects and locks one queue's expired messages that are *active*, which means waiting to be
 received. It also locks their FIFO groups, because removing a group's first message changes which
 message is delivered next."""
 SELECT_EXPIRED: Final = Sql.skip_locked(
@@ -62,7 +62,8 @@ SELECT_NEXT_EXPIRY: Final = Sql.no_lock("""
 
 
 def expire_active(queue: Queue, now: int) -> OperationSteps[None]:
-    """Expires up to `CHUNK_ROWS` active messages of one queue. A receive calls this first."""
+    """Expires up to `CHUNK_ROWS` active messages of one queue. A receive calls this before it
+    takes messages, unless it knows that no expiry is due."""
     rows = yield Statement(SELECT_EXPIRED_ACTIVE, (queue.id, now, CHUNK_ROWS))
     if rows:
         yield from _dead_letter_or_discard(queue, [MessageRef(*row) for row in rows])
@@ -72,8 +73,8 @@ def expire_active(queue: Queue, now: int) -> OperationSteps[None]:
 def expire(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
     """Expires up to `limit` messages of any queue, including messages that a consumer has leased.
 
-    Returns the number of expired messages that were found, or `limit` if more might be left. The
-    caller must then run the operation again.
+    Returns the number of expired messages that were found. A result of `limit` means that more
+    might be left, so the caller must run the operation again.
     """
     now: int = yield GET_TIME
     rows = yield Statement(SELECT_EXPIRED, (now, limit))

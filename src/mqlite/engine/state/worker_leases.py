@@ -3,7 +3,7 @@
 A lease gives one receiver a message until a deadline, and its lock token identifies it. A worker
 renews its leases automatically. They differ from the leases of a plain receive in three ways:
 
-- After the deadline, the worker can still renew the lease or complete the message, until background
+- After the deadline, the worker can still renew the lease or settle the message, until background
   maintenance takes the message back.
 - Maintenance does not take the message back while the worker cannot renew because the database is
   locked.
