@@ -134,7 +134,7 @@ _JOB_CHECKS: Final = {
          WHERE forget_at = 0 AND waiting_for > 0 AND waiting_for <> (
             SELECT count(*) FROM mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
              WHERE d.job_id = j.job_id AND d.place >= 0 AND a.forget_at = 0)""",
-    # A slot that is in use has its job's sequence number in `seq`, and NULL in `free_at`.
+    # Until a job's attempt ends, its slot has the job's `seq`, and NULL in `free_at`.
     "a slot is held by a job that is neither queued nor running": """
         SELECT id FROM mqlite_slots AS s WHERE seq IS NOT NULL AND free_at IS NULL AND NOT EXISTS (
             SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_messages AS m ON m.seq = j.seq

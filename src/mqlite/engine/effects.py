@@ -35,6 +35,8 @@ DUE_KINDS: Final = (
     SCHEDULE_RUN_DUE,
     LIMIT_SLOT_DUE,
 )
+"""Do not reorder these. Processes that share a SQLite file identify a kind by its position when
+they wake each other."""
 
 FilterFailureStage = Literal["compile", "evaluate"]
 """A subscription's filter is an expression that selects the messages it gets. A filter can fail
@@ -42,8 +44,8 @@ while it is compiled, or while it is evaluated for a message."""
 
 
 class _Effect(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """Effects are stored in the database and sent to other processes, which may run another
-    release. So their tags and the order of their fields must not change."""
+    """An effect can be stored in the database and read by another process, which may run another
+    release. So the tags and the order of the fields must not change."""
 
 
 class WorkDue(_Effect, frozen=True, tag="Due"):
@@ -72,7 +74,8 @@ class QueueDeleted(_Effect, frozen=True, tag="Gone"):
 
 class QueuePaused(_Effect, frozen=True, tag="HeldBack"):
     """Announces that a queue or its topic was paused. The store wakes the queue's waiting
-    receivers, because some of them must stop waiting as soon as the queue is paused."""
+    receivers, because a claim through the REST API `/v1` must return as soon as the queue is
+    paused."""
 
     queue_id: int
 

@@ -1,7 +1,7 @@
 """Generates the ids of published messages, and the UUIDs of rows.
 
-Rows have integer ids, but the REST API `/v1` identifies them by UUID. So a row's UUID is not
-stored: it encodes the row's number, and can be decoded again.
+Rows such as schedules have integer ids, but the REST API `/v1` identifies them by UUID. Such a UUID
+is not stored: it encodes the row's number, and can be decoded again.
 """
 
 from __future__ import annotations

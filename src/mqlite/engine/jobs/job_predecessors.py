@@ -130,8 +130,8 @@ def _store_merge(
 
     The write needs a lock on each of those jobs. It is postponed if another transaction holds such
     a lock, or if this is the application's own transaction, which might hold the locks too long.
-    A *follow-up* is then recorded: a row that asks background maintenance to merge the workflows
-    after the commit.
+    A *follow-up* is then recorded: a row that asks background maintenance to merge the workflows,
+    and to mark the predecessors as `followed`, after the commit.
     """
     in_app_transaction = yield IN_APP_TRANSACTION
     if not in_app_transaction:

@@ -60,7 +60,8 @@ def run_pending_follow_ups() -> OperationSteps[None]:
     another process is running the follow-ups, this waits for that process.
 
     A retry must run them first. For example, a pending follow-up may be about to cancel a dependent
-    of the failed job. The retry can restore that dependent only after it has been canceled.
+    of the failed job. The retry can restore that dependent only after it has been canceled. A
+    follow-up may also be about to merge the job's workflow, its set of linked jobs, with another.
     """
     yield from follow_up_runner.run_due(wait_for_lock=True).create_steps()
 

@@ -1,8 +1,8 @@
 """Reads the state and result of jobs, records progress, and cancels jobs.
 
-A job is stored in two rows, which have the same sequence number, `seq`: a row of `mqlite_jobs`, and
-a message in `mqlite_messages`. The job's column `forget_at` is the time at which a finished job may
-be deleted. That column is 0 until the job finishes, so `forget_at = 0` means "unfinished".
+An unfinished job is stored in two rows, which have the same sequence number, `seq`: a row of
+`mqlite_jobs`, and a message in `mqlite_messages`. The job's column `forget_at` is the time at which
+a finished job may be deleted. It is 0 until the job finishes, so `forget_at = 0` means unfinished.
 
 A job may have *predecessors*, which are other jobs that must end before it runs. A job may also
 start *child jobs* and wait for them.
@@ -99,7 +99,7 @@ LOCK_CANCELED_AND_CLEAR_KEY: Final = Sql.write(
 """Makes a job's cancellation permanent; see `cancel_job`. Locks the job's row, and returns no row
 if the job is no longer canceled.
 
-`former_key` remembers a canceled job's deduplication key, in case the job is restored later. A
+`former_key` remembers a canceled job's unique key, in case the job is restored later. A
 permanently canceled job cannot be restored, so the statement clears that column."""
 SELECT_INTERRUPTED: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_jobs WHERE queue_id = ? AND lease_until > ? AND lease_until > 0

@@ -50,7 +50,9 @@ INSERT_WAIT: Final = Sql.write("""
     RETURNING id
 """)
 """Starts a wait, and returns its id. If the job already has a wait of this name and kind, that wait
-is restarted only if it has timed out. Otherwise nothing changes, and no row is returned."""
+is restarted only if it has timed out. Otherwise nothing changes, and no row is returned.
+
+A restarted wait must keep its `value`, which counts its timeouts."""
 SELECT_WAIT: Final = Sql.no_lock(f"""
     SELECT c.id, c.due_at, CASE WHEN c.state <> 'waiting' OR {waits.WAIT_IS_OVER_SQL} THEN 1 ELSE 0 END
       FROM mqlite_checkpoints AS c WHERE c.job_id = ? AND c.name = ? AND c.kind = ?

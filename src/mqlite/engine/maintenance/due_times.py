@@ -47,7 +47,7 @@ _DEADLINE_SOURCES: Final = (
     _DeadlineSource(
         SCHEDULE_RUN_DUE, "next_run_at", "mqlite_schedules WHERE paused = 0 AND next_run_at > 0"
     ),
-    # A job occupies a slot of its concurrency or rate limit. The slot is free again at `free_at`.
+    # A job's attempt occupies a slot of its rate limit even after it has ended, until `free_at`.
     _DeadlineSource(LIMIT_SLOT_DUE, "free_at", "mqlite_slots WHERE free_at IS NOT NULL"),
     # A follow-up is work that a transaction has postponed until after its commit. Follow-ups use
     # the same timer as slots.
@@ -71,7 +71,7 @@ def due_work_from_row(row: Sequence[int | None], now: int) -> Iterator[WorkDue]:
     has_queued_run, *deadlines = row
     for source, due_at in zip(_DEADLINE_SOURCES, deadlines, strict=True):
         if due_at is not None:
-            # `WorkDue` takes a time of 0 to mean "unknown", so pass at least 1.
+            # The store takes a due time of 0 to mean "unknown", so pass at least 1.
             yield WorkDue(source.due_kind, max(due_at, 1))
     if has_queued_run:
         yield WorkDue(SCHEDULE_RUN_DUE, now + _QUEUED_RUN_RECHECK_MS)

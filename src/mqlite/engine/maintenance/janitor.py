@@ -249,8 +249,8 @@ def delete_orphans() -> TransactionPlan[None]:
         after_id = 0
         while after_id := (yield delete_orphans_chunk(table, after_id)):
             pass
-    # When a job in a workflow is canceled, a copy of its message may be kept so that the job can be
-    # retried. Delete the copies whose jobs no longer exist.
+    # When a job is canceled because an earlier job failed, a copy of its message is kept, so that a
+    # retry of the failed job can restore it. Delete the copies whose jobs no longer exist.
     while (yield canceled_dependents.delete_orphaned_messages()):
         pass
     yield from delete_expired_receipts(full_scan=True)

@@ -5,9 +5,9 @@ A pass is a generator that yields operations, and the store runs each operation 
 transaction. An operation handles a bounded *chunk* of rows, so that a backlog never blocks other
 writers for long.
 
-Every pass runs at a fixed interval. A pass with a `due_kind` also runs as soon as work of that kind
-is due. For example, the "locks" pass runs at the moment when a lease expires. The interval of such
-a pass is only a fallback.
+Every pass runs at an interval, which a store may lengthen. A pass with a `due_kind` also runs when
+work of that kind is due. For example, the "locks" pass runs when a lease expires. The interval of
+such a pass is only a fallback.
 """
 
 from __future__ import annotations

@@ -52,7 +52,7 @@ JOB_PLACEHOLDERS: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENDER_PLACEHOLDERS},
 
 class SendTimes(msgspec.Struct, frozen=True):
     """The times that all messages of one send share, in milliseconds. `visible_at` is when the
-    messages can first be received."""
+    messages can first be received. For a published message, that time may be in the past."""
 
     now: int
     visible_at: int

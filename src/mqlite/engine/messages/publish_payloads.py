@@ -137,7 +137,8 @@ def store_published_contents(
 def restore_payload(message: MessageData, options_json: str) -> OperationSteps[ContentColumns]:
     """Finds or recreates the payload of a message that was deleted and is now inserted again.
 
-    If another copy of the message still refers to the old payload, that payload is reused.
+    If the message has an idempotency key and another copy of it is still stored, that copy's
+    payload is reused.
 
     `options_json` is the array that `PUBLISH_OPTIONS_JSON_SQL` selected before the deletion.
     """

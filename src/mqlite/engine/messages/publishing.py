@@ -5,8 +5,8 @@ in the subscription's queue.
 
 A publisher can give a message an idempotency key, so that retrying the publish is safe. The key is
 remembered for as long as any delivery of the message is stored. During that time, a second message
-with the same key is not published. The second message is a *duplicate* if its content equals that
-of the first, and a *conflict* if its content differs.
+with the same key is not published. The second message is a *duplicate* if it equals the first, and
+a *conflict* if it differs, whether in its content or in its requested delay or time.
 
 The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
@@ -63,8 +63,8 @@ def publish(
     - `all_or_none`: if true, a conflict fails the whole call. If false, only the conflicting
       message fails, and the result lists that message in `conflicts`.
     - `caller_waits`: false if the publisher does not wait for the result, and so never sees
-      `conflicts`. Conflicts are then counted in the database instead. The publisher can look up the
-      count later, in the status of the first message that used the key.
+      `conflicts`. Unless `all_or_none` is set, a conflict with a stored message is then counted in
+      the database. The publisher can look up the count later, in the status of that message.
 
     Raises InvalidArgument, MessageTooLarge, NotFound, NoSubscription, GroupRequired, DedupConflict.
     """
