@@ -5,8 +5,7 @@ A receiver normally locks a message, and deletes it after handling it. In this m
 The claim's result keeps a copy of each deleted message, so that mqlite can insert the messages
 again if they never reach the receiver.
 
-The code here does not access the database itself. It yields *steps*, such as SQL statements, to its
-caller, which runs each step and sends back the result.
+The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -86,8 +85,9 @@ def delete_ready_messages(
         used_bytes = sum([size_of(each.message) for each in deleted])
         bytes_left -= used_bytes
         unused_reserved_bytes -= used_bytes
-        # A large limit makes the statement slow, even if few messages are ready. So the next round
-        # asks for at most twice as many messages as this round got. An empty round ends the loop.
+        # A round can end early, at a message in a FIFO group, and has then scanned its other
+        # candidates in vain. So the next round asks for at most twice as many messages as this
+        # round got. An empty round ends the loop.
         round_limit = min(limit - len(claimed), 2 * len(rows))
     if claimed:
         yield from count_deliveries(claimed)

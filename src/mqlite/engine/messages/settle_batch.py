@@ -1,4 +1,4 @@
-"""Completes or releases a batch of messages in one transaction.
+"""Completes or releases a batch of messages, with a result for each.
 
 A consumer that receives a message gets a *lease* on it, which is identified by the message's
 sequence number (`seq`) and a lock token. Completing the message removes it from its queue.
@@ -13,7 +13,7 @@ A message is completed in one of three ways:
 
 1. A fast path for messages that carry a job and need no cleanup of other rows (`plain_jobs`).
 2. A fast path for *simple* messages, which have no FIFO group, separately stored body, failure
-   history or job. One DELETE completes them.
+   history or job. One DELETE completes them, and the store may commit it separately.
 3. The general path, for all other messages.
 
 The generators here yield SQL statements to the store (the database backend), which runs them.
@@ -92,8 +92,8 @@ INSERT_COMPLETION_RECEIPTS: Final = Sql.write(
     """,
     postgres="SELECT 1",
 )
-"""Writes the receipts on SQLite, just before `DELETE_SIMPLE_MESSAGES` runs. The PostgreSQL version
-does nothing."""
+"""Writes the receipts just before `DELETE_SIMPLE_MESSAGES` runs. The PostgreSQL version does
+nothing."""
 SELECT_LEASED: Final = Sql.for_update(f"""
     SELECT lock_token, {MESSAGE_REF_COLUMNS} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'

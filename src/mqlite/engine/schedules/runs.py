@@ -222,8 +222,11 @@ def _require_schedule_by_row_id(row_id: int) -> OperationSteps[Schedule]:
 def start_regular_run(
     schedule_id: str, scheduled_for: int, routes: Routes | None = None
 ) -> OperationSteps[None]:
-    """Starts a regular run that is due or queued. If it is later than the schedule's misfire policy
-    allows, it is recorded as skipped. Raises the errors of a send."""
+    """Starts a regular run that is due or queued. Raises the errors of a send.
+
+    A due run that is later than the schedule's misfire policy allows is recorded as skipped. That
+    policy does not apply to a queued run.
+    """
     schedule = yield from _find_schedule_if_still_due(schedule_id, scheduled_for)
     if schedule is None:
         return
@@ -243,8 +246,8 @@ def start_regular_run(
         yield from _start_run(schedule, scheduled_for, now, routes)
     else:
         # The run is too late, so skip it. Advance only to `earliest_allowed`, because a later run
-        # might also be due. For example, at 10:05 with 10 minutes of allowed lateness, the run of
-        # 9:00 is skipped, but the run of 10:00 must still start.
+        # might also be due. For example, an hourly schedule allows 10 minutes of lateness. At
+        # 10:05, the run of 9:00 is skipped, but the run of 10:00 must still start.
         yield from _advance_schedule(schedule, after=earliest_allowed - 1)
         yield from run_history.record_run(
             schedule, scheduled_for, now, "skipped", error="missed: it could not run in time"
@@ -395,7 +398,8 @@ def _record_and_send(
 
 def maintain_runs(retention_ms: int) -> TransactionPlan[None]:
     """The periodic maintenance of schedules: corrects their next run times if the clock was set
-    back, and deletes old runs. `retention_ms` is how long finished runs are kept."""
+    back, completes the runs whose messages have finished, and deletes old runs. `retention_ms` is
+    how long finished runs are kept."""
     yield reschedule_if_clock_went_back()
     yield from run_history.clean_up_history(retention_ms)
 

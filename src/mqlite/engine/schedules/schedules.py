@@ -92,7 +92,7 @@ DELETE_QUEUED_RUNS: Final = Sql.write("""
     DELETE FROM mqlite_runs WHERE status = 'queued'
        AND schedule_id IN (SELECT id FROM mqlite_schedules WHERE target = ? AND name = coalesce(?, name))
 """)
-"""Deletes the waiting runs of the schedules that `DELETE_SCHEDULES` deletes."""
+"""Deletes the queued runs of the schedules that `DELETE_SCHEDULES` deletes."""
 DELETE_SCHEDULES: Final = Sql.write(
     "DELETE FROM mqlite_schedules WHERE target = ? AND name = coalesce(?, name)"
 )
@@ -187,8 +187,8 @@ def list_all() -> OperationSteps[list[Schedule]]:
 
 @operation(read_only=True)
 def list_after(after_target: str, after_name: str, limit: int) -> OperationSteps[list[Schedule]]:
-    """Returns up to `limit` schedules that sort after the given target and name. Returns fewer if
-    their size would exceed 32 MiB."""
+    """Returns up to `limit` schedules that sort after the given target and name. The page ends
+    early once the schedules' messages total 32 MiB."""
     schedules, _ = yield from _read_page(SELECT_SIZES, after_target, after_name, limit)
     return schedules
 
@@ -198,7 +198,7 @@ def list_of(
     target: str, after_name: str, limit: int
 ) -> OperationSteps[tuple[list[Schedule], bool]]:
     """Returns up to `limit` schedules of one target that sort after `after_name`, and whether there
-    are more. Returns fewer if their size would exceed 32 MiB."""
+    are more. The page ends early once the schedules' messages total 32 MiB."""
     return (yield from _read_page(SELECT_SIZES_OF_TARGET, target, after_name, limit))
 
 

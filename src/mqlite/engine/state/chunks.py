@@ -2,7 +2,7 @@
 
 Bulk actions and maintenance split their work into *chunks*, and run each chunk in its own
 transaction. A chunk must be small for two reasons. It must not hold the write lock for long. On a
-nearly full disk, its writes must also fit into the remaining space.
+nearly full disk, its writes must also fit into the space that is left for the write-ahead log.
 
 A chunk is given as the sequence numbers (`seq`) of its messages or jobs.
 

@@ -38,6 +38,7 @@ Despite its name, the `rejected` column is not a boolean:
 - 0: the delivery failed.
 - 1: the receiver rejected the message.
 - 2 or more: not a failure. For example, the handler postponed (snoozed) the message on purpose.
+  See `activity/uncounted_runs.py`.
 """
 INSERT_FAILURE: Final = Sql.write(
     """

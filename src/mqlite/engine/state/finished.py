@@ -35,7 +35,8 @@ HAS_IDEMPOTENCY_KEY: Final = """
 """
 """The SQL condition that a message was published with an idempotency key. The body of such a
 message is in a separate *payload* row, and that row's `fingerprint` is not NULL. The condition
-avoids EXISTS, because newer versions of SQLite turn EXISTS into a very slow join here."""
+avoids EXISTS, because newer versions of SQLite turn it into a join that can scan every message
+with a payload."""
 SELECT_WITH_IDEMPOTENCY_KEY: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND {HAS_IDEMPOTENCY_KEY}

@@ -1,14 +1,14 @@
 """Records *follow-ups*: rows that ask background maintenance to do some work after the current
 transaction commits.
 
-A transaction postpones work in this way in two cases:
+A transaction postpones work in this way mainly in two cases:
 
 - The transaction belongs to the application, and runs on PostgreSQL. Such a transaction can stay
   open for a long time, so it must not lock a row that consumers or maintenance need.
 - The transaction belongs to mqlite, and the work needs a row that another transaction has locked.
 
-A follow-up stores only the kind of work, and the name of the FIFO group, limit or job that needs
-the work. Maintenance later reads the current state of that group, limit or job, and decides what to
+A follow-up only names a kind of work, and the FIFO group, limit or job that needs it.
+`follow_up_runner` later reads the current state of that group, limit or job, and decides what to
 do. Running a follow-up twice is therefore harmless.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`.
@@ -81,7 +81,7 @@ def try_lock_maintenance_pass() -> OperationSteps[bool]:
     process holds the lock, this schedules a retry and returns False.
 
     All processes are notified of the same work. Without the pass lock, they would all queue up for
-    the same rows, and would delay the consumers that also need those rows.
+    the same locks, and would delay the consumers that also need those locks.
     """
     [(acquired,)] = yield Statement(TRY_PASS_LOCK)
     if not acquired:

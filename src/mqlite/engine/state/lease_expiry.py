@@ -104,9 +104,9 @@ def expire(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
 def recover(process_mark: str = "", limit: int = CHUNK_ROWS) -> OperationSteps[int]:
     """Reclaims up to `limit` leases of a process that has ended, and returns how many.
 
-    Each lease token contains a mark that identifies its process. `process_mark` is the mark to look
-    for, or "" for all processes. This function skips the leases of remote clients, and the leases
-    in queues with `keep_leases`. Those leases expire at their normal time.
+    A process that opens the database directly puts a mark into its lease tokens. `process_mark` is
+    the mark to look for, or "" for all processes. This function skips the leases of remote clients,
+    and the leases in queues with `keep_leases`. Those leases expire at their normal time.
     """
     now: int = yield GET_TIME
     token_pattern = f"{IN_PROCESS_TOKEN_PREFIX}{process_mark}%"

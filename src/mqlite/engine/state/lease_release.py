@@ -4,7 +4,7 @@ A receiver *leases* a message to process it, which puts the message in the state
 is the pair of the message's sequence number (`seq`) and its lock token. Only a *live* lease, one
 that has not ended, can be released.
 
-The generators here yield SQL statements, which the caller runs. They also yield effects, such as
+The generators here yield SQL statements, which the store runs. They also yield effects, such as
 `MessagesReady`, which are actions for after the commit.
 """
 

@@ -4,9 +4,9 @@ A receiver holds a lease on each message that it has received. A *settlement* en
 example by completing or abandoning the message. If the response gets lost, the receiver repeats its
 request. The repeated request should succeed, although the lease has already ended.
 
-So each settlement writes a *receipt* in its transaction: a row with a digest of the whole request.
-A repeated request finds the receipt, and succeeds without writing anything. A receipt is valid for
-30 minutes.
+So each settlement writes a *receipt* in its transaction: a row with a digest of the request. A
+repeated request finds the receipt, and succeeds without writing anything. A receipt is valid for 30
+minutes, and a repeated request does not extend that time.
 
 `seq` is the message's sequence number, and `token` is the lock token that identifies the lease.
 
@@ -47,8 +47,8 @@ INSERT_RECEIPT: Final = Sql.write(f"""
 
 
 def digest(queue_id: int, seq: int, token: str, settlement_kind: str, *arguments: str) -> bytes:
-    """Returns the digest that identifies a settlement request. Requests that differ in any part
-    have different digests."""
+    """Returns the digest that identifies a settlement request. For one message, requests have
+    different digests if they differ in the queue, the token, the kind or the `arguments`."""
     if settlement_kind == "completed":
         # Not hashed, so that SQL can compute the same value; see `COMPLETION_DIGEST`.
         return f"{queue_id} {token}".encode()

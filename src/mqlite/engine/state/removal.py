@@ -1,5 +1,5 @@
 """Removes messages from their queue, by deleting them or by dead-lettering them. A *dead letter* is
-a message that has failed permanently: its row stays in the table, but it is no longer delivered.
+a message that failed, was rejected or expired. Its row stays, but it is no longer delivered.
 
 Removing a message can have three consequences:
 
@@ -76,8 +76,8 @@ def dead_letter(
     failure counts.
 
     `at_ms` is the time of the dead-lettering; 0 means now. If the caller has just recorded a
-    failure in the messages' history, `at_ms` must be the time of that failure. mqlite later finds
-    the failure that caused a dead letter by looking for a history entry with exactly this time.
+    rejection in the messages' history, `at_ms` must be the time of that rejection. `failure_causes`
+    treats the rejection as the cause of the dead letter only if the two times are equal.
     """
     now: int = at_ms or (yield GET_TIME)
     yield ExecuteMany(
@@ -136,7 +136,7 @@ def end_jobs(
 ) -> OperationSteps[None]:
     """Ends the jobs of messages that are being removed.
 
-    Ending a job can cancel other jobs that depend on it. The messages of those jobs are deleted.
+    Ending a job can cancel its dependents and its child jobs. Their messages are deleted.
     """
     if seqs := [ref.seq for ref in refs if ref.job_id]:
         error = text_truncation.truncate_for_storage(error)
@@ -149,7 +149,7 @@ def end_jobs(
 def delete_canceled_job_messages(
     refs_by_queue: Mapping[int, Sequence[MessageRef]],
 ) -> OperationSteps[None]:
-    """Deletes the messages of jobs that were canceled because a job that they depend on has ended.
+    """Deletes the messages of jobs that were canceled because another job has ended.
 
     For example, job B depends on job A, and A fails, so B is canceled. After such a failure, a copy
     of B's message is kept, so that retrying A can restore B.

@@ -41,7 +41,7 @@ SELECT_DEPENDENCIES: Final = Sql.no_lock("""
      WHERE d.job_id IN (SELECT value FROM json_each(?)) AND d.place >= 0
 """)
 """Selects one row for each predecessor of the given jobs. `d.place >= 0` excludes the table's other
-rows, which record that a running job waits for a job that it has started itself."""
+rows, which link a parent job to a child job that it has started."""
 LOCK_JOBS: Final = Sql.skip_locked_no_delete(
     f"SELECT seq, workflow FROM mqlite_jobs WHERE {_SEQ_IN_LIST}"
 )
@@ -115,8 +115,9 @@ def link_to_predecessors(
 ) -> OperationSteps[job_propagation.CanceledMessagesByQueue]:
     """Marks the predecessors of these new jobs as `followed`, and merges the connected workflows.
 
-    An enqueue normally does this work itself. If the enqueue could not lock the predecessors, this
-    function does the work after the enqueue has committed.
+    An enqueue normally does this work itself. It leaves the work to this function if it cannot lock
+    the jobs involved, or if it runs in an application's transaction on PostgreSQL. The function
+    then runs after the enqueue has committed.
 
     A predecessor that ended before it was marked has not updated the jobs that run after it. So
     this function also checks the predecessors' states, and unblocks or cancels the new jobs.
