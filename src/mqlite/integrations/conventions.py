@@ -97,7 +97,7 @@ def describe_request(request: Request[Any]) -> SpanDescription | None:
         case Receive(queue=str(queue)) | ReceiveDeferred(queue=str(queue)):
             return SpanDescription("receive", "receive", queue)
         case settling.Settlement(queue=str(queue)) if settlement_name:
-            # This request has no message object, but has the message's `seq_number` itself.
+            # The request stands in for the lease, because it has the `seq_number` and `lock_token`.
             return SpanDescription("settle", settlement_name, queue, [request])
         case settling.CompleteBatch() | settling.ReleaseBatch() if settlement_name:
             return SpanDescription("settle", settlement_name, request.queue, request.messages)

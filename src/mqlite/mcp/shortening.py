@@ -5,7 +5,8 @@ that `peek` returns. Three measures are tried in order, until the result fits:
 
 - Drop uninformative values, such as settings that have their default value.
 - Truncate long fields.
-- Drop items from the end of the main list.
+- Drop items from the end of the main list. A tool that locks messages instead keeps every message,
+  and reduces the later ones to the fields that are needed to settle them.
 
 Each measure adds a *note* to the result's `omitted` list, which tells the agent how to get the
 rest.

@@ -69,7 +69,8 @@ class QueueDeclaration:
 
     @property
     def expires_when_unused(self) -> bool:
-        """Whether the queue is deleted even if it never gets a consumer."""
+        """Whether the queue starts to expire as soon as it is declared. Any other `auto_delete`
+        queue starts to expire only once it has had a consumer or a fanout binding."""
         return self.exclusive or self.expires_ms > 0
 
     @property

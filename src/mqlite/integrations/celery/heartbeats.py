@@ -1,8 +1,8 @@
 """Detects the temporary Celery queues that no process uses any more.
 
 Each temporary queue has a heartbeat: an entry with a TTL in mqlite's key-value store. A process
-refreshes the heartbeats of the queues that it consumes. If it dies, they expire, and another
-process deletes the queues.
+refreshes the heartbeats of the queues that it consumes. If it dies, they expire. Another process
+that consumes temporary queues then deletes the abandoned ones.
 """
 
 from __future__ import annotations

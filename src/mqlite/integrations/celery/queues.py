@@ -101,8 +101,8 @@ class QueueAdmin:
         self.heartbeats.close()
 
     def _delete_expired(self, name: str) -> None:
-        """Deletes a temporary queue whose heartbeat has expired. Tasks that were sent to one
-        particular worker keep the queue alive until that worker comes back."""
+        """Deletes a temporary queue whose heartbeat has expired. A queue that holds tasks for one
+        particular worker is kept, so that the worker finds them when it comes back."""
         if not self._has_direct_tasks(name):
             self.delete(name)
 

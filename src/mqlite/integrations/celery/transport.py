@@ -63,8 +63,8 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
         super().__init__(client)
         self._unmasked_url = _extract_url_and_hide_secret(client)
         # A SQLite path in the URL may be relative. This package patches Celery to make such paths
-        # absolute, but Celery creates its first connection before it imports this package. So a
-        # relative path must be resolved here too.
+        # absolute, but the patch comes too late if this very connection made Celery import the
+        # package. So a relative path must be resolved here too.
         with using_base_directory(default_directory()):
             self._address = urls.parse_url(self._unmasked_url)
         self._raw_options = redis_options.supported_broker_options(
@@ -149,7 +149,8 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
         self._loop = loop
         loop.add_reader(self.doorbell.wakeup_socket(), self._on_readable)
         # Ring the doorbell, so that the loop calls `_on_readable` once. Clear the doorbell first,
-        # because ringing has no effect if the doorbell has already been rung.
+        # because `ring` does nothing if it has already been rung. That earlier ring may have come
+        # before the socket existed, and then the loop would never notice it.
         self.doorbell.clear()
         self.doorbell.ring()
 

@@ -35,7 +35,7 @@ class BackendOptions(msgspec.Struct, rename="upper", forbid_unknown_fields=True)
     schema: str = "public"
     """The PostgreSQL schema of mqlite's tables."""
     attempts: Annotated[int, msgspec.Meta(ge=1, le=MAX_ATTEMPTS)] = 1
-    """How often a failing task is run, unless it sets its own `retries`."""
+    """How many times in total a failing task is run, unless it sets its own `retries`."""
     retain: Any = "1d"
     """How long a finished task's result is kept."""
     unknown_wait: Any = DEFAULT_UNKNOWN_WAIT

@@ -136,8 +136,8 @@ def ensure_transaction(alias: str) -> Generator[Any]:
 
 @contextmanager
 def _read_committed(connection: Any) -> Generator[None]:
-    """On PostgreSQL, sets the isolation level to READ COMMITTED for the block. The project's own
-    level is restored afterwards."""
+    """On PostgreSQL, sets the isolation level to READ COMMITTED for the block. Use it only around
+    a transaction that mqlite begins for itself. The project's own level is restored afterwards."""
     if connection.vendor != "postgresql":
         yield
         return
@@ -266,7 +266,7 @@ def _read_job(job_id: str) -> OperationSteps[StoredJob]:
     # If the job's message is gone, the peek may return a later one.
     if messages and messages[0].job_id == job_id:
         return StoredJob(job, messages[0], attempts)
-    # The message is gone. On PostgreSQL, the reason may be that the job has finished since it was
-    # read above. `job` would then be out of date, so read it again.
+    # The message is gone: its dead letter was purged or, on PostgreSQL, the job has finished since
+    # it was read above. In the second case `job` is out of date, so read it again.
     job = yield from job_tracking.get_job(job_id).create_steps()
     return StoredJob(job, message=None, attempts=attempts)

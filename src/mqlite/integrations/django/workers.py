@@ -1,6 +1,6 @@
 """The target of `mqlite worker mqlite.integrations.django.workers:ALIAS`.
 
-Each attribute of this module opens the queue of the backend with that alias in TASKS. It sets up
+Each attribute of this module opens the database of the backend with that alias in TASKS. It sets up
 Django first, because the worker's processes start as fresh interpreters.
 """
 
