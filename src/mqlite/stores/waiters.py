@@ -46,8 +46,8 @@ class Waiters:
         self.on_wait: Callable[[int], None] | None = None
         """Called with a channel each time a receiver or watcher begins to wait on it."""
         self.poll_other_processes: Callable[[], None] | None = None
-        """Checks whether other processes have added work. A background thread normally does that,
-        so this callback is set only if the store has no such thread."""
+        """Runs the store's overdue maintenance, which on SQLite includes checking for other
+        processes' commits. It is set only while the store has no background thread to do that."""
         self._clock = clock
         self._lock = new_lock()
         self._positions = count()

@@ -108,7 +108,7 @@ class ChildExecutor(LocalExecutor):
 
     def finish_attempt(self, batch: Batch, results: Sequence[HandlerResult]) -> bool:
         """Reports the end of a handler call. `results` holds what the handler returned or raised
-        for each message. Returns False if the end was already reported, as after a timeout."""
+        for each message."""
         if self.link.is_in_forked_process:
             # The handler has forked, and has now returned in the forked process.
             os._exit(_exit_status_of_fork(results[0]))

@@ -140,7 +140,7 @@ class ChildReportReader:
         self._pool.dispatcher.complete_batches(batches)
 
     def _on_attempt_ended(self, child: ChildHandle, report: protocol.AttemptEnded) -> None:
-        """Handles the end of a handler call (an *attempt*), whatever its outcome.
+        """Handles the full report on a handler call (an *attempt*) that has ended.
 
         A handler that was interrupted, for example by a timeout, may leave threads or processes
         running. In that case the monitor must kill the child before the outcome is stored.
@@ -157,8 +157,8 @@ class ChildReportReader:
             ran_handler = assignment.prior_failure is None
             if interrupted and ran_handler and self._left_work_running(assignment, report):
                 # Only killing the child can stop the leftover threads and processes. Keep the
-                # report until the child has ended. A deadline of 0 tells the monitor not to wait
-                # before killing the child.
+                # report until the child has ended. A deadline of 0 ends the handler's grace
+                # period, so the monitor schedules the kill. Other running jobs can still delay it.
                 assignment.deferred_report = report
                 assignment.grace_deadline_ms = 0
                 self._monitor.wake()

@@ -30,8 +30,9 @@ class ChildSelector(ThreadWakeupEvent):
         self.read_callbacks: dict[ChildHandle, Callable[[ChildHandle], object]] = {}
         """For each child, the function that reads what it has sent."""
         self.polled_children: set[ChildHandle] = set()
-        """The children that have many jobs waiting. The loop reads their reports at a short
-        interval, because waking up after each short job would cost more than the job itself."""
+        """The children that have more jobs than they can run concurrently. The loop reads their
+        reports at a short interval, because waking up after each short job would cost more than the
+        job itself."""
         self._selector = selectors.DefaultSelector()
         self._wakeup_read_socket, self._wakeup_write_socket = socket.socketpair()
         self._wakeup_write_socket.setblocking(False)

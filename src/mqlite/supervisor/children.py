@@ -37,7 +37,8 @@ class ChildOptions(NamedTuple):
     """The worker command's arguments, which the child gets in its first frame."""
     environment: Mapping[str, str]
     """The environment variables that the worker command was started with. They are copied before
-    the application is imported, so a child does not inherit the application's changes to them."""
+    the application is imported, so a child does not inherit the application's changes to them.
+    Each child therefore reads the application's settings afresh."""
     max_jobs: int = 0
     """The child is replaced after this many handler calls; 0 means no limit."""
     max_memory_bytes: int = 0

@@ -6,7 +6,7 @@ these cases:
 
 - The handler had not started. The batch waits for another child.
 - The handler timed out or caused the crash. The attempt fails.
-- The job was canceled or its lease has expired. The batch is dropped.
+- The job was canceled or its lease has expired. The attempt ends without a failure.
 - Otherwise the batch was merely *interrupted*.
 
 An interrupted batch is recovered in one of three ways:

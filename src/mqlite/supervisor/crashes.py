@@ -151,7 +151,8 @@ def is_canceled_or_expired(batch: Batch) -> bool:
 
     A lease can be lost because its time ran out, or because the database refused to renew it. Only
     the first case counts as expired. A refusal can be harmless: the handler may have completed the
-    message in its own transaction, which leaves no lease to renew.
+    message in its own transaction, which leaves no lease to renew. Without `auto_renew`, no lease
+    counts as expired.
     """
     auto_renew = batch.lane.settings.auto_renew
     return all(

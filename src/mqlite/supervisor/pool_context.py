@@ -30,7 +30,8 @@ class SharedByPools(NamedTuple):
     child. Each such message now runs in a process of its own, where it cannot harm other jobs."""
     stop_worker: Callable[[bool], object]
     """Stops the worker at a handler's request. The argument is False if the handler called
-    `workers.stop()`, and True if it called `workers.abandon()`."""
+    `workers.stop()`, and True if it called `workers.abandon()`. With `--processes`, this function
+    does nothing, and only the handler's own child ends."""
     selector: ChildSelector
     """Lets one thread wait for all children to report the outcomes of their jobs."""
     log_relay: LogRelay

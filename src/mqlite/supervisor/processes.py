@@ -4,8 +4,9 @@ The supervisor is the parent process, and talks to each child through a socket.
 
 No child may outlive the supervisor, and neither may the processes that the child starts. So a child
 and its descendants form a group: a process group on Unix, and a Job Object on Windows. On Linux and
-Windows, the operating system kills the group when the supervisor dies. On other systems, the child
-kills its own group when it notices that the socket has closed.
+Windows, the operating system kills the group when the supervisor dies, even if the child is stuck
+in a C call. On other systems, the child kills its own group when it notices that the socket has
+closed.
 """
 
 from __future__ import annotations

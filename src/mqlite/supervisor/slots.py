@@ -5,7 +5,7 @@ for example during a long C call or after being killed. Shared memory can be rea
 
 A *batch* is the messages of one handler call. Each batch that is sent to the child gets a *slot*: a
 few integers that describe its state. The memory also holds a ring buffer, in which the child
-reports finished batches. Times are milliseconds of the monotonic clock, which all processes share.
+reports simple successes. Times are milliseconds of the monotonic clock, which all processes share.
 """
 
 from __future__ import annotations

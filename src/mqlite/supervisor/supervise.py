@@ -127,7 +127,7 @@ class Supervisor:
     """Receives messages, and keeps child processes running to handle them."""
 
     def __init__(self, options: ChildOptions, process_count: int | None, relay: LogRelay) -> None:
-        """`process_count` is the value of `--processes`. Without that option there is one child."""
+        """`process_count` is the value of `--processes`. Without that option there is one pool."""
         self._relay = relay
         self._options = options
         self._process_count = process_count
@@ -135,7 +135,7 @@ class Supervisor:
         """The dispatcher of each call of `run`. A dispatcher receives messages, and stores the
         outcomes of their handlers."""
         self._messages_to_isolate: OrderedMessageSet = {}
-        """The messages that have crashed a child, and therefore run in a process of their own."""
+        """The messages that run in a process of their own; see `SharedByPools`."""
 
     def run(
         self,

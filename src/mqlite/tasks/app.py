@@ -118,7 +118,7 @@ class App:
         warn_of_ineffective_options(defaults)
         self._hooks = Hooks()
         self._active_workers: Workers | None = None
-        """The workers of the latest `run` or `arun`, for `stop`."""
+        """The workers of the latest `run`, `arun` or `mqlite worker`, for `stop`."""
 
     @overload
     def task(
@@ -252,7 +252,7 @@ class App:
 
     def stop(self) -> None:
         """Make `run` or `arun` return, or `mqlite worker` exit, once the running tasks have
-        finished."""
+        finished. With `mqlite worker --processes`, only the calling process is replaced."""
         if self._active_workers is not None:
             self._active_workers.stop()
 

@@ -64,8 +64,8 @@ class HeldTransaction(ABC):
     """Releases the transaction's lock or connection unconditionally.
 
     This is an attribute instead of a method, so that a backend can assign a function written in C.
-    Ctrl-C cannot prevent such a function from running. In contrast, a function written in Python
-    can get a KeyboardInterrupt before its first line, even if it is called from a `finally` block.
+    If such a function is the first call in a `finally` block, Ctrl-C cannot prevent it from
+    running. A function written in Python can get a KeyboardInterrupt before its first line.
     """
 
     @property
