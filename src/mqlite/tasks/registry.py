@@ -104,7 +104,8 @@ class TaskRegistry:
         self, name: str, declaration: Declaration, options: Mapping[str, Any]
     ) -> None:
         """Raises InvalidArgument if a different function is already declared with this name. Warns
-        if the same function is declared again with other worker-side options."""
+        if the same function is declared again with other worker-side options. A newer version of
+        the function may always replace the earlier one."""
         if name not in self._declarations:
             return
         earlier, earlier_options = self._declarations[name]

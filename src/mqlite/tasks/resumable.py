@@ -8,6 +8,7 @@ skips finished work by looking up named *records* in the database. A record hold
 - A *checkpoint*, a value that the task saves and may overwrite.
 - The state of a *wait*. A task can sleep, wait for a *signal* (a named value sent to the job from
   outside), or *gather* child jobs (wait for them to end).
+- A signal that the job has received.
 
 During a wait, the job is *parked*: the exception `Parked` ends the run, which frees the worker. A
 new run starts when the wait is over.
@@ -59,8 +60,8 @@ def is_only_parked(error: BaseException) -> bool:
 
 def save_with_retries(request: SaveCheckpoint) -> RequestGenerator[None]:
     """Sends a save request, and retries it after a transient error, so that the job need not repeat
-    finished work. There is no sleep between tries, because each request already waits
-    for an unavailable database."""
+    finished work. There is no sleep between tries, because each request already waits for an
+    unavailable database."""
     for _ in range(_SAVE_RETRIES):
         with suppress(Unavailable, OutcomeUnknown):
             yield request
@@ -142,7 +143,9 @@ class JobRun:
         """Says how to park the job, or is None if the run may continue. Keeping this here lets the
         worker park the job even if the task catches `Parked`."""
         self.unstorable_result_error: BaseException | None = None
-        """The error that was raised because a step's result is invalid or too large to store."""
+        """The error that was raised because a step's result is invalid or too large to store.
+        If this error ends the attempt, the job is rejected, because another attempt would only
+        repeat the step's side effects."""
         self.has_warned_of_unstored_step = False
         """Whether this run has warned that a step is not stored. That happens when the task calls
         another task as a plain function, and the other task has steps."""
@@ -248,7 +251,8 @@ class JobRun:
         return record
 
     def mark_fatal_records(self, attempt_error: BaseException) -> RequestGenerator[None]:
-        """Sets `fatal` on the records that made this run fail, and clears it on the other records.
+        """Updates `fatal` on the records that raised an error in this run. The flag is set only on
+        those that made the run fail.
 
         Suppose that a wait times out, and the task does not catch the error. The timeout is stored
         in a record, so every later run would fail in the same way. The `fatal` flag prevents this:

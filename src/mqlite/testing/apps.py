@@ -151,8 +151,8 @@ class InlineConnection(AppConnection):
         super().__init__(mq)
         self.embedded = mq
         self.held_jobs = HeldJobs(mq)
-        """Keeps the jobs that the test enqueues in a SQLAlchemy transaction. They reach their
-        queues only after that transaction commits."""
+        """Keeps the jobs that the test enqueues in a SQLAlchemy transaction. They normally reach
+        their queues only when that transaction commits."""
         self._app = app
         self._raise_errors = raise_errors
         self._run_lifecycle_hooks = run_hooks

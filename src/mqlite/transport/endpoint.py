@@ -27,7 +27,7 @@ _EXAMPLES: Final = "http://127.0.0.1:6754, https://mq.example.com or mqlite://to
 class Endpoint(NamedTuple):
     """A broker's base URL, and the token from the endpoint string, if it had one.
 
-    Two strings name the same broker exactly when their `base_url` is equal.
+    Two strings count as the same broker if their `base_url` is equal.
     """
 
     base_url: str

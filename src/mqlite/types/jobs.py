@@ -103,7 +103,8 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     Before a job is `queued` for a worker, it may wait in one of three states:
 
     - `scheduled`: until `due_at_ms`. A job also waits for a retry in this state.
-    - `blocked`: until the jobs in `after` have finished.
+    - `blocked`: until the jobs in `after` have finished. A job also waits for a signal or for its
+      child jobs in this state.
     - `limited`: until its concurrency or rate limit lets it run.
 
     A job ends as `completed`, `failed` or `canceled`.
@@ -129,7 +130,8 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     waiting_for: int = 0
     """How many of the jobs in `after` have not finished."""
     step: int = 0
-    """The job's depth in its workflow, the graph of jobs that `after` links together."""
+    """The job's depth in its workflow, the graph of jobs that `after` links together. It is
+    unrelated to the steps that a task stores."""
     after: list[str] = []
     """The ids of the jobs that it runs after. Only `get_job`, `cancel_job` and `retry_job` return
     them."""

@@ -258,8 +258,8 @@ HOLD_REASONS: Final = (
 class PeekedMessage(MessageData):
     """A message as `peek` returns it.
 
-    `last_error` is the error text of the latest failure, cut to 1000 characters. If `peek` has
-    truncated the body, `body_size` is the body's full size.
+    `last_error` is the error text of the latest failure, cut to 1000 characters; `failures` lists
+    all failures. If `peek` has truncated the body, `body_size` is the body's full size.
 
     Messages that failed in a similar way form a `FailureGroup`. `failure_group` is the id of that
     group, if the message is a dead letter or is being retried.

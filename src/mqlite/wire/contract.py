@@ -321,8 +321,7 @@ RPCS: Final = (
     _key_rpc(keys.ListKeys, KeyPage, READ),
     _key_rpc(keys.RevokeKey, responses.Settled, REPEATABLE),
 )
-"""The RPCs, in the order in which `GET /` lists them. The RPCs of the original Go implementation
-come first, followed by the RPCs that this implementation adds."""
+"""The RPCs, in the order in which `GET /` lists them."""
 
 RPC_BY_REQUEST_TYPE: Final = {rpc.request_type: rpc for rpc in RPCS}
 RPC_BY_PATH: Final = {rpc.path: rpc for rpc in RPCS}
