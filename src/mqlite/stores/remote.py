@@ -2,7 +2,8 @@
 
 An *operation* is one piece of database work, such as sending a message. The store wraps each
 operation in a *ticket*, which is a kind of future. A thread pool runs the operation while the
-caller waits on the ticket. Separate background threads run the maintenance, such as expiring
+caller waits on the ticket. (When its thread pool is idle, the PostgreSQL store runs some operations
+on the caller's thread instead.) Separate background threads run the maintenance, such as expiring
 leases.
 
 A pre-forking web server such as uWSGI can open the store in its master process, which must not run

@@ -30,7 +30,7 @@ from mqlite.stores.postgres.connections import Connection
 T = TypeVar("T")
 
 _MAX_IDLE_S: Final = 10.0
-"""A connection that has been idle for this long is closed."""
+"""A connection that has been idle for this long is closed when another one is returned."""
 
 _PoolEntry = tuple[float, Connection]
 """A connection with the monotonic time of its last use. The two constants below are its indexes."""
@@ -97,8 +97,9 @@ class ConnectionPool:
             self._permits.put(None)
 
     def run(self, work: Callable[[Connection], T], timeout: float) -> T:
-        """Calls `work` with a connection. If a signal handler raises at any point, the connection
-        is closed, which ends its transaction. Raises the same errors as `getconn`."""
+        """Calls `work` with a connection. If a signal handler raises before the connection is known
+        to be reusable, the connection is closed, which ends its transaction. Raises the same errors
+        as `getconn`."""
         deadline = monotonic() + timeout
         held_entries: list[_PoolEntry] = []
         held_permits: list[None] = []

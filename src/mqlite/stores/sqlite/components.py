@@ -140,8 +140,8 @@ class SqliteComponents:
         if access is None:  # a database in memory
             return
         if access.is_only_process:
-            # No other process has the database open. So every lease on a message belongs to a
-            # process that has ended.
+            # No other process has the database open. So the processes that hold leases have ended.
+            # The leases of remote clients, and those in queues with `keep_leases`, are left alone.
             deadline = monotonic() + DEFAULT_LOCK_TIMEOUT_S
             self.process_watcher.end_leases_of(_ALL_LEASE_HOLDERS, deadline)
             self.process_watcher.poll()

@@ -101,7 +101,8 @@ class ForkGuard:
                 # its next sleep.
                 #
                 # The writer normally cannot wake up before the fork, because waking up needs the
-                # GIL, and this thread keeps the GIL until the fork.
+                # GIL, and this thread keeps the GIL until the fork, unless a later fork hook
+                # releases it.
                 while (
                     not self._writer_is_waiting()
                     and lock.locked()

@@ -2,8 +2,8 @@
 
 The catalog lock is a table lock on `mqlite_catalogue`. That table has a single row, with a counter
 of the changes to queues and topics. Every writing transaction takes the lock in shared mode. An
-operation that must run while nothing else writes, such as deleting a queue, takes the lock
-exclusively. Neither mode blocks readers.
+operation that must run while nothing else writes, such as deleting a queue or switching it to
+strict FIFO order, takes the lock exclusively. Neither mode blocks readers.
 
 A table lock suits this purpose better than PostgreSQL's other locks:
 
@@ -31,7 +31,7 @@ EXCLUSIVE_WAIT_MS: Final = 250
 """The timeout for `LOCK_EXCLUSIVE`. It is short, because all new writers are blocked while that
 statement waits for the lock."""
 
-# Compatibility with older releases of mqlite, which may still run during an upgrade.
+# Compatibility with older releases of mqlite (before 0.3), which may still run during an upgrade.
 #
 # An older release locks the row of `mqlite_catalogue` instead of the table. There are two cases:
 #

@@ -88,8 +88,8 @@ class OverwriteDetector:
         self, database_file: InodeLock, wal_index_file: InodeLock | None, wal_path: Path
     ) -> None:
         """Each `InodeLock` is an already open file, which the detector only reads. The detector
-        must not open those files itself, because closing a file drops all of the process's locks
-        on the file, including SQLite's locks. Raises OSError."""
+        must not open those files itself, because closing a file drops the process's POSIX record
+        locks on it, and SQLite relies on those locks. Raises OSError."""
         self._database_file = database_file
         self._wal_index_file = wal_index_file
         self._wal_path = wal_path
