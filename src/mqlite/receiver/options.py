@@ -85,7 +85,8 @@ class ReceiverSettings(msgspec.Struct, frozen=True, kw_only=True):
     drain_ms: int
     """How long a shutdown waits for running handlers."""
     grace_ms: int
-    """How long an interrupted handler has to end before its process is killed."""
+    """How long a timed-out or canceled handler has to end. After that, its child process takes no
+    more work and is due to be killed."""
     weight: int
     """This queue's share of the handler calls, relative to the worker's other queues."""
     tracebacks: bool

@@ -10,7 +10,7 @@ the message: it ends the receiver's lease, which is its exclusive hold on the me
 - `Defer`: set the message aside until a receiver requests it by its sequence number.
 - `Release`: return the message to its queue.
 
-Outcomes and requests share their class names. In this file, `Abandon` is the outcome, and
+Most outcomes have a request of the same name. In this file, `Abandon` is the outcome, and
 `settling.Abandon` is the request.
 
 `mq` may be a client of a *broker* (an mqlite server). A broker of an older version lacks some

@@ -4,7 +4,8 @@ The host name and process id are not enough for this: containers may share a hos
 ids are reused. So each worker also has a *mark*, a string with two parts:
 
 - The *scope* identifies the machine or container in which the process id is valid.
-- The start time distinguishes the worker from a later process with the same id.
+- The start time distinguishes the worker from a later process with the same id. It is available
+  only on Linux.
 """
 
 from __future__ import annotations

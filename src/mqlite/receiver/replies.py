@@ -64,7 +64,7 @@ def send_replies(mq: BaseMQ, claims: Iterable[Claim]) -> None:
 
     If a reply queue does not exist, its replies are dropped. If a queue refuses a reply for
     `mq.call`, an error reply is sent instead. Raises Unavailable or OutcomeUnknown after a
-    transient failure, so that the worker can send the replies again later.
+    transient failure, so that the worker retries both the replies and the settlement.
     """
     by_queue: dict[str, list[Claim]] = {}
     for claim in claims:

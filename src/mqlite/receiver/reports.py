@@ -4,8 +4,8 @@ A receiver takes messages from a queue, and calls the application's handler for 
 holds a *lease*, a temporary lock, on the message until it *settles* the message by storing the
 outcome.
 
-Failures go to the application's `on_error` callback if there is one. Everything else goes to the
-logger "mqlite.receiver".
+Errors go to the application's `on_error` callback, or to the logger "mqlite.receiver" if there is
+no callback. Other events, such as a new dead letter, always go to that logger.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _OWN_FILTERS: Final = [sanitize, expand_job_attributes]
 
 
 def _sole_default_log_handler() -> LineHandler | None:
-    """Returns mqlite's default log handler, or None if the application has customized logging.
+    """Returns mqlite's own log handler; None if it is not installed, or logging is customized.
 
     The caller uses this handler to write lines directly, which is faster than going through
     `logging`. That is correct only if no other handler, filter or formatter would see the lines.

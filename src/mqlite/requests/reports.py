@@ -69,12 +69,13 @@ def history(queue: str = "", *, since_ms: int = 0) -> Request[Samples]:
     """Return the statistics of `queue` after the time `since_ms`, as one sample per minute.
 
     Without `queue`, the samples are totals of all queues, and go back up to a day. Samples of a
-    single queue go back up to six hours, and are kept only for the first hundred queues.
+    single queue go back up to six hours, and are kept only for the first hundred queues that
+    have traffic.
 
     A broker takes a sample every minute while it runs. An embedded database takes a sample only
-    when you call this method. For minutes without a sample, the traffic (such as the number of
-    messages enqueued) is reconstructed from the rows that are still in the database. The number
-    of messages that were waiting in those minutes is unknown, and is reported as None.
+    when you call this method. For the minutes before the first sample, the traffic (such as the
+    number of messages enqueued) is reconstructed from the rows that are still in the database. The
+    number of messages that were waiting in those minutes is unknown, and is reported as None.
     """
     return History(
         queue=checks.validate_text(queue, "queue"),

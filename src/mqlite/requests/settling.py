@@ -119,8 +119,8 @@ def complete(
     """Finish the message and remove it. Safe to retry for 30 minutes.
 
     If the message belongs to a job, the job stores `result` and `attempt`. `result` can be any
-    value that can be sent as JSON, up to the queue's `max_result_bytes`. `attempt` describes this
-    run of the job, for the history that the method `attempts` returns.
+    value that can be sent as JSON, up to the `max_result_bytes` with which the database was opened.
+    `attempt` describes this run of the job, for the history that the method `attempts` returns.
 
     Raises LockLost, MessageTooLarge.
     """

@@ -1,7 +1,8 @@
 """Detects forks and gevent's monkey-patching, and resets process state after them.
 
-Both events make existing locks, threads and connections unusable. gevent's *patch* replaces the
-standard library's threads with greenlets, which take turns on a single thread.
+A forked child lacks its parent's other threads, and may inherit locks that they held. gevent's
+*patch* replaces the standard library's threads with greenlets, which take turns on a single thread.
+Waiting on a lock or socket from before the patch would block all greenlets.
 
 Modules register functions that reset their state, using `on_fork` and `after_gevent_patch`.
 `reset_if_forked_and_get_pid` runs those functions when needed, and Python calls it after each fork.
@@ -78,7 +79,7 @@ def reset_if_forked_and_get_pid() -> int:
 def prepare_for_patch(event: Any) -> None:
     """Stops mqlite's threads. gevent calls this function, as a plugin, just before it patches.
 
-    Applications often apply the patch while a module is being imported. That import fails if
+    An application may apply the patch while a module is being imported. That import fails if
     another thread is running during the patch, so mqlite's threads must end first.
     """
     if is_gevent_patched() or not event.will_patch_module("thread"):
