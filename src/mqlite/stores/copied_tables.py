@@ -24,9 +24,9 @@ BOOKKEEPING_TABLES: Final = (
     "mqlite_meta",
     "mqlite_catalogue",
 )
-"""All mqlite tables that are not copied. The last three describe the database itself, such as which
-migrations it has applied. The migrations do not create these three, so `tables_to_copy` never sees
-them."""
+"""All mqlite tables that are not copied. They are listed so that a copy does not report them as
+left behind. The last three describe the database itself, such as which migrations it has applied.
+The migrations do not create these three, so `tables_to_copy` never sees them."""
 
 # Selects each table's name, and whether it has AUTOINCREMENT, in creation order.
 _SELECT_TABLES: Final = r"""

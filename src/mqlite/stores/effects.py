@@ -4,8 +4,8 @@ An effect announces something that the transaction has done. Publishing it wakes
 records when maintenance is next due, or counts a message event for the metrics.
 
 If the store commits a transaction itself, the committing thread publishes the effects directly. If
-an application commits on its own connection, the effects are stored in the table `mqlite_effects`
-as JSON, and are published when the store reads them from there.
+an application commits on its own SQLite connection, the effects are stored as JSON in the table
+`mqlite_effects`, and are published when the store reads them from there.
 """
 
 from __future__ import annotations

@@ -66,8 +66,11 @@ def explain_missing_postgres_extra() -> Iterator[None]:
 
 
 def find_integrity_problems(database: str) -> list[str]:
-    """Returns the problems found in a database, which may be in use. Changes nothing. Raises
-    InvalidArgument, SchemaMismatch, Unavailable."""
+    """Returns the problems found in a database, which may be in use. Repairs nothing.
+
+    A SQLite file is only read. A database on a server is opened with `open_store`, which also
+    brings its schema up to date. Raises InvalidArgument, SchemaMismatch, Unavailable.
+    """
     if is_server_url(database):
         with closing(open_store(database)) as store:
             return store.find_problems()

@@ -12,9 +12,9 @@ All passes share one thread, so a slow pass could delay the others. A pass that 
 short interval therefore counts as *urgent*. Urgent passes may run between the operations of a slow
 pass.
 
-Several processes can use the same database, and they need not all do the same work. One process,
-such as a broker (mqlite's HTTP server), can have priority for maintenance. The other processes then
-have *low priority*: they delay their passes, and usually find the work already done.
+Several processes can share a SQLite file, and they need not all do the same work. One process, such
+as a broker (mqlite's HTTP server), can have priority for maintenance. The other processes then have
+*low priority*: they delay their passes, and usually find the work already done.
 """
 
 from __future__ import annotations

@@ -21,8 +21,9 @@ _MAX_ROW_BYTES: Final = 4_990_000
 """The server limits a row to 5,000,000 bytes. The margin is for integer columns and the record's
 header."""
 _MAX_TEXT_BYTES: Final = 1024 * 1024
-"""The limit for a row's text fields, as JSON. A message is stored in two rows. To return the
-message, the server must fit the text fields of both rows, and the body, into one response."""
+"""The limit for a row's text fields, as JSON. A message takes two rows if its body and
+properties are stored separately. To return such a message, the server must fit the text fields of
+both rows, and the body, into one response."""
 
 
 def _check_size(row: Sequence[Any]) -> None:

@@ -8,7 +8,8 @@ of the two libSQL servers has a problem with such lists:
   fails to decode JSON escapes, so this module uses percent escapes: `a"b` is sent as `/a%22b`. The
   rewritten SQL removes the "/" and decodes the percent escapes.
 - sqld, the self-hosted server, refuses a parameter over 5 MB. So this module splits a long list
-  into several shorter lists, each in its own parameter.
+  into several shorter lists, each in its own parameter. One parameter for each item would not work,
+  because a statement takes at most 32,766 parameters.
 """
 
 from __future__ import annotations

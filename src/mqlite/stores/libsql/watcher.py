@@ -3,6 +3,7 @@
 Threads and tasks in this process (*waiters*) wait on numbered *channels*. There are two kinds:
 
 - A queue's channel is the queue's id. Each poll checks whether the queue has a message to receive.
+  So a poll also finds messages whose wake-up was lost in an outage or a crash.
 - Any other channel stands for an event, such as the end of a job. The process that causes the event
   stores a *signal* in the database, and each poll reads the new signals.
 
@@ -45,7 +46,8 @@ _REFRESH_S: Final = 1.0
 """The interval between refreshes. A *refresh* is a poll that also reads the server's time, whether
 any queue or topic has changed, and when maintenance work is next due."""
 _SENDER_REFRESH_S: Final = 10.0
-"""Replaces `_REFRESH_S` as long as this process has done nothing but send messages."""
+"""Replaces `_REFRESH_S` until this process makes a request that depends on maintenance, such as a
+receive."""
 _PAUSE_AFTER_FAILURE_S: Final = 1.0
 _STOP_TIMEOUT_S: Final = 1.0
 
@@ -121,8 +123,8 @@ class Watcher:
         self._thread.start()
 
     def use_short_refresh_interval(self) -> None:
-        """Switches to `_REFRESH_S`. A process that does more than send messages needs the shorter
-        interval, so that it learns promptly when maintenance work is due."""
+        """Switches to `_REFRESH_S`. With this shorter interval, the process learns promptly when
+        maintenance work is due."""
         if self._refresh_interval_s != _REFRESH_S:
             self._refresh_interval_s = _REFRESH_S
             self._wake_poller.set()

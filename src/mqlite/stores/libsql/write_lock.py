@@ -17,8 +17,8 @@ class SharedWriteLock:
     """Lets ordinary operations write concurrently, but gives the application's transaction
     (`mq.transaction()`) exclusive access.
 
-    The server ends an open transaction if another writer is waiting for that transaction. To
-    prevent this, the other writers of this process wait for this lock instead of at the server.
+    The server ends an open transaction after 5 s if another writer is waiting for it. To prevent
+    this, the other writers of this process wait for this lock instead of at the server.
 
     - An operation takes shared access. It holds `self.lock` only for a moment, to add itself to
       `_active_writers`.

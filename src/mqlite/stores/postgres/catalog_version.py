@@ -7,8 +7,8 @@ increments the counter, so a process can tell whether its cache is still current
 The table also serves as a lock. Writers normally hold a shared lock on it. A transaction that must
 keep all other writers out, for example to delete a queue, locks the table exclusively.
 
-Every transaction reads the version in the same round trip as its BEGIN. So this module also builds
-the SQL that begins a transaction.
+When the store begins a transaction, it reads the version in the same round trip as the BEGIN. So
+this module also builds the SQL that begins a transaction.
 """
 
 from __future__ import annotations
@@ -51,7 +51,8 @@ def build_begin_sql(
       takes none. `exclude_other_writers` locks that table exclusively instead.
     - `block_catalog_changes` also locks the version's row, so that no other transaction can change
       a queue or topic until this one ends.
-    - A `lock_timeout_ms` of 0 leaves the session's timeout in place.
+    - A `lock_timeout_ms` of 0 leaves the session's timeout in place. With `exclude_other_writers`,
+      it turns the timeout off instead.
     """
     commands = ["BEGIN ISOLATION LEVEL READ COMMITTED"]
     if exclude_other_writers:
