@@ -1,7 +1,8 @@
 """The base class of the SQLite, PostgreSQL and libSQL stores: their interface and shared lifecycle.
 
 The *engine* is the part of mqlite that implements queues in SQL. It defines *operations*, such as
-sending a message. A *store* runs these operations on one database, each as one transaction.
+sending a message. A *store* runs these operations on one database. Several operations may share a
+transaction.
 
 A store also runs the *maintenance passes*, which are recurring background work. For example, one
 pass ends expired leases. A *lease* is a worker's time-limited lock on a message.
@@ -219,8 +220,8 @@ class Store(ABC):
 
     @abstractmethod
     def join_transaction(self, connection: Any) -> JoinedTransaction | AsyncJoinedTransaction:
-        """Joins the application's open transaction on the same database. Raises InvalidArgument if
-        `connection` has no open transaction, or belongs to an unsupported database library."""
+        """Joins the transaction of the application's own connection to the same database. Raises
+        InvalidArgument if this store or the connection's database library does not support that."""
 
     @abstractmethod
     def install_maintenance_passes(self, passes: Sequence[MaintenancePass]) -> None:
@@ -242,8 +243,8 @@ class Store(ABC):
     def start(self, *, prefer_for_maintenance: bool = False) -> None:
         """Starts the store's background threads, and runs overdue maintenance.
 
-        A broker (mqlite's HTTP server) sets `prefer_for_maintenance`, so that other processes leave
-        the maintenance to the broker.
+        A broker (mqlite's HTTP server) and the main process of `mqlite worker` set
+        `prefer_for_maintenance`, so that other processes leave the maintenance to them.
         """
 
     def delegate_maintenance(self) -> None:  # noqa: B027

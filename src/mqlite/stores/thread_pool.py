@@ -9,8 +9,8 @@ Concurrent operations of one kind are merged, so that they share round trips and
    lane for unmerged work, a batch is a single ticket.
 4. If a merged batch fails, the cause may be a single ticket. So each ticket runs again on its own.
    A failure that affects every ticket, such as an outage, is reported to all the callers instead.
-5. On its first run, an operation gives up quickly if it needs a database lock that is held. Its
-   ticket then moves to a separate lane, where operations wait for locks.
+5. A batch gives up quickly if it needs a database lock that is held. A merged batch is then split,
+   as in step 4. A single ticket moves to a separate lane, where operations do wait for locks.
 
 The pool never runs an operation on a caller's thread. There, an exception such as KeyboardInterrupt
 could stop a merged batch halfway, which would also affect the other callers in that batch.
@@ -93,7 +93,8 @@ class OperationPool:
 
     A *settlement* is an operation that ends a message's delivery, for example by completing it.
     Settlements have high priority, so that finished work does not wait behind sends. They start
-    first, and get `extra_settlement_threads` more threads.
+    first, and get `extra_settlement_threads` more threads. A few other urgent operations, such as
+    renewing a lease, count as settlements too.
 
     `get_batch_wait_s` returns how long a thread may delay a small batch, so that more tickets can
     join the batch.

@@ -44,14 +44,14 @@ _DARWIN_COMMANDS: Final = {"F_OFD_SETLK": 90, "F_OFD_GETLK": 92}
 """The numbers of the OFD commands on macOS, from `sys/fcntl.h`. Python's `fcntl` module lacks these
 constants if Python was built with an older macOS SDK."""
 _ACCESS_BYTE: Final = 0x40000000 + 512
-"""A process must lock this byte to use the database. SQLite's own locks are on the 512 bytes from
-offset 0x40000000, so this is the first byte after them."""
+"""mqlite locks this byte while it uses the database. SQLite's own locks are on the 512 bytes from
+offset 0x40000000. This is the first byte after them, so the locks do not interfere."""
 _NAME_BYTES_START: Final = _ACCESS_BYTE + 1
 """The offset at which the *name bytes* begin. Each possible name of the database file is hashed to
 one of these bytes. A process locks that byte to show which name it has used to open the file."""
 _SQLITE_IN_USE_BYTES: Final = {"": 0x40000000 + 2, "-shm": 128}
-"""SQLite marks a file as in use by locking one byte. These are the offsets of that byte in the
-database file (no suffix) and in the index of the write-ahead log (suffix `-shm`)."""
+"""The offset of a byte that SQLite keeps locked while it uses a file. There is one for the database
+file (no suffix) and one for the index of the write-ahead log (suffix `-shm`)."""
 _TO_END: Final = 0
 """To `fcntl`, a length of 0 means that the range has no end."""
 

@@ -58,8 +58,8 @@ class WakeupRelay:
                 if is_queue and self._listener.is_only_waiter(channel):
                     self._committer.expect_messages(channel)
                 self._wake(channel)
-        # Each kind of maintenance work, such as expiring leases, has a bucket of its own. Another
-        # process signals that bucket to make this process look for such work.
+        # Timed maintenance work, such as expiring leases, has its own buckets. Another process
+        # signals such a bucket to make this process look for that kind of work.
         for maintenance_kind, bucket in wakeups.BUCKET_BY_DUE_KIND.items():
             if bucket in signaled_buckets:
                 self._due_times.record_due_time(maintenance_kind, self._clock.now())

@@ -33,7 +33,8 @@ OTHER_PROCESS_JOINED: Final = 1
 CATALOG_CHANGE_MARK: Final = 2
 """A value that changes whenever a commit changes queues or topics."""
 BROKER_SEEN_AT: Final = 3
-"""When a broker (mqlite's server) last recorded a heartbeat."""
+"""When a broker (mqlite's server) or the main process of `mqlite worker` last recorded a
+heartbeat."""
 CHECKPOINT_STARTED_AT: Final = 4
 """When the running checkpoint (a copy of SQLite's write-ahead log into the database) began, or 0 if
 there is none."""

@@ -5,7 +5,9 @@ controls when a Django `atomic` block takes that lock. It does so with a `WriteL
 Django calls for every SQL statement. The wrapper has two modes:
 
 - "first_query": the block takes the lock before its first statement.
-- "first_write": the block takes the lock only before its first write.
+- "first_write": the block takes the lock only before its first write or `select_for_update`.
+
+Neither mode applies if the project has set Django's own `transaction_mode` option.
 
 An *alias* is an entry in Django's `DATABASES` setting. Several aliases can refer to the same file,
 and then compete for its write lock. An `AliasContext` lets a wrapper find the competing aliases.
@@ -114,7 +116,7 @@ def _create_buffered_cursor(
     """Replaces Django's `create_cursor`.
 
     The wrapper must finish any open query before a write. A `BufferedCursor` allows that, because
-    it can load the query's unread rows into memory.
+    it can load the query's unread rows into a buffer.
     """
     return BufferedCursor(create_cursor(name), strip_tracing_proxies(django_connection.connection))
 

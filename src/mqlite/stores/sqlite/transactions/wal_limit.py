@@ -1,9 +1,9 @@
 """Keeps the write-ahead log (WAL) small while an application writes on its own connections.
 
 The WAL grows until a *checkpoint* copies its pages into the database file. Normally each connection
-runs checkpoints automatically. But some SQLite versions can lose pages if two connections both
-write and run checkpoints. This is known as the *WAL-reset bug*. So `mqlite.configure` turns off
-automatic checkpoints on the application's connection, and mqlite's maintenance thread runs the
+runs checkpoints automatically. But some SQLite versions can lose pages if one connection writes
+while another runs a checkpoint. This is known as the *WAL-reset bug*. So `mqlite.configure` turns
+off automatic checkpoints on the application's connection, and mqlite's maintenance thread runs the
 checkpoints instead.
 
 If no process runs a maintenance thread, the WAL keeps growing. This module then takes over, in one
@@ -37,8 +37,8 @@ from mqlite.stores.sqlite.maintenance.wal_file import wal_has_reached
 from mqlite.stores.sqlite.processes.wakeups import announce_outbox
 
 _LARGE_WAL_BYTES: Final = 3 * CHECKPOINT_BYTES
-"""The WAL size at which this module takes over. A maintenance thread keeps the WAL well below this
-size."""
+"""The WAL size at which this module takes over. A maintenance thread normally keeps the WAL
+smaller."""
 _BLOCK_WRITERS_AT_BYTES: Final = 2 * _LARGE_WAL_BYTES
 """From this WAL size on, a checkpoint may block the writers, so that it can copy the whole WAL.
 Only then can SQLite overwrite the WAL from its start."""
@@ -93,8 +93,8 @@ class _InTransactionWalLimiter:
     checkpoint cannot finish at that time. So this class arranges for checkpoints in one of two
     other ways:
 
-    - If no other connection writes, the class turns SQLite's automatic checkpoints back on. That is
-      safe, because the WAL-reset bug needs a second writer.
+    - If no other connection writes, the class turns SQLite's automatic checkpoints back on once the
+      WAL is large. That is safe, because the WAL-reset bug needs a second writer.
     - Otherwise a background thread runs the checkpoints. The drawback is that the thread may have
       to block the application's writes.
     """

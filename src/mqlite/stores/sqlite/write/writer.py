@@ -81,9 +81,9 @@ class Writer:
         self.commits_are_fast = commits_are_fast
         """Whether a commit normally does not wait for the disk."""
         self.bypasses_writer_thread = False
-        """Whether callers wait for the mutex themselves instead of queueing tickets. This is meant
-        for a process that only sends messages and has fast commits, which then needs no writer
-        thread."""
+        """Whether synchronous callers wait for the mutex themselves instead of queueing tickets.
+        This is meant for a process that only sends messages and has fast commits, which then needs
+        no writer thread."""
         self._loop_stalls = StallDetector()
         self._deadline_watchers = DeadlineWatchersByLoop(backlog.try_remove, self._timeout_error)
         """Times out the tickets of async callers."""
@@ -155,7 +155,8 @@ class Writer:
         on_abandoned: Callable[[T], object] | None,
     ) -> T:
         """Like `run`, for an asyncio task. The operation runs on the event loop's thread if that
-        would not block the loop, and otherwise on the writer thread."""
+        would not block the loop and no other operation arrives in the same iteration of the loop.
+        Otherwise it runs on the writer thread."""
         ticket = AsyncTicket(operation, deadline, on_abandoned)
         self._loop_scheduler.schedule(ticket)
         result: T = await self._deadline_watchers.wait(ticket)
