@@ -62,9 +62,9 @@ def attach_attempt_report(
 ) -> Request[Any]:
     """Returns a copy of a settlement that the handler requested itself, with a report added.
 
-    Every failure gets a report, which describes the exception that is currently being handled.
-    Other settlements get one only if the message is a job. A request that needs no report, or has
-    one already, is returned unchanged.
+    Every failure gets a report. If an exception is currently being handled, the report describes
+    it. Other settlements get a report only if the message is a job. A request that needs no report,
+    or has one already, is returned unchanged.
     """
     if batch is None or not isinstance(request, _SETTLEMENTS_WITH_REPORT):
         return request

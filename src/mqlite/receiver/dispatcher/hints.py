@@ -37,8 +37,7 @@ class QueueHints(ABC):
     """
 
     claim_handle: BaseMQ
-    """A second connection to the same database or broker, which is used only for receive
-    requests."""
+    """A second handle on the same database or broker, which is used only for receive requests."""
 
     def __init__(self, mq: BaseMQ, inflight: InFlight) -> None:
         self._mq = mq
@@ -109,8 +108,8 @@ class QueueHints(ABC):
     def forward_unused_wakeups(self) -> None:  # noqa: B027
         """Passes the hints that this worker has not acted on to another worker.
 
-        A new message produces a hint for only one worker. If a busy worker kept that hint, the
-        message would wait although other workers are idle.
+        Only `StoreHints` needs this, because a store notifies only one worker of a new message. If
+        a busy worker kept that hint, the message would wait although other workers are idle.
         """
 
     @abstractmethod

@@ -11,7 +11,9 @@ The `Settler` processes a claim in these stages:
    their outcomes together. This wait is the *batch window*.
 3. The settler sends the outcome. It sends completions in batches, and also releases that return
    their messages immediately. It sends all other outcomes one at a time.
-4. After a transient error, the settler retries until the message's lease ends.
+4. After a transient error, or if it is unknown whether the request succeeded, the settler retries
+   until the message's lease ends. A message counts as settled only when the database or broker has
+   confirmed it.
 """
 
 from __future__ import annotations
@@ -116,7 +118,7 @@ class Settler:
 
         A job that is canceled while running loses its lease. But the job's handler may still be
         running, so the job still counts toward its concurrency limit. The release ends that.
-        Without the release, the job would count until the lease's original deadline.
+        Without the release, the job would count until the deadline of its lease.
         """
         with suppress(MqliteError):
             self._send_releases([claim])
@@ -125,8 +127,8 @@ class Settler:
     def _settle_for_time_slice(self, now: int) -> int:
         """Sends settlements for about `_TIME_SLICE_S`.
 
-        This is the timer's callback. It returns when the timer should fire next: a time on
-        `mq.clock`, 0 for immediately, or `NEVER`.
+        This is the timer's callback. It returns when the timer should fire next: a time of
+        `Clock.elapsed`, 0 for immediately, or `NEVER`.
         """
         began_s = monotonic()
         if not self._pending_requests:

@@ -1,8 +1,8 @@
 """Enforces a receiver's deadlines: the ends of leases, and the timeouts of handlers.
 
 The dispatcher is the part of a receiver that fetches messages and hands them to handlers. These
-checks run on its watchdog thread. That thread sends no database requests, so a slow database cannot
-delay them.
+checks run on its watchdog thread. They send no database requests, so a slow database cannot delay
+them.
 
 A `Claim` is one leased message, and a `Batch` holds the claims for one handler call.
 """
@@ -25,8 +25,8 @@ PREFETCH_WAIT_MS: Final = 100
 class DeadlineWatch:
     """Detects expired leases, handler timeouts, and messages that wait too long for a handler.
 
-    Each of the two checks is the callback of a timer. It gets the current time, and returns the
-    time at which it should run again.
+    `_check_leases` and `_check_batches` are the callbacks of timers. Each gets the current time,
+    and returns the time at which it should run again.
     """
 
     def __init__(

@@ -88,8 +88,8 @@ class QueueHandler:
         """Returns a claim for each received message.
 
         A handler can call methods on its message, such as `complete`. So each message needs a
-        connection to mqlite. The message gets `mq` if its handler is a plain function, and
-        `async_mq` if its handler is a coroutine function.
+        handle on the database or broker. The message gets `mq` if its handler is a plain function,
+        and `async_mq` if its handler is a coroutine function.
 
         `async_mq` may be None. The attempts of a coroutine function then fail.
         """

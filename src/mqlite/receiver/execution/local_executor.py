@@ -185,20 +185,21 @@ class LocalExecutor:
         """
         if not self.listener.end_attempt(batch):
             return False
-        # `forced_error` is set after a timeout. The call then fails even if the handler returned.
+        # In a supervisor's child process, a timeout sets `forced_error`. The call then fails even
+        # if the handler returned.
         if batch.forced_error is not None:
             results = [batch.forced_error] * len(batch.claims)
         outcomes = self.queue_handler_for(batch).resolve_outcomes(batch, results)
         for result in results:
-            # An error that is not an `Exception`, such as SystemExit, stops the worker.
+            # An error such as SystemExit or KeyboardInterrupt stops the worker.
             if not isinstance(result, Exception | asyncio.CancelledError):
                 self.listener.stop_with_error(result)
         self.listener.submit_outcomes(batch, outcomes)
         return True
 
     def interrupt(self, batch: Batch) -> None:
-        """Stops the handler from deciding the outcomes of the batch's messages. If the handler is
-        async, this also cancels its task."""
+        """Asks the handler to end: its messages now appear `lost` to it, and it can no longer
+        settle them. If the handler is async, this also cancels its task."""
         for claim in batch.claims:
             claim.set_taken_from_handler()
         if self._task_runner is not None:

@@ -58,7 +58,8 @@ def start_dispatcher(
     with the dispatcher before its threads start, and `on_finished` after it has shut down.
 
     With `wait_for_queues`, the dispatcher waits for a queue that does not exist yet. With
-    `stop_if_login_refused`, it stops if the database keeps refusing its credentials.
+    `stop_if_login_refused`, it stops if the database keeps refusing its credentials, so that a
+    process manager can restart the worker with new ones.
     """
     is_async = _is_async_handle(mq)
     sync_mq = mq.blocking() if is_async else cast("BaseMQ", mq)

@@ -124,8 +124,8 @@ def call(
         mq.send(queue, body, reply_to=reply_queue, **options)
         while pending.reply is None and mq.clock.elapsed() < pending.deadline:
             wait_until(mq.clock, pending.deadline, replied)
-    # A server such as Gunicorn forks its workers from a master process, and forking is unsafe while
-    # background threads run. So in a master process, stop the threads of the inbox's receiver.
+    # The master process of a web server such as uWSGI must not keep background threads; see
+    # `is_prefork_master`. So stop the threads of the inbox's receiver there.
     if forks.is_prefork_master():
         inbox.close()
     return pending.result()

@@ -1,4 +1,4 @@
-"""Waits for a `Dispatcher`, whose threads receive messages and run their handlers, to end.
+"""Waits for a `Dispatcher`, whose threads receive messages and store their outcomes, to end.
 
 The first SIGINT or SIGTERM stops the dispatcher, which lets running handlers finish. A second
 signal, or an exception in the waiting thread, abandons it: the messages of the running handlers are
@@ -174,8 +174,9 @@ def _restore_handlers(handlers: _HandlersBySignal) -> None:
 def _restore_handlers_after_fork() -> None:
     """Restores the original signal handlers in a forked child.
 
-    This cannot wait until a signal arrives: after a fork from a thread, Python 3.15 can miss a
-    signal that has a Python handler.
+    The handler that `catch_stop_signals` installs also restores the original, but only if it is
+    called. The child cannot rely on that: after a fork from a thread, Python 3.15 can miss a signal
+    that has a Python handler.
     """
     while _replaced_handlers:
         _, previous_handlers = _replaced_handlers.popitem()
