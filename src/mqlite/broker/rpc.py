@@ -165,9 +165,10 @@ async def _run_receive(call: ServerCall, request: Receive) -> responses.Claimed:
     if claimed and is_long_poll:
         waited_ms = clock.elapsed() - began_ms
         # The client counts a lease from the moment that it sent the request, and adds `waited_ms`
-        # to allow for the wait. So `lease_ms` must be the time that is left after the wait. The
-        # next call updates each message's `lease_ms`, and drops messages whose lease has expired.
-        # It must come after `waited_ms` is measured, or the client would overestimate the lease.
+        # to allow for the wait. So each message's `lease_ms` must be the time that is left of its
+        # lease after the wait. The line below updates `lease_ms`, and drops messages whose lease
+        # has expired. If it ran before `waited_ms` is measured, the client would overestimate the
+        # lease.
         claimed.check_leases_after_commit(clock.now())
     call.log_fields += ("msgs", len(claimed))
     call.log_success_at_debug = not claimed

@@ -34,8 +34,8 @@ message whose lease is lost is never settled."""
 
 
 def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
-    """Trace all handles of this process, and the handlers of receivers that start from now on, with
-    this provider or the global one. A second call replaces the first."""
+    """Trace this process's requests to mqlite, and the handler calls of receivers that start from
+    now on. Spans go to this provider, or to the global one. A second call replaces the first."""
     hooks.install(_TracingHook(trace.get_tracer("mqlite", __version__, tracer_provider)))
 
 
@@ -52,8 +52,9 @@ class _TracingHook:
         self._tracer = tracer
         self._span_by_lock_token: OrderedDict[str, SpanContext] = OrderedDict()
         """The span to which each message's settlement (such as "complete") will link: the handler's
-        span, or the sender's if no handler has run. A receiver settles on another thread, where
-        only the lock token of the message's lease identifies that span."""
+        span, or the sender's if no handler has run. A receiver settles messages on another thread,
+        where that span is not the current one. So the span is looked up by the message's lock
+        token."""
 
     def around_request(self, call: RequestCall) -> AbstractContextManager[None]:
         description = conventions.describe_request(call.request)

@@ -342,7 +342,8 @@ class Monitor:
         self._selector.request_update()
         child.process.close()
         self.children.remove(child)
-        # Have the relay resend all log records that this child has not confirmed.
+        # This child will acknowledge no more log records. Record that it wrote none of the pending
+        # ones, so that the relay sends them again.
         self._log_relay.record_acknowledgement(child, written_count=0)
         if child is self.main_child:
             self.main_child = None

@@ -93,9 +93,9 @@ class TaskJob(Generic[V_co]):
         """Send the job a signal. The task's `wait_signal(name)` returns `value`. With `on`, the
         signal is sent in that transaction.
 
-        Returns the job's `status`. If the job already has a signal of this name, the first value is
-        kept and `duplicate` is true. If the job had already ended, `finished` is true; a failed job
-        keeps the signal for its `retry`.
+        Returns a `Job`, as `status` does. If the job already has a signal of this name, the first
+        value is kept and `Job.duplicate` is true. If the job had already ended, `Job.finished` is
+        true; a failed job keeps the signal for its `retry`.
 
         Raises NotFound.
         """

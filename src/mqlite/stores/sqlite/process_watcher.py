@@ -250,7 +250,7 @@ class ProcessWatcher:
         """Ends the leases of a dead process, so that its messages are delivered again.
 
         `holder_id` is the id under which the process took its leases. An empty `holder_id` ends the
-        leases of all processes.
+        leases of all processes, except those of remote clients and of queues with `keep_leases`.
         """
         try:
             while self._run(lease_expiry.recover(holder_id), deadline) >= lease_expiry.CHUNK_ROWS:
