@@ -197,7 +197,7 @@ def open_existing_database(database: str | None = None) -> AbstractContextManage
     database = database or database_from_env()
     if problem := _missing_file_message(database):
         raise CommandError(problem)
-    # `visit=True` tells mqlite that this process exits soon. On a libSQL server, mqlite then skips
+    # `visit=True` declares that this process exits soon. On a libSQL server, mqlite then skips
     # its background maintenance, so a read-only token suffices for a command that only reads.
     return embedded_handle(database, visit=True)
 

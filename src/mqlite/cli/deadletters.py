@@ -106,7 +106,7 @@ def dependent_job_fields(session: CommandSession, **ids_by_field: Sequence[str])
 
 
 def print_still_canceled_note(ids: Sequence[str], advice: str = _HOW_TO_RESTORE) -> None:
-    """Tells the user which jobs stay canceled. When a job fails, the jobs that depend on it are
+    """Reports which jobs stay canceled. When a job fails, the jobs that depend on it are
     canceled, and running the failed job again does not always restore them."""
     if ids:
         more = ", and more" if len(ids) > _MAX_LISTED_IDS else ""

@@ -143,7 +143,7 @@ def _make_undoable(receive: Receive) -> ClientCall[None]:
             receive_attempt_id=receive.receive_attempt_id,
             # If the broker has seen the same id more than once, it normally refuses to undo the
             # receive. The reason is that a second client may have used the id, and may be working
-            # on the messages. `repeated=True` tells the broker to undo the receive anyway. That is
+            # on the messages. `repeated=True` makes the broker undo the receive anyway. That is
             # safe if we generated the id, because no other client knows it.
             repeated=is_id_generated,
         )

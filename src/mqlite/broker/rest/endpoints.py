@@ -192,8 +192,8 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
     def build_route(
         self, method: str, path_parameters: dict[str, str], query_string: str, raw_path: str
     ) -> HttpRoute:
-        """Returns an `HttpRoute`, which tells the broker how to handle a request for one URL of
-        this endpoint. `method` is the endpoint's own method, or HEAD."""
+        """Returns the `HttpRoute` with which the broker handles a request for one URL of this
+        endpoint. `method` is the endpoint's own method, or HEAD."""
         return HttpRoute(
             label=self.name,
             required_permission=self.required_permission,

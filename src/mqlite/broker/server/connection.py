@@ -96,7 +96,7 @@ class HttpConnection(LimitedConnection):
         self.cached_headers: deque[FastPathHeader] = deque(maxlen=_MAX_CACHED_HEADERS)
         """The headers of recent fast-path requests, newest first."""
         # With a limit of 0, asyncio calls `resume_writing` only when its buffer is empty. So that
-        # call tells `response_writer` that the operating system has accepted the whole response.
+        # call notifies `response_writer` that the operating system has accepted the whole response.
         transport.set_write_buffer_limits(0)
         self.deadline = self.loop.time() + self.timeouts.header
         client_socket = transport.get_extra_info("socket")

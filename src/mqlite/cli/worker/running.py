@@ -80,7 +80,7 @@ def run_supervised(
     while True:
         # When a worker starts, its first child writes the application's schedules to the database.
         # A restart for new credentials must skip that write, or it could overwrite the schedules
-        # of a newer release. `worker_is_running=True` tells the child to skip the write.
+        # of a newer release. `worker_is_running=True` makes the child skip the write.
         child = start_child(options, relay, worker_is_running=refused_login is not None)
         assert child.hello is not None
         address = msgspec.convert(child.hello.connection_settings, StoreAddress)
