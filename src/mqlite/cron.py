@@ -140,10 +140,11 @@ class Cron(msgspec.Struct, frozen=True, kw_only=True):
     def _find_next_match(self, now: datetime, once_at_dst_change: bool) -> datetime | None:
         """Returns the earliest instant after `now` at which the local time matches."""
         local_now = now.astimezone(self.zone).replace(tzinfo=None)
-        # If the clocks are about to go back, local times before `local_now` will come again. The
-        # search then starts earlier, by the amount that the clocks go back.
+        # Normally the search starts at `local_now`. But at 01:45, if the clocks will go back from
+        # 02:00 to 01:00, then 01:30 is still to come. So start earlier by the size of that change.
         current = self._instants_of(local_now)
         search_start = local_now - (current.repeat - current.first)
+        # The earliest match that the clocks have shown once already, and will show again.
         upcoming_repeat: datetime | None = None
         for local_time in self._matching_local_times(search_start):
             instants = self._instants_of(local_time)
@@ -152,9 +153,8 @@ class Cron(msgspec.Struct, frozen=True, kw_only=True):
             if instants.is_skipped:
                 continue
             if instants.first > now:
-                # All later local times occur after this one. But an earlier local time can repeat
-                # sooner: if the clocks go back from 02:00 to 01:00, the second 01:30 comes before
-                # 02:15.
+                # No later local time can be due sooner, but `upcoming_repeat` can: if the clocks go
+                # back from 02:00 to 01:00, the second 01:30 comes before 02:15.
                 return min(instants.first, upcoming_repeat or instants.first)
             if instants.repeat > now and upcoming_repeat is None:
                 upcoming_repeat = instants.repeat

@@ -55,8 +55,7 @@ class Handle(BaseHandle):
 
     @cached_property
     def _inbox(self) -> ReplyInbox:
-        """Receives the replies to `call`. `cached_property` creates it on first use, so `"_inbox"
-        in vars(self)` tells whether it exists."""
+        """Receives the replies to `call`. It appears in `vars(self)` only after its first use."""
         from mqlite.receiver.frontend.request_reply import ReplyInbox
 
         return ReplyInbox(self)

@@ -2,8 +2,10 @@
 
 A handle is the `mq` object that `mqlite.open` or `mqlite.connect` returns. Each function in
 `mqlite.requests` builds a request. `make_sync_method` and `make_async_method` turn such a function
-into a method that builds the request and runs it. The subclasses in `mqlite.queue` add the methods
-that create receivers and workers, because `mqlite.receiver` imports this module.
+into a method that builds the request and runs it.
+
+The methods that create receivers and workers are in the subclasses in `mqlite.queue`. Here they
+would cause a circular import, because `mqlite.receiver` imports this module.
 """
 
 from __future__ import annotations

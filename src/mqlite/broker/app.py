@@ -7,8 +7,8 @@ Any ASGI server can run the broker. mqlite also has a built-in server. For commo
 built-in server takes a *fast path*: it skips `Broker.__call__`, and calls the broker's other
 methods directly.
 
-Clients can rely on the order of checks: CORS preflight, authentication, path and method, overload,
-size, decoding, and then the operation's own checks.
+A request passes these checks, in an order that clients can rely on: CORS preflight, authentication,
+path and method, overload, size, decoding, and then the operation's own checks.
 """
 
 from __future__ import annotations
@@ -120,15 +120,12 @@ class Broker:
         self._attach_database(core)
         self._draining = False
         self.last_fast_path_connection_id = 0
-        """The `id()` of the connection that sent the latest request on the fast path.
-
-        Concurrent requests are normally batched, so that they share a commit. With a single client,
-        there is nothing to batch. The built-in server assumes a single client when two requests in
-        a row come from the same connection.
-        """
+        """The `id()` of the connection that sent the latest request on the fast path. Only the
+        built-in server uses it, to guess whether the broker has a single client."""
 
     def _attach_database(self, core: OpenDatabase) -> None:
-        """Creates the parts of the broker that are bound to one open database."""
+        """Creates the parts of the broker that are bound to one open database, and starts the
+        database's background threads."""
         other_labels = [label for api in self._other_apis for label in api.labels]
         self.monitoring = Monitoring(
             core,
@@ -213,7 +210,7 @@ class Broker:
             if self._serves_console and (page := console.console_response(call.path, call.scope)):
                 call.log_success_at_debug = True
                 return page
-            if console.is_page_request(call.path, call.scope):
+            if console.is_page_request(call.path, call.scope):  # under /ui, but not served
                 call.error_code = NotFound.code
                 call.log_fields += ("code", NotFound.code)
                 not_found = NotFound(f"{NO_SUCH_PATH}: {call.path}")
@@ -241,8 +238,8 @@ class Broker:
     def admit_request(self, call: ServerCall, route: HttpRoute) -> BudgetShare:
         """Checks a request before its body is read, and counts the request in the budget.
 
-        Returns the share of the budget that this request may use. Settlements (requests that end or
-        renew a message's lease) may use more than other requests.
+        Returns the budget's limits for this kind of request. They are higher for a settlement (a
+        request that ends or renews a message's lease), so that work can finish during an overload.
 
         Raises if the permission or the method is wrong, or if the broker is stopping or overloaded.
         """
@@ -285,13 +282,14 @@ class Broker:
                 response = self.handle_error(error, call)
             delivered = await self._send_response(response, call.scope, send)
         finally:
-            call.release_all_budget(delivered=delivered)
+            call.release_resources(delivered=delivered)
         self.record_finished_request(response, call)
 
     def move_budget_to_response(self, response: HttpResponse, call: ServerCall) -> None:
         """Stops counting the request against the budget, and counts the response's bytes instead.
 
-        A response counts only if it is large, or if the handler has already reserved bytes for it.
+        The bytes are counted in `call.reservation`. A handler that reads messages has already
+        reserved an estimate there, which this corrects. Any other response counts only if large.
         Raises Unavailable if the response does not fit in the budget.
         """
         call.release_request_budget()
@@ -310,7 +308,7 @@ class Broker:
         # Without this timestamp, the request failed before or during authentication.
         if call.authenticated_at_s is None:
             self.monitoring.count_auth_failure(error)
-        call.release_all_budget(delivered=False)
+        call.release_resources(delivered=False)
         if not isinstance(error, MqliteError) or error.status == _INTERNAL_ERROR.status:
             # An error that is not an `Exception` is an asyncio cancellation, which needs no log
             # entry.

@@ -118,7 +118,7 @@ class Authenticator:
         The scheme must be exactly `Bearer` and one space. A second Authorization header is always
         refused.
         """
-        if not self._administrator_digests:
+        if not self._administrator_digests:  # Authentication is off.
             self._origin_check.check(headers)
             return ANONYMOUS_PERMISSIONS
         if path in PUBLIC_PATHS:
@@ -236,7 +236,7 @@ def verify_key(lookup: TokenLookup) -> tuple[GrantedPermissions, str]:
     """Returns the permissions and the id of a key that was looked up. Raises CredentialRefused if
     the key is not valid."""
     key_id, permissions_or_refusal = lookup
-    if isinstance(permissions_or_refusal, str):
+    if isinstance(permissions_or_refusal, str):  # The reason why the key is refused.
         raise CredentialRefused("the bearer token is not valid", permissions_or_refusal, key_id)
     return expand_key_permissions(permissions_or_refusal), key_id
 

@@ -1,12 +1,14 @@
 """Keeps the broker's memory bounded, by limiting the requests and responses in progress.
 
-These limits are called the *budget*. A request counts against the budget while it is *pending*,
-which is until its handler has finished. A response that is large, or for whose messages memory was
-reserved, counts until the client has read it. The response's bytes are then *released*.
+These limits are called the *budget*. They apply separately to three totals:
 
-A *settlement* is a request that completes, abandons or otherwise acts on a received message.
-Part of the budget is kept free for settlements. During an overload, workers can thus still finish
-their messages, and the backlog can shrink.
+- The number of *pending* requests, which are those whose handlers have not finished.
+- The bytes of those requests' bodies.
+- The bytes reserved for responses. They are released when the client has read the response.
+
+The last eighth of each limit is kept for small responses and for *settlements*: the requests that
+complete, abandon or otherwise act on a received message. During an overload, workers can thus still
+finish their messages, and the backlog can shrink.
 """
 
 from __future__ import annotations
@@ -35,10 +37,10 @@ class BudgetFull(MqliteError):
 
 
 class BudgetShare(NamedTuple):
-    """How much of the budget may be in use before one kind of request is refused.
+    """The limits that apply to one kind of request. They are compared with the totals of all kinds.
 
-    For example, if the share for settlements has `max_requests=70`, a settlement is refused once 70
-    requests of any kind are pending.
+    For example, with a budget of 80 requests, a send is refused once 70 requests of any kind are
+    pending, and a settlement once 80 are.
     """
 
     max_requests: int
@@ -109,6 +111,7 @@ class RequestBudget:
         """
         deadline = asyncio.get_running_loop().time() + _MAX_WAIT_SECONDS
         while True:
+            # Read this first, so that a release during the attempt also ends the wait.
             seen_release_count = self._release_count
             try:
                 return await attempt()
@@ -168,9 +171,9 @@ class ResponseReservation:
     def resize(self, size: int) -> None:
         """Changes the reservation to `size` bytes.
 
-        If the reservation would grow beyond the budget, this method shrinks the reservation to 0
-        and raises Unavailable. A response of any size is allowed while it is the only response in
-        the budget. Raises Canceled after `release`.
+        If the growth does not fit in the budget, gives up the bytes reserved so far and raises
+        Unavailable. While no other response holds any bytes, every size fits. Raises Canceled after
+        `release`.
         """
         budget = self._budget
         with budget.lock:

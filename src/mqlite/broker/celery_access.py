@@ -64,7 +64,7 @@ _KEY_PATTERNS: Final[dict[_DataKind, re.Pattern[str]]] = {
     "group": re.compile(_AT_START_OR_AFTER_PREFIX + "celery-taskset-meta-"),
     "chord": re.compile(_AT_START_OR_AFTER_PREFIX + "chord-unlock-"),
 }
-_DIGEST_KEY: Final = re.compile(HASHED_RESULT_KEY_PREFIX + "[0-9a-f]{64}")
+_HASHED_KEY: Final = re.compile(HASHED_RESULT_KEY_PREFIX + "[0-9a-f]{64}")
 """Matches a hashed key. mqlite's Celery integration replaces a long or unprintable key with its
 hash, which does not reveal the kind of data."""
 _ROUTING_DATA_KEY: Final = re.compile(f"{ROUTES_KEY}|{QUEUE_IN_USE_KEY_PREFIX}[0-9a-f]{{32}}")
@@ -114,7 +114,7 @@ def _possible_kinds(key: str) -> set[_DataKind]:
     """
     if _ROUTING_DATA_KEY.fullmatch(key):
         return {"routing"}
-    if _DIGEST_KEY.fullmatch(key):
+    if _HASHED_KEY.fullmatch(key):
         return {*_KEY_PATTERNS}
     return {kind for kind, pattern in _KEY_PATTERNS.items() if pattern.search(key)}
 
@@ -122,9 +122,9 @@ def _possible_kinds(key: str) -> set[_DataKind]:
 def _producer_may_store(kinds: set[_DataKind], data: bytes) -> bool:
     """Whether a producer may store this data under a key that may hold these `kinds` of data.
 
-    Under a key that can only hold a group or routing data, this function allows any data. Under any
-    other key, the data must look like a group or like a chord's size. Otherwise a producer could
-    forge a task's result.
+    Anything may go under a key that is known to hold a group or routing data. Otherwise the data
+    itself must show that it is harmless: a chord's size is a number, and a group has a fixed form.
+    For example, a hashed key may belong to a task's result, which other data could forge.
     """
     if kinds in ({"group"}, {"routing"}):
         return True

@@ -38,7 +38,7 @@ def check_routing_table_write(request: SetValue, stored_table: bytes, max_bytes:
             new = msgspec.json.decode(request.data, type=CeleryRoutes)
             # The unpacking raises ValueError unless exactly one binding is new.
             [added] = new.bindings - old.bindings
-            if new == CeleryRoutes(old.bindings | {added}, old.temporary):
+            if new == CeleryRoutes(old.bindings | {added}, old.temporary):  # nothing else changed
                 _check_binding(added, old)
                 return
     raise PermissionDenied(

@@ -119,11 +119,10 @@ class CrossOriginProtection:
             elif name in (b"content-length", b"transfer-encoding", b"sec-fetch-mode"):
                 has_body_or_fetch_mode = True
         if host:
-            # Pages get a stricter check of the host, so find out whether a page sent the request.
-            # A browser normally adds Origin or Sec-Fetch-Site. It adds neither to a GET for the
-            # page's own origin without TLS, but such a GET still has Accept-Language. Programs such
-            # as Node.js send Accept-Language too, but they also send a body or Sec-Fetch-Mode.
-            # A browser would have added Origin or Sec-Fetch-Site to such a request.
+            # Pages get a stricter check of the host. A page's request has Origin or Sec-Fetch-Site,
+            # except for a GET to its own origin without TLS. We recognize that GET by its other
+            # headers: it has Accept-Language, but no body and no Sec-Fetch-Mode. Accept-Language
+            # alone would not do, because programs such as Node.js send it too.
             looks_like_page_get = has_accept_language and not has_body_or_fetch_mode
             is_from_page = bool(origin or fetch_site) or looks_like_page_get
             _check_host(host, self._allowed_hosts, is_from_page)

@@ -128,7 +128,7 @@ class ServerCall(msgspec.Struct):
     key_id: str = ""
     """The id of the client's access key, if it used one."""
 
-    # What the request holds until `release_all_budget` is called.
+    # What the request holds until `release_resources` is called.
     is_counted_in_budget: bool = False
     budgeted_body_bytes: int = 0
     """How many bytes of the request body the budget counts."""
@@ -162,7 +162,7 @@ class ServerCall(msgspec.Struct):
             self.is_counted_in_budget = False
             self.budget.remove_request(self.budgeted_body_bytes)
 
-    def release_all_budget(self, *, delivered: bool) -> None:
+    def release_resources(self, *, delivered: bool) -> None:
         """Removes the request and its response from the budget. If the response was not delivered,
         also returns its messages to their queue."""
         self.release_request_budget()
@@ -187,8 +187,8 @@ class ServerCall(msgspec.Struct):
 
     @property
     def is_remote(self) -> bool:
-        """Always true, because the client is another process. The client's leases must therefore
-        stay valid even if the broker's process ends."""
+        """Always true: the client is not part of this process, so its leases must not be released
+        when this process ends."""
         return True
 
     def record_claim(self, messages: claims.ClaimedMessages) -> None:

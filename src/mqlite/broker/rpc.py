@@ -139,8 +139,8 @@ async def _send_with_separate_results(core: OpenDatabase, request: Send) -> resp
     try:
         sent: SequenceNumbers = await dispatch_async(core, request)
     except DedupConflict as dedup_error:
-        # `dispatch_async` raises the conflict only if the request has a single message. Build what
-        # it returns for a batch: the sequence number 0, and the error under the message's index.
+        # A send of one message raises its conflict, but a batch returns it. Convert it to the
+        # batch's form: the sequence number 0 (not stored), and the error under the message's index.
         sent = SequenceNumbers([0])
         sent.conflicts = {0: dedup_error}
     results = [responses.SentMessageResult(seq) for seq in sent]
@@ -164,11 +164,9 @@ async def _run_receive(call: ServerCall, request: Receive) -> responses.Claimed:
     waited_ms = 0
     if claimed and is_long_poll:
         waited_ms = clock.elapsed() - began_ms
-        # The client counts a lease from the moment that it sent the request, and adds `waited_ms`
-        # to allow for the wait. So each message's `lease_ms` must be the time that is left of its
-        # lease after the wait. The line below updates `lease_ms`, and drops messages whose lease
-        # has expired. If it ran before `waited_ms` is measured, the client would overestimate the
-        # lease.
+        # The client computes a lease's end as: time of its request + `waited_ms` + `lease_ms`.
+        # So set each message's `lease_ms` to what is left now, and drop the expired messages. An
+        # earlier `lease_ms` would overlap with `waited_ms`, and make the lease seem too long.
         claimed.check_leases_after_commit(clock.now())
     call.log_fields += ("msgs", len(claimed))
     call.log_success_at_debug = not claimed

@@ -117,8 +117,8 @@ def with_location_options(function: CommandFunction) -> CommandFunction:
         with override_env_vars(variables):
             function(**params)
 
-    # Click keeps a function's parameters in `__click_params__`, in reverse order. `--db` and
-    # `--app` go first in that list, so that the help shows them after the command's own options.
+    # The help should show `--app` and `--db` after the command's own options. Click keeps a
+    # function's parameters in `__click_params__` in reverse order, so these two go first.
     existing_parameters = function.__dict__.get("__click_params__", [])
     wrapper.__dict__["__click_params__"] = [
         ValueOption(["--db"], metavar="url", help="use this file or database URL (or MQLITE_DB)"),

@@ -178,8 +178,8 @@ def _format_failure(failure: Failure) -> str:
 
 
 def process_in_chunks(verb: str, process: Callable[[int], MoveResult], *, limit: int) -> int:
-    """Calls `process` to redrive or purge one chunk of a given size, until `limit` messages are
-    done or none are left. Returns how many are done. `verb` labels the progress line.
+    """Calls `process(chunk_size)` repeatedly, until it has redriven or purged `limit` messages or
+    none are left. Returns how many it has processed. `verb` labels the progress line.
 
     Without the limit the loop might never end, because a redriven message can become a dead letter
     again while the loop runs.

@@ -59,7 +59,7 @@ _CUSTOMERS: Final = ("ada", "ben", "chiara", "dmitri", "elif", "fatou", "goran",
 def demo(session: CommandSession, live: bool | None) -> None:
     # Simulating history needs a manual clock, which is impossible through a broker or while another
     # process has the file open. In those cases, run 12 rounds at the current time instead.
-    if session.uses_broker or not _fill_with_history():
+    if session.uses_broker or not _try_fill_with_history():
         with session.connect() as mq:
             if _is_empty(mq):
                 fill(mq, rounds=12, pass_time=lambda: None)
@@ -69,7 +69,7 @@ def demo(session: CommandSession, live: bool | None) -> None:
             _generate_traffic(mq)
 
 
-def _fill_with_history() -> bool:
+def _try_fill_with_history() -> bool:
     """Fills the database on a manual clock, which simulates several hours of history. Returns False
     if another process has the file open, which rules out a manual clock."""
     now = time.time_ns() // 1_000_000

@@ -65,17 +65,16 @@ def _prepare_process(arguments: WorkerArguments) -> None:
     if arguments.default_to_spawn:
         import multiprocessing
 
-        # Change only the default start method. Calling `set_start_method` here would make the
-        # application's own call fail.
+        # `set_start_method` may be called only once, and the application may want to call it. So
+        # change the default through a private attribute instead.
         default = multiprocessing.context._default_context
         default._default_context = multiprocessing.get_context("spawn")  # type: ignore[attr-defined]
 
 
 def _serve(link: SupervisorLink, arguments: WorkerArguments) -> None:
-    # A child that joins an already running worker must not update the stored schedules, because a
-    # newer release of the application may have written them.
-    joins_running_worker = link.launch.joins_running_worker
-    reconciler.set_suspended(joins_running_worker)
+    # The reconciler writes the application's schedules to the database. Turn it off in a child that
+    # joins an already running worker, or it could overwrite the schedules of a newer release.
+    reconciler.set_suspended(link.launch.joins_running_worker)
     application = load_application(arguments)
     set_up_logging(arguments)
     workers = application.workers

@@ -27,7 +27,7 @@ WORK_BUDGET = 2_000_000
 _BYTES_SCANNED_PER_WORK_UNIT = 1024
 _BYTES_BUILT_PER_WORK_UNIT = 16
 
-# The charges assume typical values, and a crafted body or pattern can cost much more. So the
+# Units of work only estimate the cost, and a crafted body or pattern can take much longer. So the
 # processor time is also checked, once per this many units of work.
 _WORK_UNITS_PER_CLOCK_CHECK = 256
 
@@ -63,7 +63,8 @@ class Budget:
         current element. They live here because the budget is the only mutable state that every part
         of an evaluation receives. `Program.run` allocates the list."""
         self._next_check_at_work = max(work - _WORK_UNITS_PER_CLOCK_CHECK, 0)
-        """The clock is checked again when the remaining work falls below this value."""
+        """`charge_work` calls `check_limits` when `remaining_work` falls below this value. It is
+        never negative, so running out of work always causes a check."""
         self._deadline: float | None = None
         """The thread's processor time at which the allowance ends. The first check sets it."""
         self._gc_count_at_start = 0
@@ -102,9 +103,9 @@ class Budget:
         """Restarts the time allowance if a full garbage collection has consumed part of it. Returns
         whether it did.
 
-        A collection runs in whichever thread allocates, and can take seconds in a large program.
-        That must not make a message miss a subscription. The restart is granted only once, so that
-        a filter cannot gain time by producing garbage.
+        A collection can take seconds in a large program, and counts as time of the thread that
+        happens to trigger it. A cheap filter would then fail, and its subscription would miss the
+        message. There is only one restart, so that a filter cannot gain time by producing garbage.
         """
         if self._was_restarted or self._gc_count_at_start == _full_collections():
             return False

@@ -245,7 +245,7 @@ class _Checker(nodes.Visitor[Type]):
     def visit_call(self, node: nodes.Call) -> Walk[Type]:
         callee: Type = yield self._check_callee(node.callee)
         if _is_env(node.callee):
-            # Use the real type of `$env`, a struct, so that the call is rejected below.
+            # `$env` normally counts as ANY, which may be called. Its real type rejects `$env()`.
             callee = self.env.type
         if callee.is_unknown:
             return UNKNOWN
@@ -268,9 +268,9 @@ class _Checker(nodes.Visitor[Type]):
         """Returns the result type of the first signature that matches the call. If none does,
         raises the error for the last signature.
 
-        Arguments are visited lazily, from left to right, so that an argument of the wrong type is
-        reported before an error inside a later argument. But a wrong number of arguments is
-        reported only after all of them have been visited.
+        Each argument is visited only when it is first compared with a parameter, which decides the
+        order of errors. `repeat(1, typo)` reports that 1 is not a string, and never reaches the
+        unknown name. If the number of arguments is wrong, all are visited before that is reported.
         """
         # The types of the arguments that have been visited so far.
         argument_types: list[Type] = []
@@ -290,7 +290,7 @@ class _Checker(nodes.Visitor[Type]):
                 if mismatch is not None:
                     last_mismatch = mismatch
                     break
-            else:
+            else:  # every argument fits
                 return signature.result
         error_node = (
             node

@@ -26,9 +26,10 @@ def float_power(base: float, exponent: float) -> float:
         if base == -1:
             return 1.0
         return 0.0 if (abs(base) < 1) == (exponent > 0) else math.inf
-    fractional_power = _fractional_power(base, fraction)
-    if fraction > 0.5:  # `_fractional_power` has then used `fraction - 1`
+    if fraction > 0.5:
         whole += 1.0
+        fraction -= 1.0
+    fractional_power = math.exp(fraction * math.log(base)) if fraction else 1.0
     mantissa, scale = _integer_power(base, int(whole), fractional_power)
     if exponent < 0:
         mantissa, scale = 1.0 / mantissa, -scale
@@ -66,16 +67,9 @@ def _power_of_zero_or_infinity(base: float, exponent: float) -> float:
     return math.pow(base, exponent)
 
 
-def _fractional_power(base: float, fraction: float) -> float:
-    """Returns `base ** fraction`, or `base ** (fraction - 1)` for a fraction above one half."""
-    if fraction == 0:
-        return 1.0
-    return math.exp((fraction - 1.0 if fraction > 0.5 else fraction) * math.log(base))
-
-
 def _integer_power(base: float, exponent: int, mantissa: float) -> tuple[float, int]:
-    """Computes `mantissa * base ** exponent`. Returns a pair `(m, scale)` that stands for
-    `m * 2 ** scale`. Keeping the power of two separate avoids intermediate overflow."""
+    """Multiplies `mantissa` by `base ** exponent`. Returns a new `(mantissa, scale)` that stands
+    for `mantissa * 2 ** scale`. Keeping the power of two separate avoids intermediate overflow."""
     scale = 0
     # `factor * 2 ** factor_scale` starts as `base`, and is squared once for each bit of `exponent`.
     factor, factor_scale = math.frexp(base)

@@ -20,8 +20,8 @@ from .json_reader import (
 from .text import replace_invalid_utf8
 from .values import Value
 
-# Matches every escape sequence. Group 1 is set only for a surrogate without its partner, which Go
-# replaces with U+FFFD.
+# Group 1 finds an escaped surrogate without its partner, which Go replaces with U+FFFD. The other
+# two alternatives only skip over valid pairs and other escapes.
 _SURROGATE_ESCAPE = re.compile(
     r"\\u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2}"
     r"|(\\u[dD][89a-fA-F][0-9a-fA-F]{2})|\\."
@@ -37,7 +37,7 @@ def parse_json_with_go_errors(budget: Budget, text: str) -> Value:
     """Parses a JSON text. Raises EvaluationError with Go's message if it is invalid."""
     try:
         return parse_json(budget, text)
-    except ValueError:
+    except ValueError:  # The slow parser fails too, but with Go's message.
         return parse_json_without_recursion(budget, replace_invalid_utf8(text))
 
 

@@ -136,8 +136,8 @@ class FilterInput:
         content type that is not JSON."""
         if self.content_type and "json" not in self.content_type.lower():
             return {}
-        # A body that is declared as JSON must not have a byte order mark; Go mqlite treats it as
-        # invalid.
+        # Accept a byte order mark only in a body without a content type. In a body that is declared
+        # as JSON, Go mqlite treats the mark as invalid.
         body = self.body if self.content_type else to_utf8_without_bom(self.body)
         try:
             value = parse_json(budget, decode_go_string(body))

@@ -92,6 +92,7 @@ class ReusedOperand(Node):
     """The second use of a stored operand."""
 
     source: StoredOperand = field(repr=False, compare=False)
+    """The first use. It is elsewhere in the tree, and is not a child of this node."""
 
 
 @dataclass(slots=True, eq=False)

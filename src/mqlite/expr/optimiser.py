@@ -1,8 +1,8 @@
 """Optimises a syntax tree in the same way as expr-lang's Go implementation.
 
-For compatibility, this module makes those of Go's rewrites that have observable effects. For
-example, a subexpression that is optimised away cannot fail, and a value that is never built does
-not count against the memory budget.
+The rewrites matter for compatibility, because they can change a result. For example, a
+subexpression that is optimised away cannot fail, and a value that is never built does not count
+against the memory budget. This module makes those of Go's rewrites that have such effects.
 
 Most rewrites concern loops such as `filter(xs, # > 1)`, where `# > 1` is the body and `#` is the
 current element.
@@ -31,7 +31,7 @@ from .types import BOOL, INT
 from .values import wrap_to_int64
 
 _Rewrite = Callable[[Node], Node | None]
-"""Returns the replacement for a node, or None to keep it."""
+"""Returns the replacement for a node, or None to keep it. A rewrite may also change it in place."""
 
 
 def optimise(tree: Node, source: str) -> Node:
@@ -77,11 +77,11 @@ def _rewrite_tree(tree: Node, rewrite: _Rewrite) -> tuple[Node, bool]:
 
 
 def _in_list_becomes_set(node: Node) -> None:
-    """Turns the list in `x in [...]` into a set, in place. The items must all be string literals,
-    or all be integer literals if `x` is an integer.
+    """Turns the list in `x in [...]` into a set, in place. This applies to a list of string
+    literals, and to a list of integer literals if `x` is known to be an integer.
 
-    This is observable if the type of `x` is unknown: nil is then looked up as the empty string, and
-    any other non-string is an error.
+    The set behaves differently if `x` turns out not to be a string: a set of strings looks up nil
+    as "", and raises an error for any other value. The list would just give false.
     """
     match node:
         case Binary("in", needle, Array([_, *_] as items)):
@@ -111,7 +111,7 @@ def _in_range_becomes_comparison(node: Node) -> Node | None:
 
 def _merge_map_into_filter(node: Node) -> Node | None:
     """Merges `map(filter(xs, p), e)` into one loop that both filters and maps. This is not done if
-    `e` uses `#index`."""
+    `e` uses `#index`, which must count only the elements that pass the filter."""
     match node:
         case Builtin("map", [Builtin("filter", arguments, merged_map_body=None), LoopBody(body)]):
             return None if _uses_index(body) else Builtin("filter", arguments, merged_map_body=body)
@@ -186,8 +186,8 @@ def _count_stops_early(node: Node) -> None:
     """Lets a `count` that is compared with a literal stop as soon as the comparison is decided."""
     match node:
         case Binary(op, Builtin("count", [_, _]) as count, Literal(limit)) if type(limit) is int:
-            # The number of matches after which more cannot change the comparison. It is 0 for the
-            # other operators, which get no threshold.
+            # For example, `count(...) > 2` is decided at the third match. The default 0, for an
+            # operator such as `==`, means to count all matches.
             threshold = {">": limit + 1, "<=": limit + 1, ">=": limit, "<": limit}.get(op, 0)
             if threshold > 0:
                 count.stop_at_count = threshold

@@ -436,8 +436,8 @@ class _Parser(TokenCursor):
         is_word_operator = name.kind == OPERATOR and name.value.isalpha()  # as in `a.contains`
         if name.kind != IDENTIFIER and not is_word_operator:
             raise self.error("expected name")
-        # A single `Chain` node encloses a whole optional chain such as `a?.b.c`. If `node` is one,
-        # add this access to its contents, and enclose the result in a new `Chain` below.
+        # One `Chain` node must enclose all of `a?.b.c`, so that a nil `a` skips `.c` too. So at
+        # `.c`, unwrap `Chain(a?.b)`, add the access, and wrap the result again.
         continues_chain = isinstance(node, nodes.Chain)
         base = node.node if isinstance(node, nodes.Chain) else node
         key = self.count_node(nodes.Literal(name.value, pos=name.offset))

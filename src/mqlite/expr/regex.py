@@ -90,9 +90,9 @@ class Pattern:
     def _search_in_steps(self, budget: Budget, data: bytes) -> bool:
         """Searches a long text in steps, and checks the budget between the steps.
 
-        Each step searches a longer prefix of the text, starting from the beginning again. RE2
-        builds the states of an automaton as it scans, and caches them. So scanning the previous
-        prefix again is nearly free, and each step pays only for its new bytes.
+        Each step searches a longer prefix of the text, starting from the beginning again. The slow
+        part of a search is building the states of RE2's automaton, and RE2 caches those. So the
+        previous prefix is scanned again quickly, and only the step's new bytes can be slow.
 
         The pattern is compiled as an `re2.Set`, because a set always uses that cache. With an
         ordinary compiled pattern, RE2 may give up on the cache and switch to a slower algorithm.
@@ -164,13 +164,12 @@ def _refuse_non_go_syntax(pattern: str) -> None:
         elif in_brackets:
             # A `]` closes the brackets, unless it belongs to a named class such as `[:alpha:]`. So
             # skip a named class as a whole. No named class is longer than 16 characters.
-            class_end = (
-                pattern.find(":]", position, position + 16)
-                if pattern.startswith("[:", position)
-                else -1
-            )
-            in_brackets = pattern[position] != "]"
-            position = position + 1 if class_end < 0 else class_end + 2
+            if pattern.startswith("[:", position):
+                class_end = pattern.find(":]", position, position + 16)
+                position = position + 1 if class_end < 0 else class_end + 2
+            else:
+                in_brackets = pattern[position] != "]"
+                position += 1
         elif pattern[position] == "[":
             in_brackets = True
             # Skip the `[`, and a `^` if one follows. A `]` directly after them is a literal

@@ -35,7 +35,7 @@ from .types import (
 def is_assignable(value: Type, target: Type) -> bool:
     """Returns whether Go can assign a value of type `value` to a variable of type `target`.
 
-    The answer is False if either type is UNKNOWN, so a rule that accepts unknown types must test
+    The result is False if either type is UNKNOWN, so a rule that accepts unknown types must test
     for them itself.
     """
     if value.is_nil:
@@ -84,7 +84,7 @@ def conditional_type(then: Type, otherwise: Type) -> Type:
     if not is_assignable(then, otherwise):
         return UNKNOWN
     if then.is_array and otherwise.is_array:
-        # Two array types with the same name may still differ in their element types.
+        # `[1]` and `["a"]` have the same Go type, but different inferred element types.
         first = then.element_or_unknown
         second = otherwise.element_or_unknown
         if not (is_assignable(first, second) and is_assignable(second, first)):

@@ -53,7 +53,7 @@ async def create_key_and_report_id(broker: BrokerClient, tool: Tool, request: Js
     try:
         return await send_unchanged(broker, tool, request)
     except ToolError as failure:
-        # Do not quote a malformed id.
+        # Do not quote a malformed id: it could be a secret token that was passed by mistake.
         if not _KEY_ID_PATTERN.fullmatch(request["id"]):
             raise
         raise ToolError(f"{failure}; key id {request['id']}") from None

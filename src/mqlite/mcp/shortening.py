@@ -138,8 +138,8 @@ def shorten_result(
         return _to_json(draft.result)
 
     draft.shrink_items(main_list, is_whole_snapshot=(tool_name == "observe" and not section))
-    # Only a read-only tool may drop items: the agent needs, for example, the lock token of every
-    # message that it has received.
+    # Only a read-only tool may drop items, because the agent gets them by calling it again. A
+    # second `receive` would not return the messages that the first one has locked.
     may_drop_items = read_only and tool_name not in _SINGLE_ITEM_TOOLS
     if may_drop_items and draft.has_list(main_list) and not _fits(draft.result):
         # `list_children` pages with its own argument, `start`, instead of `offset`.
@@ -176,6 +176,7 @@ class _ResultDraft:
         """Applies the measures that keep every item of the main list, until the result fits."""
         if self.tool_name == "list_queues" and not _fits(self.result):
             self._drop_default_settings(main_list)
+        # In the snapshot of `observe`, "messages" is a list of counters, and not the main list.
         if is_whole_snapshot and self.result.get("messages") and not _fits(self.result):
             self._drop_message_counters()
         if not _fits(self.result):
@@ -195,8 +196,8 @@ class _ResultDraft:
         )
 
     def _truncate_long_fields(self) -> None:
-        """Truncates fields to the greatest length at which the result fits, or else to the smallest
-        length."""
+        """Truncates the long fields of each item, trying ever shorter lengths until the result
+        fits. The result may still be too long after the last try."""
         original = self.result
         truncated_names: set[str] = set()
         is_observe = self.tool_name == "observe"

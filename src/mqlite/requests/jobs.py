@@ -247,8 +247,8 @@ def chain(*steps: OutJob | Iterable[OutJob], on_failure: OutJob | None = None) -
     previous_step_ids: list[str] = []
     dependency_count = 0
     for step in steps:
-        # A callable is probably a task, given by mistake instead of `task.job()`. Treat it as one
-        # job, so that the error says how to make a job.
+        # A callable is probably a task, given by mistake instead of `task.job()`. Wrap it too, so
+        # that the error below suggests `task.job`, instead of demanding a collection.
         step_jobs = [step] if isinstance(step, OutJob) or callable(step) else step
         group = _validated_job_copies(step_jobs, "steps")
         if group:

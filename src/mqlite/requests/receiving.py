@@ -46,9 +46,9 @@ class Receive(Request[Received]):
     max_last_deliveries: Int64 | None = None
     """How many of the claimed messages may be on the last delivery that their queue allows.
 
-    A worker may claim more messages than it can start at once. If the worker then crashes, a
-    message on its last delivery fails for good without having been handled. To prevent that, the
-    worker claims no more such messages than it can start immediately.
+    A worker claims messages ahead of time, and each claim uses up a delivery. If the worker crashes
+    while a message on its last delivery still waits, that message fails for good without having
+    run. So the worker accepts no more of these messages than it can start immediately.
     """
     served_queues: list[str] = []
     """All queues that the worker receives from. When jobs in several queues share a concurrency

@@ -170,8 +170,8 @@ def abandon(
     try:
         dead_lettered: bool = yield request
     except Unsupported:
-        # An older broker does not support `error` or `attempt`. Retry without `error`, but never
-        # drop an `attempt`.
+        # An older broker knows neither `error` nor `attempt`. Only `error` may be dropped, so a
+        # retry cannot help if there is no `error`, or if there is an `attempt`.
         if not error or attempt:
             raise
         request.error = ""

@@ -65,7 +65,7 @@ class ListSubscriptions(Request[list[SubscriptionInfo]]):
 
 
 class SampleMessage(OutMessage, kw_only=True, forbid_unknown_fields=True):
-    """A message to test a filter on. A time of 0 means now."""
+    """A message to test a filter on. A time of 0 selects the default; see `test_filter`."""
 
     enqueued_at_ms: Int64 = 0
     visible_at_ms: Int64 = 0
@@ -142,8 +142,8 @@ def test_filter(
 ) -> RequestGenerator[FilterTest]:
     """Check whether a filter is valid and, given a message, whether it matches.
 
-    `enqueued_at` and `visible_at` default to now. A filter's errors are returned in the result, not
-    raised. Raises MessageTooLarge.
+    `enqueued_at` defaults to now, and `visible_at` to `enqueued_at`. A filter's errors are returned
+    in the result, not raised. Raises MessageTooLarge.
     """
     checks.validate_text(expr, "expr")
     sample = None

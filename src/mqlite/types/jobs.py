@@ -77,8 +77,8 @@ class Limit(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fiel
 
 
 class OutJob(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """A job to enqueue; `mqlite.job` creates one and documents the fields. At most one of
-    `scheduled_at_ms`, `delay_ms` and `debounce_ms` sets its due time."""
+    """A job to enqueue. `mqlite.job` creates one, and `enqueue` documents the fields. At most one
+    of `scheduled_at_ms`, `delay_ms` and `debounce_ms` sets its due time."""
 
     id: str = ""
     queue: str = ""

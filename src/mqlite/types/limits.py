@@ -36,4 +36,4 @@ size."""
 
 ReserveMemory = Callable[[int], object]
 """A callback that limits the memory that responses use. A reader calls it with the size of the
-messages in bytes before it loads them. It raises Unavailable to refuse the read."""
+messages in bytes before it loads them. It raises an error to refuse the read."""

@@ -1,5 +1,5 @@
 """Public types for schedules and their runs. A schedule sends a message at the times of a cron
-expression. Units are those of `mqlite.types`."""
+expression. Times are epoch milliseconds, and durations are milliseconds."""
 
 from __future__ import annotations
 

@@ -8,6 +8,7 @@ from typing import Final
 Duration = timedelta | str | int | float
 """A length of time: a `timedelta`, a number of seconds, or text such as "5m"."""
 When = datetime | Duration
+"""A point in time: a `datetime` with a time zone, a time as text, or a duration from now."""
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 

@@ -149,8 +149,8 @@ def _build_publish_response(
 def _try_submit_publish(
     topic_name: str, query: str, call: ServerCall, body: bytes | bytearray, result_sink: ResultSink
 ) -> bool:
-    """Submits a publish on the fast path, which needs a cached topic without filters. Otherwise
-    returns False, and the request then runs in a task."""
+    """Submits a publish on the fast path. Returns False if the topic is not cached or has filters;
+    the request then runs in a task."""
     core = call.core
     topic = core.store.name_cache.get_by_name(topic_name)
     if not isinstance(topic, Topic) or topic.has_filters:

@@ -3,18 +3,16 @@
 This extends uvicorn's protocol class to fix three shortcomings: uvicorn has no limit on header
 size, stops reading while a pipelined request waits, and creates a task for every request.
 
-A request takes one of three routes:
+A normal request is parsed, and the ASGI application handles it in a new asyncio task. Common, small
+requests have two shortcuts:
 
-1. A normal request is parsed, and the ASGI application handles it in a new asyncio task.
-2. A common, small request is parsed, and then takes the *fast path* (`fast_path.py`), which handles
-   it without creating a task. If the body turns out to be large, or has not arrived completely, the
-   request takes route 1 instead.
-3. A request that repeats the header of a recent fast-path request is not even parsed. It is
-   recognized by its bytes, and takes the fast path directly.
+- The *fast path* (`fast_path.py`) handles a request without a task. It needs the whole body at
+  once, so a request whose body is large or arrives later becomes a normal request after all.
+- Clients repeat their headers. A request with the same header as a recent fast-path request, apart
+  from Content-Length, is recognized by its bytes. It takes the fast path without being parsed.
 
-A request is *pipelined* if the client sends it before the previous response has arrived. A *cycle*
-is uvicorn's object for one request and its response. The *header* is everything before a request's
-body, and the *trailer* is the fields that may follow a chunked body.
+A *cycle* is uvicorn's object for one request and its response. A request is *pipelined* if the
+client sends it before the previous response has arrived.
 """
 
 from __future__ import annotations
@@ -41,11 +39,11 @@ _MAX_HEADER_LINES: Final = 5000
 _MAX_PIPELINED: Final = 8  # Parsing pauses while this many pipelined requests wait.
 # The parser cannot be paused during a call, so it gets the data in chunks of this size.
 _PARSE_CHUNK_BYTES: Final = 16 * 1024
-# How many headers a connection remembers for route 3. A client typically repeats only a few kinds
-# of request, such as receive and send, and each kind has its own header.
+# A client typically repeats only a few kinds of request, such as receive and send, and each kind
+# has its own header.
 _MAX_CACHED_HEADERS: Final = 4
-# If uvicorn has buffered more of a body than this, it stops reading until the application calls the
-# ASGI `receive` function. So a larger body that goes through the parser cannot bypass `receive`.
+# A parsed body above this size must be read with the ASGI `receive` function: uvicorn pauses the
+# socket once it has buffered this much, and `receive` resumes it.
 _SMALL_BODY_BYTES: Final = 64 * 1024
 _UPGRADE_FIELDS: Final = (b"upgrade", b"http2-settings")
 
@@ -69,8 +67,8 @@ class HttpConnection(LimitedConnection):
     """Whether the task for `running_cycle` has yet to be started."""
     request_began_at = 0.0
     header_bytes = 0
-    """The approximate size of the header or trailer that is being read, for the check against
-    `MAX_HEADER_BYTES`. The count restarts with each request, and with each piece of a body."""
+    """The approximate size of the header that is being read, or of the trailer (the fields after a
+    chunked body). All parsed data adds to it, but a new request or a piece of a body resets it."""
     requests_begun_in_data = 0
     """How many requests have begun in the data that is being parsed."""
 
@@ -80,8 +78,8 @@ class HttpConnection(LimitedConnection):
     """The header, cycle and body of a fast-path request that has arrived completely. It starts once
     the parser has finished with the available data."""
     reusable_cycle: RequestResponseCycle | None = None
-    """The cycle that this connection's fast-path requests use, one after another. It is replaced
-    after a task has started."""
+    """The cycle that this connection's fast-path requests use, one after another. None if the
+    next one must create it."""
     can_skip_parser = False
     """Whether new data may be compared with `cached_headers` instead of being parsed. It is set
     when the previous data was exactly one fast-path request, so that the parser holds no partial
@@ -136,7 +134,7 @@ class HttpConnection(LimitedConnection):
         except httptools.HttpParserError:
             self._leave_fast_path()
             self.refuse_request(400, "the request is not valid HTTP")
-        # A fast-path request whose body is still incomplete continues as a normal one.
+        # If the data ended inside a fast-path request's body, handle that request normally.
         self._leave_fast_path()
 
         if self.complete_fast_path_request is not None:
@@ -149,7 +147,7 @@ class HttpConnection(LimitedConnection):
                 self.cached_headers.appendleft(header)
                 self.can_skip_parser = True
             self._run_on_fast_path(header, cycle, body, is_only_request=False)
-        self._start_pending_task()  # for a normal request
+        self._start_pending_task()
 
         self.header_bytes += len(data)
         if self.header_bytes > MAX_HEADER_BYTES:
@@ -211,6 +209,8 @@ class HttpConnection(LimitedConnection):
         # The fast path keeps the raw URL as the path; `_create_normal_cycle` decodes it.
         scope["path"] = self.url.decode("latin-1")
         scope[RESPOND_SCOPE_KEY] = self.response_writer.respond
+        # A pipelined request never takes the fast path. Without tasks, each response would start
+        # the next request from inside its own call, in an ever deeper recursion.
         if no_request_is_running and not self.expect_100_continue:
             self.fast_path_header = FastPathHeader.for_request(self.config.broker, scope)
         if self.fast_path_header is None:
@@ -232,13 +232,13 @@ class HttpConnection(LimitedConnection):
         previous_cycle, cycle = self.cycle, self._new_cycle()
         self.cycle = cycle
         if previous_cycle is None or previous_cycle.response_complete:
-            self._make_running(cycle)
+            self._queue_task_start(cycle)
             return
         self.pipeline.appendleft((cycle, self.app))
         self.flow.resume_reading()  # A disconnect goes unnoticed while reading is paused.
 
     def _leave_fast_path(self) -> None:
-        """Moves a request that was meant for the fast path to a normal cycle."""
+        """If the body of a fast-path request is being read, turns it into a normal request."""
         if self.fast_path_header is not None:
             self.fast_path_header = None
             self._create_normal_cycle()
@@ -247,7 +247,7 @@ class HttpConnection(LimitedConnection):
                 super().on_body(bytes(body))
 
     def on_body(self, body: bytes) -> None:
-        self.header_bytes = 0  # From here on, this counts the bytes of the trailer.
+        self.header_bytes = 0  # A body does not count toward `MAX_HEADER_BYTES`.
         if self.fast_path_header is None:
             super().on_body(body)
         else:
@@ -265,7 +265,7 @@ class HttpConnection(LimitedConnection):
             self.complete_fast_path_request = (header, cycle, body)
             return
         super().on_message_complete()
-        if self.cycle.response_complete:
+        if self.cycle.response_complete:  # The response went out before the body had arrived.
             self.deadline = self.loop.time() + self.timeouts.idle
         else:
             self.deadline = 0.0  # The client is now waiting for the server.
@@ -302,8 +302,8 @@ class HttpConnection(LimitedConnection):
 
     def _should_keep_alive(self) -> bool:
         """Whether the connection stays open after the response."""
-        # A stopping server calls `shutdown` on each connection. A connection that is accepted later
-        # misses that call, so check the server's state here.
+        # When the server begins to stop, it turns keep-alive off on the connections that it has.
+        # This check covers a connection that is accepted just after that.
         if self.config.closing_connections or self.config.broker.stopping:
             return False
         return self.parser.get_http_version() != "1.0" and self.parser.should_keep_alive()
@@ -323,18 +323,14 @@ class HttpConnection(LimitedConnection):
             on_response=self.on_response_complete,
         )
 
-    def _make_running(self, cycle: RequestResponseCycle) -> None:
-        """Makes a request the running one. `_start_pending_task` starts it only after the available
-        data is parsed, because the request's body may be complete by then."""
+    def _queue_task_start(self, cycle: RequestResponseCycle) -> None:
+        """Makes a normal request the running one, and leaves its task to `_start_pending_task`.
+        That is called after the available data is parsed, when the body may already be complete."""
         self.running_cycle = cycle
         self.task_start_pending = True
 
     def _start_pending_task(self) -> None:
-        """Starts the task of the running request, unless it has started already.
-
-        Pipelined requests always get a task. If they took the fast path, the end of each would
-        start the next one, in an ever deeper recursion.
-        """
+        """Starts the task that `_queue_task_start` has queued, if any."""
         if self.task_start_pending:
             self.task_start_pending = False
             self._start_task(self.app)
@@ -358,7 +354,7 @@ class HttpConnection(LimitedConnection):
         self.flow.resume_reading()
         if self.pipeline:
             next_cycle, _app = self.pipeline.pop()
-            self._make_running(next_cycle)
+            self._queue_task_start(next_cycle)
             self._start_pending_task()
             if self.flow.unparsed and len(self.pipeline) < _MAX_PIPELINED:
                 self.data_received(self.flow.take_unparsed())

@@ -102,12 +102,12 @@ class LimitedConnection(HttpToolsProtocol):
     """Whether incoming data is discarded, because a request was refused or the connection
     lingers."""
     pending_error_response: bytes | None = None
-    """The error response that `refuse_request` has prepared but not sent yet. If it is empty, the
-    connection is closed without an error response."""
+    """What `refuse_request` has left to send before the connection closes. `b""` means to close
+    without sending anything, and None that no refusal is pending."""
     lingering = False
     """Whether the last response has been sent, and the connection only waits for the client to stop
     sending."""
-    linger_limit = 0.0
+    linger_ends_by = 0.0
     """The loop time at which lingering ends even if the client is still sending."""
     unsent_bytes = 0
     """The size of the write buffer when `enforce_deadlines` last ran."""
@@ -169,7 +169,7 @@ class LimitedConnection(HttpToolsProtocol):
         self.deadline = 0.0
         self.pending_error_response = self._encode_error_response(status, message)
         cycle = self.cycle
-        # Check whether parsing has stopped in the middle of the newest request's body.
+        # If parsing has stopped inside the newest request's body, that request cannot finish.
         if cycle is not None and not self.reading_header and cycle.more_body:
             self._discard_incomplete_request(cycle)
         self.send_pending_error_if_ready()
@@ -182,7 +182,7 @@ class LimitedConnection(HttpToolsProtocol):
         elif cycle.response_started:
             self.pending_error_response = b""  # The request already has a response, so only close.
         else:
-            signal_disconnect(cycle)
+            signal_disconnect(cycle)  # Stop the application from waiting for the rest.
 
     def send_pending_error_if_ready(self) -> None:
         """Sends the pending error response, if there is one and no other response is in
@@ -210,7 +210,7 @@ class LimitedConnection(HttpToolsProtocol):
             self.transport.close()
             return
         self.ignoring_input = self.lingering = True
-        self.linger_limit = self.loop.time() + self.timeouts.request
+        self.linger_ends_by = self.loop.time() + self.timeouts.request
         self.extend_linger()
         self.transport.write_eof()
         self.flow.resume_reading()
@@ -218,7 +218,7 @@ class LimitedConnection(HttpToolsProtocol):
     def extend_linger(self) -> None:
         """Extends the deadline of a lingering connection whose client is still sending."""
         if self.lingering:
-            self.deadline = min(self.loop.time() + _LINGER_SECONDS, self.linger_limit)
+            self.deadline = min(self.loop.time() + _LINGER_SECONDS, self.linger_ends_by)
 
     def _encode_error_response(self, status: int, message: str) -> bytes:
         body = encode(ErrorBody(InvalidArgument.code, message))

@@ -59,8 +59,7 @@ class FastPathHeader:
     def for_request(cls, broker: Broker, scope: Scope) -> FastPathHeader | None:
         """Returns the header of a request, or None if its route does not support the fast path."""
         method, path = scope["method"], scope["path"]
-        # `target` must be the URL exactly as the client sent it. At this point `path` is still that
-        # URL: it is not percent-decoded, and includes any query string.
+        # `path` is still the raw URL, percent-encoded and with its query, as `target` requires.
         route = broker.api_for_path(path).find_route(method, path, target=path)
         if isinstance(route, FastPathRoute) and route.method == method:
             return cls(broker, route, scope)
@@ -123,9 +122,8 @@ class FastPathCall:
     result to a future. This object stands in for that future, so it has the methods `done`,
     `set_result` and `set_exception`. The last two send the HTTP response.
 
-    The broker's *budget* limits the memory of the requests and responses in progress. The
-    request's body counts toward the budget until there is a response. A large response, or one for
-    which memory was reserved, then counts until the operating system has accepted all of it.
+    The broker's *budget* limits the memory of the requests and responses in progress.
+    `admit_request` adds this request to it, and `release_resources` removes it.
     """
 
     __slots__ = ("_broker", "_call", "_header", "_is_done", "_request", "_route", "_start_task")
@@ -202,7 +200,7 @@ class FastPathCall:
         except Exception as error:
             self.set_exception(error)
         else:
-            if response is None:
+            if response is None:  # A receive has found no message, and must wait for one.
                 self._continue_in_task()
             elif self._call.undo_if_undelivered is None:
                 # The response carries no leased messages, so there is nothing to undo if the client
@@ -215,8 +213,8 @@ class FastPathCall:
                 call_soon = asyncio.get_running_loop().call_soon
                 if self._call.is_only_request:
                     # The store may have run the request immediately, inside the socket's read
-                    # callback. One `call_soon` would then send the response before the loop handles
-                    # the socket's next event. So delay by two iterations of the loop.
+                    # callback. In its next iteration, the loop runs `call_soon` callbacks before
+                    # it handles socket events, such as a disconnect. So wait for two iterations.
                     call_soon(call_soon, partial(self._send_response, response))
                 else:
                     call_soon(self._send_response, response)
@@ -233,7 +231,7 @@ class FastPathCall:
         try:
             delivered = self._broker.send_via_builtin_server(response, self._call.scope)
             if isinstance(delivered, bool):
-                self._call.release_all_budget(delivered=delivered)
+                self._call.release_resources(delivered=delivered)
             else:  # The client has yet to read part of the response.
                 delivered.add_done_callback(self._on_response_flushed)
             self._broker.record_finished_request(response, self._call)
@@ -244,4 +242,4 @@ class FastPathCall:
 
     def _on_response_flushed(self, flushed: asyncio.Future[bool]) -> None:
         delivered = not flushed.cancelled() and flushed.result()
-        self._call.release_all_budget(delivered=delivered)
+        self._call.release_resources(delivered=delivered)

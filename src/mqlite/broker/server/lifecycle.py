@@ -31,7 +31,7 @@ _CHECK_INTERVAL_S: Final = 0.01
 """How often the server checks whether all connections have closed during that wait."""
 _TICK_S: Final = 0.1
 """The interval of the main loop. On each pass (a *tick*), it checks whether to stop."""
-_ACCEPT_ITERATIONS: Final = 4
+_CONNECTION_UPDATE_ITERATIONS: Final = 4
 """The event loop needs this many iterations to register an accepted connection or to remove a
 closed one."""
 
@@ -110,7 +110,8 @@ class BrokerServer(uvicorn.Server):
             server.close()
         for connection in list(self.server_state.connections):
             connection.shutdown()
-        for _ in range(_ACCEPT_ITERATIONS):
+        # Let the event loop bring `server_state.connections` up to date, which `shutdown` reads.
+        for _ in range(_CONNECTION_UPDATE_ITERATIONS):
             await asyncio.sleep(0)
 
     async def _wind_down_connections(self) -> None:

@@ -74,8 +74,8 @@ class ResponseWriter:
         return True
 
     def _abort_if_canceled(self, flushed: asyncio.Future[bool]) -> None:
-        """If the future was canceled, the broker treats the response as lost. The client must then
-        not get it."""
+        """Drops the buffered response if its future was canceled. The broker then considers the
+        response lost and returns its messages to their queue, so the client must not get them."""
         if flushed.cancelled():
             self._connection.transport.abort()
 

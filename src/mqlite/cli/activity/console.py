@@ -62,5 +62,6 @@ def console(database: str | None, addr: str | None, no_browser: bool | None) -> 
             except ImportError as error:
                 raise CommandError(str(error)) from None
             except OSError as error:
-                if addr or error.errno != errno.EADDRINUSE:
+                can_fall_back = not addr and error.errno == errno.EADDRINUSE
+                if not can_fall_back:
                     raise CommandError(listen_error_message(address, error)) from None

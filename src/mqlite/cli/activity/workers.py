@@ -51,8 +51,11 @@ def _list_workers_checking_processes(mq: MQ) -> list[WorkerInfo]:
 
 
 def _may_be_running(worker: WorkerInfo) -> bool:
-    """Whether the worker's process may still exist. That includes a worker that is listed as dead
-    only because it has reported a problem."""
+    """Whether the worker's process may still exist.
+
+    The state "dead" has three causes: missed heartbeats (`problem` is empty), an ended process, or
+    a problem that the worker has reported itself. In the last case, it may still be running.
+    """
     return worker.state != "dead" or worker.problem not in ("", _PROCESS_ENDED)
 
 

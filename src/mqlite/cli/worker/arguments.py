@@ -35,7 +35,7 @@ class WorkerArguments(msgspec.Struct):
     broker_options: tuple[str | None, str | None] = msgspec.field(name="target_flags")
     """The values of `--endpoint` and `--token`."""
     initial_broker_variables: list[str | None] = msgspec.field(name="target_variables")
-    """The result of `read_broker_variables` when the command started."""
+    """The values of MQLITE_ENDPOINT and MQLITE_TOKEN when the command started."""
     argv: list[str]
     """The main process's `sys.argv`, which each child process adopts."""
     tracebacks: bool = True

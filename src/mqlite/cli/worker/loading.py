@@ -60,7 +60,7 @@ def _to_loaded_application(imported: Any, arguments: WorkerArguments) -> LoadedA
         return LoadedApplication(imported.workers, lambda: imported)
     else:
         broker = arguments.resolve_broker_address()
-    # What remains is a `mqlite.App`, or another object with the same `_worker_setup` method.
+    # Here `imported` is a `mqlite.App`, or another object with the same `_worker_setup` method.
     workers, open_mq = imported._worker_setup(broker.endpoint, broker.token)
     return LoadedApplication(workers, open_mq)
 
@@ -108,9 +108,9 @@ def open_application_mq(application: LoadedApplication, arguments: WorkerArgumen
     # Async handlers need an `AsyncMQ`, so convert a sync `MQ` for them. The exception is an `MQ` on
     # which the handlers were declared, which is never replaced.
     declared_on_mq = mq.__dict__.get("workers") is application.workers
-    if declared_on_mq or isinstance(mq, AsyncMQ) or not application.workers.needs_loop:
-        return mq
-    return _to_async(mq)
+    if not declared_on_mq and not isinstance(mq, AsyncMQ) and application.workers.needs_loop:
+        return _to_async(mq)
+    return mq
 
 
 def _to_async(mq: MQ) -> AsyncMQ:

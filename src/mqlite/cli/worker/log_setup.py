@@ -17,8 +17,8 @@ from mqlite.runtime.safe_logging import LineHandler
 from mqlite.supervisor.log_relay import LogRelay
 
 _PROBE_LOGGER: Final = logging.getLogger("mqlite.cli.logging_probe")
-"""A logger that is never written to. By default, `dictConfig` and `fileConfig` disable all existing
-loggers. If this one is disabled, the application has thereby also disabled mqlite's loggers."""
+"""Detects that the application has disabled all existing loggers, as `dictConfig` and `fileConfig`
+do by default. `set_up_logging` then enables mqlite's loggers again. Nothing is logged here."""
 
 
 def set_up_logging(arguments: WorkerArguments) -> None:
@@ -51,7 +51,7 @@ def relay_logs_to_child(arguments: WorkerArguments) -> Iterator[LogRelay]:
     previous_level = root.level
     if any(logger.handlers for logger in (root, *_list_mqlite_loggers())):
         set_up_logging(arguments)
-        yield relay
+        yield relay  # It is not attached to any logger, so it gets no records.
         return
     root.addHandler(relay)
     root.setLevel(arguments.log_level.upper())

@@ -91,9 +91,9 @@ def run_supervised(
             # The credentials have not changed, so another try would fail too.
             stop_unused_child(child)
             raise refused_login.error
-        # `location` is the path or URL to connect to. Without it, this process must import the
-        # application to connect. This process then has the application's logging configuration,
-        # and no longer needs to relay its records to a child.
+        # An empty `location` means that the child could not serialize its connection settings.
+        # `_open_for_supervisor` then imports the application, which also gives this process the
+        # application's logging configuration. So the relay is not needed.
         if not address.location:
             logging.root.removeHandler(relay)
         try:

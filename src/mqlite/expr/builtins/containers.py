@@ -51,8 +51,8 @@ _EXACT_FLOAT_LIMIT = 2**53
 
 
 def _element_type(array: Type) -> Type:
-    """Returns the element type that the array's Go type declares. Anything that the type check has
-    inferred about the elements of a literal is ignored."""
+    """Returns the element type that the array's Go type declares. For the literal `[1, 2]`, that is
+    ANY, although the type check knows that its elements are integers."""
     return ANY if array.is_unknown else array.declared_element
 
 
@@ -95,7 +95,8 @@ def _take_type_rule(types: list[Type]) -> Type:
         raise TypeCheckError(f"cannot take from {format_type(source)}")
     if go_kind(count) not in ("integer", "unknown"):
         raise TypeCheckError(f"cannot take {format_type(count)} elements")
-    # The result has the Go type of the source. Plain `ARRAY` drops any inferred element type.
+    # The result has the source's Go type, but forgets what was inferred about its elements. So
+    # `take([1, 2], 1)` is an array of ANY, not of integers.
     return ARRAY if source.name == ARRAY.name else source
 
 

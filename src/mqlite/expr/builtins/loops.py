@@ -36,8 +36,8 @@ INDEX_SLOT_OFFSET = 1
 ACCUMULATOR_SLOT_OFFSET = 2
 
 UNREADABLE = object()
-"""The placeholder for an element that the body may not read. As in Go, a loop can iterate over a
-map, but reading an element of the map is an error."""
+"""Stands for each element in a loop over a map. As in Go, the body runs once for each entry of the
+map, but fails if it reads `#`."""
 
 SKIP = object()
 """The optimiser merges `map(filter(...))` into one loop with a combined body. That body gives SKIP
@@ -61,7 +61,7 @@ class LoopRun:
     stop_at_count: int | None = None
     """The number of matches at which `count` may stop. The optimiser sets it if the count is only
     compared with a literal."""
-    match_required: bool = False
+    fails_if_not_found: bool = False
     """Whether a search without a match is an error. The optimiser sets it when it rewrites
     `filter(...)[0]` or `filter(...)[-1]` to `find` or `findLast`."""
 
@@ -100,7 +100,8 @@ def loop_items(budget: Budget, value: Value) -> Sequence[Value]:
 
 
 def initial_locals(items: Sequence[Value]) -> tuple[Value, int, None]:
-    """Returns the values of `#`, `#index` and `#acc` before the first iteration."""
+    """Returns the values of `#`, `#index` and `#acc` before the first iteration. The arguments
+    after the body are evaluated with these values."""
     element = items[0] if len(items) else UNREADABLE
     index = 0
     accumulator = None
@@ -223,7 +224,7 @@ def _first_match(run: LoopRun, items: Iterable[Value]) -> Loop:
 
 def _no_match_result(run: LoopRun) -> None:
     """Ends a search without a match: the result is nil, unless a match is required."""
-    if run.match_required:
+    if run.fails_if_not_found:
         raise EvaluationError("reflect: slice index out of range")
 
 

@@ -71,8 +71,8 @@ def _round_half_away_from_zero(number: float) -> int:
 
 
 def _register_rounding(builtin_name: str, round_to_int: Callable[[float], int]) -> None:
-    """Registers a rounding builtin. Its result is a float, and keeps the sign of zero, infinities
-    and NaN."""
+    """Registers a rounding builtin. Its result is a float with the argument's sign, so `ceil(-0.5)`
+    is -0.0. Infinities and NaN stay unchanged."""
 
     @builtin_with_type_rule(builtin_name, _one_number_rule(builtin_name, returns=FLOAT))
     def apply(budget: Budget, value: Value) -> float:

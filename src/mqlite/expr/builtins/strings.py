@@ -31,9 +31,8 @@ _ONE_STRING_SIGNATURE = signature(STRING, returns=STRING)
 _TWO_STRINGS_SIGNATURE = signature(STRING, STRING, returns=STRING)
 
 _MAX_SHORT_ARGUMENT_LENGTH = 64
-"""The longest argument that is passed to `str.strip` or `str.rfind`. These methods can take time
-proportional to the length of the text times the length of the argument. For a longer argument,
-`trim` and `_find_last` use a method that takes linear time."""
+"""`text.strip(argument)` and `text.rfind(argument)` can take `len(text) * len(argument)` steps. For
+an argument above this length, `trim` and `_find_last` use a linear algorithm instead."""
 
 # The code points of Greek letters with an iota subscript, and of their capitals. Go maps each
 # letter to a single capital, but `str.upper` expands it to two characters.

@@ -42,8 +42,7 @@ from .executables import (
 class IfElse(CompoundExecutable):
     """A conditional, which also implements `and` and `or`.
 
-    `a and b` has the condition `a`, with `then=b` and `otherwise=FALSE`. `a or b` has
-    `otherwise=b` and `then=None`, which makes a true condition give True.
+    `a and b` is `a ? b : false`, and `a or b` is `a ? true : b`. `then=None` stands for `true`.
     """
 
     def __init__(
@@ -122,7 +121,8 @@ class Coalesce(CompoundExecutable):
 # -- optional chains -------------------------------------------------------------------------
 
 _SHORT_CIRCUITED = object()
-"""The value that propagates through an optional chain (`a?.b.c`) after a `?.` has found nil."""
+"""Makes the rest of an optional chain be skipped. If `a` is nil in `a?.b.c`, the link `?.b` returns
+this value, `.c` passes it on, and `end_optional_chain` turns it into nil."""
 
 
 def end_optional_chain(budget: Budget, value: Value) -> Value:

@@ -160,8 +160,8 @@ class _Lowering(nodes.Visitor[Executable]):
             return completed_walk(self._lower_env(node))
         if node.name in self.env.variables:
             return completed_walk(Variable(node.name))
-        # A function's name can be used as a value, without a call. The type check accepts that, but
-        # evaluating the name must fail.
+        # What remains is, for example, a function's name without a call. The type check accepts
+        # that, so the error comes only when the name is evaluated.
         message = f"cannot fetch {node.name} from {self.env.type_name}"
         return completed_walk(Apply(_make_failing_function(message), node.pos))
 
@@ -228,7 +228,7 @@ class _Lowering(nodes.Visitor[Executable]):
             case "??":
                 return Coalesce(left, right)
             case "in" if isinstance(right, Constant) and isinstance(right.value, frozenset):
-                # The optimiser has turned a list of literals into this set.
+                # The optimiser has turned the list of `x in [1, 2, 3]` into this set.
                 return Apply(partial(operators.in_set, right.value), node.pos, left)
             case "==":
                 return self._lower_equality(node, left, right)
@@ -266,6 +266,7 @@ class _Lowering(nodes.Visitor[Executable]):
     # -- access and calls ------------------------------------------------------------------
 
     def visit_chain(self, chain: nodes.Chain) -> Walk[Executable]:
+        """Lowers a whole optional chain, such as `a?.b.c`. Each access in it is a `ChainLink`."""
         last_link: Executable = yield self.visit(chain.node)
         return Apply(end_optional_chain, chain.pos, last_link)
 
