@@ -69,9 +69,8 @@ class _DeletedQueueCounts:
         If too many deleted queues are kept, this method evicts the oldest. It never evicts a name
         that an existing queue has reused, because the metrics of that queue would drop.
 
-        The last two arguments tell which names existing queues have. `live_names` lists the queues
-        that existed when the metrics were last read. `counted_names` lists the queues that have
-        had events, and so can include newer queues.
+        The last two arguments together supply the names of the existing queues. `live_names` dates
+        from the last read of the metrics. `counted_names` adds newer queues that have had events.
         """
         self.total.update(counts)
         if not name:
@@ -148,8 +147,8 @@ class MessageEventCounter:
         totals: dict[str, _CountsByEvent] = {}
         with self._lock:
             self._live_names = live_names
-            # Remember the names that were unknown until now. The next call may not supply them
-            # again: its thread may have read the list of queues before these queues were created.
+            # Remember the names that were unknown until now. A concurrent call may pass an older
+            # `live_names` that lacks these queues, but must still report their counts.
             newly_named = self._unnamed_ids & live_names.keys()
             self._names_by_id |= {queue_id: live_names[queue_id] for queue_id in newly_named}
             self._unnamed_ids -= newly_named
@@ -180,7 +179,7 @@ class MessageEventCounter:
 
     def filter_failures(self) -> list[FilterFailures]:
         """Returns how many messages were not delivered because a subscription's filter failed. A
-        filter is an expression that selects messages. The `stage` tells whether compiling or
+        filter is an expression that selects messages. The `stage` says whether compiling or
         evaluating the filter failed."""
         return [FilterFailures(stage=stage, count=n) for stage, n in self._filter_failures.items()]
 
@@ -208,9 +207,8 @@ class MessageEventCounter:
             else:
                 self._names_by_id[committed.queue_id] = name
             counts = self._counts_by_queue.setdefault(committed.queue_id, counts)
-        # If Ctrl-C interrupts this method, the store reports the same event again. So the increment
-        # must come last, with no function call at which the interrupt could strike. Otherwise the
-        # event could be counted twice.
+        # Increment last. If Ctrl-C interrupts this method, the store reports the event again, so an
+        # interrupt after the increment would count the event twice.
         counts[committed.event] += committed.count
 
 

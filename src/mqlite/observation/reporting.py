@@ -73,8 +73,9 @@ class FailureLog:
         self._now = now
         self._lock = new_lock()
         self._last_logged: OrderedDict[tuple[str, str], tuple[float, int]] = OrderedDict()
-        """For each kind of failure: when it was last logged, and how often it was suppressed since.
-        A kind is an event with the `fingerprint` that similar errors share."""
+        """Maps each kind of failure to when it was last logged, and how often it was suppressed
+        since. A kind is an event name, such as "storage.failure", and the error's `fingerprint`, a
+        hash that similar errors share."""
 
     def log_failure(
         self, event: str, failure: ErrorDetail, error: BaseException, **subject: str

@@ -79,8 +79,8 @@ def reset_if_forked_and_get_pid() -> int:
 def prepare_for_patch(event: Any) -> None:
     """Stops mqlite's threads. gevent calls this function, as a plugin, just before it patches.
 
-    An application may apply the patch while a module is being imported. That import fails if
-    another thread is running during the patch, so mqlite's threads must end first.
+    If an application applies the patch during an import, and another thread is running, the import
+    fails. So mqlite's threads must end first.
     """
     if is_gevent_patched() or not event.will_patch_module("thread"):
         return

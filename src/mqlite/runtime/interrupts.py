@@ -87,9 +87,9 @@ class InterruptibleEvent(threading.Event):
         self._gate.acquire(blocking=False)
 
     def wait(self, timeout: float | None = None) -> bool:
-        # Block until `set` releases the gate. A timeout of -1 means no limit. The waiter that
-        # acquires the gate locks all other waiters out. So the waiter calls `set` to release the
-        # gate again, unless the event has been cleared in the meantime.
+        # Block until `set` releases the gate (-1 means no timeout). Only one waiter can acquire the
+        # gate, so it calls `set` again to let the next one through. But if the event was cleared
+        # meanwhile, the gate must stay locked: hence the second check of `_is_set`.
         if (
             not self._is_set
             and try_acquire(self._gate, -1 if timeout is None else timeout)

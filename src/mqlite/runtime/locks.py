@@ -28,7 +28,8 @@ class WrappedLock:
         self.__exit__ = lock.__exit__
 
     def __enter__(self) -> bool:
-        # A direct call would be followed by a check for signals; unpacking a `map` is not.
+        # This is `self.acquire(True)`. Python checks for signals after a direct call, but not after
+        # a call that it makes while unpacking a `map`.
         (acquired,) = map(self.acquire, (True,))
         return acquired  # type: ignore[no-any-return]  # `cast` would be another call
 

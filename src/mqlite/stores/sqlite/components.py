@@ -65,6 +65,7 @@ class SqliteComponents:
     small_read_reader: Reader | None = None
     """A second read-only connection, so that short reads do not wait behind a long scan."""
     checkpointer: Checkpointer | None = None
+    """Runs checkpoints, which copy SQLite's write-ahead log (WAL) into the database file."""
     checkpoint_schedule: CheckpointSchedule | None = None
     disk_space: DiskSpaceManager | None = None
 
@@ -106,6 +107,7 @@ class SqliteComponents:
             publisher.count_in_shared_memory = coordinator.counters.count_event
             store.waiters.notify_other_processes = coordinator.wakeup_sender.wake_channel
         self._create_committer(name_cache, publisher)
+        # A commit is fast if it does not wait for the disk.
         commits_are_fast = location.path is None or synchronous in ("OFF", "NORMAL")
         self.writer = Writer(self.committer, backlog, logger, commits_are_fast=commits_are_fast)
         cleanup.callback(backlog.close)  # this also ends the writer thread
@@ -144,7 +146,7 @@ class SqliteComponents:
             # The leases of remote clients, and those in queues with `keep_leases`, are left alone.
             deadline = monotonic() + DEFAULT_LOCK_TIMEOUT_S
             self.process_watcher.end_leases_of(_ALL_LEASE_HOLDERS, deadline)
-            self.process_watcher.poll()
+            self.process_watcher.poll()  # catches up on the application's own commits
         # The reserve keeps its disk space in a file. If an earlier process left that file behind,
         # `DiskReserve` deleted it to make space for opening the database. Create the file again.
         if self.reserve.had_leftover_file:

@@ -130,8 +130,8 @@ def open_extra_writer(location: SqliteLocation) -> sqlite3.Connection:
 
 
 def retry_while_busy(call: Callable[[], T], seconds: float | None = None) -> T:
-    """Retries `call` for some seconds while the database is busy. The wait cannot be canceled, so
-    requests do not use this. Raises sqlite3.Error."""
+    """Retries `call` while the database is busy, for `seconds` (default: `_OPEN_TIMEOUT_S`). The
+    wait cannot be canceled, so requests do not use this. Raises sqlite3.Error."""
     deadline = monotonic() + (seconds or _OPEN_TIMEOUT_S)
     while True:
         try:

@@ -58,12 +58,12 @@ class ExternalCommitWatcher:
     ) -> None:
         self.detection_count = 0
         """How many checks have found a new commit. The first check always counts."""
-        self.detection_count_at_invalidation = 0
-        """The value that `detection_count` had when the store last reacted to it.
+        self.detections_applied_to_due_times = 0
+        """How many of those detections the store's *due times* take into account.
 
-        The store caches the times at which maintenance work, such as expiring messages, is next
-        due. Another connection's commit may add such work. So when the two counts differ, the store
-        invalidates the cached times, and updates this attribute.
+        The due times say when maintenance, such as expiring messages, must next run. Another
+        connection's commit may add such work. So when this count falls behind, `WakeupRelay` makes
+        all maintenance due, and sets this count to `detection_count`.
         """
         self.has_wal_reset_risk = False
         """Whether this watcher has logged the warning about the WAL-reset bug."""
@@ -89,9 +89,9 @@ class ExternalCommitWatcher:
         """
         [(data_version,)] = self._execute(_READ_DATA_VERSION).fetchall()
         cache = self._name_cache
-        if data_version == self._data_version and not cache.needs_verification:
+        if data_version == self._data_version and not cache.may_be_stale:
             return True
-        # The catalog version is a number that changes whenever a queue or topic changes. A process
+        # The catalog version is a value that changes whenever a queue or topic changes. A process
         # writes a new version to the database, and then announces the change in shared memory.
         # Read the shared memory first, so that a change between our two reads is not missed.
         cache.record_shared_version()
@@ -111,7 +111,8 @@ class ExternalCommitWatcher:
         result is the number of rows.
 
         Pass `is_application_commit=True` if a commit was detected although no other mqlite process
-        has the file open. That commit must have come from an application's connection.
+        has the file open. That commit must have come from an application's connection. The flag
+        affects only the warning about the WAL-reset bug.
         """
 
         def steps() -> OperationSteps[int]:

@@ -32,8 +32,8 @@ from mqlite.stores.sqlite.inode import duplicate_sqlite_locks
 _LOCK_WAIT_S: Final = 1.0
 """How long a fork waits for the connections to one file to become idle."""
 _WRITER_SLEEP_WAIT_S: Final = 0.01
-"""How much longer a fork waits for the thread that uses the write connection, in case that thread
-is only waiting for another process. `ForkGuard.pause` explains why."""
+"""After `_LOCK_WAIT_S`, how long a fork waits for the writing thread to fall asleep between two of
+its attempts to begin a transaction."""
 _MAX_FORK_DELAY_S: Final = 30.0
 """The longest time that a fork waits for each running `delay_forks` block."""
 _fork_lock = new_rlock()
@@ -95,14 +95,10 @@ class ForkGuard:
         deadline = monotonic() + _LOCK_WAIT_S
         for lock in self._all_locks:
             if not try_acquire(lock, max(deadline - monotonic(), 0)):
-                # The lock may be held by a writer that is waiting for another process. Such a
-                # writer alternates between trying to begin a transaction and sleeping, and never
-                # releases the lock in between. A fork is safe while the writer sleeps, so wait for
-                # its next sleep.
-                #
-                # The writer normally cannot wake up before the fork, because waking up needs the
-                # GIL, and this thread keeps the GIL until the fork, unless a later fork hook
-                # releases it.
+                # The holder may be the writer, waiting for another process. It keeps `lock` while
+                # it alternates between trying BEGIN and sleeping. Its connection is idle during a
+                # sleep, so wait for the next one. The writer then normally stays asleep until the
+                # fork, because this thread keeps the GIL (unless a later fork hook releases it).
                 while (
                     not self._writer_is_waiting()
                     and lock.locked()

@@ -142,8 +142,8 @@ def lock_database_under_one_name(database: Path, *, shared: bool) -> InodeLock:
 
     Raises the same errors as `InodeLock`.
     """
-    # This check is untested on macOS. A wrongly reported conflict would keep every database from
-    # opening, so the check is disabled there.
+    # Name bytes are untested on macOS, where a wrongly reported conflict would keep every database
+    # from opening. So behave as if macOS had no OFD locks.
     if sys.platform == "darwin":
         raise NotImplementedError
     name_hash = crc32(repr((file_identity(database.parent), database.name)).encode())
@@ -175,11 +175,11 @@ def duplicate_sqlite_locks(database: Path, cleanup: ExitStack) -> InodeLock | No
     loses SQLite's own locks. Without the extra locks, SQLite in another process could conclude that
     it is the database's last user, and delete the write-ahead log when it closes.
 
-    Closing `cleanup` releases the extra locks. The caller must close `cleanup` before closing this
-    process's last connection to the database.
+    Closing `cleanup` releases the extra locks. Do that before closing the last connection, if
+    SQLite should then delete the log as usual.
 
-    Returns the lock on the `-shm` file, or None if this process has no such lock. That is the case
-    on Windows, after a failure to lock, and on systems without OFD locks.
+    Returns the lock on the `-shm` file, whose `read` method is a safe way to read that file.
+    Returns None on Windows, after a failure to lock, and on systems without OFD locks.
     """
     if sys.platform == "win32":  # Windows locks belong to a handle, and are not lost
         return None

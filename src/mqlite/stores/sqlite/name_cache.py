@@ -4,9 +4,8 @@ Another process can change the catalog at any time. So every change stores a new
 version* in the database. The cache is out of date if its version differs from the database's.
 
 Reading the database's version takes a query, which is too slow to run for every lookup. So a
-process that changes the catalog also copies the new version to shared memory, at the index
-`CATALOG_CHANGE_MARK`. This copy is the *shared version*. A lookup trusts the cache for as long as
-the shared version stays the same.
+process that changes the catalog also copies the new version to shared memory. A lookup trusts the
+cache for as long as this *shared version* stays the same.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from typing import Final
 from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.statements import Sql
 from mqlite.stores.name_cache import CatalogCache
-from mqlite.stores.sqlite.processes.shared_memory import CATALOG_CHANGE_MARK, SharedMemoryState
+from mqlite.stores.sqlite.processes.shared_memory import SHARED_CATALOG_VERSION, SharedMemoryState
 
 CATALOG_VERSION_SQL: Final = "coalesce((SELECT value FROM mqlite_meta WHERE key = 'catalog'), '')"
 """An SQL expression for the catalog version, or '' if none is stored yet."""
@@ -46,16 +45,16 @@ class SqliteNameCache(CatalogCache):
         self.get_by_name = self._get_by_name_if_current
 
     def _get_by_name_if_current(self, name: str) -> Queue | Topic | None:
-        if self._shared_state.numbers[CATALOG_CHANGE_MARK] == self._verified_shared_version:
+        if self._shared_state.numbers[SHARED_CATALOG_VERSION] == self._verified_shared_version:
             return self._by_name.get(name)
         return None
 
     @property
-    def needs_verification(self) -> bool:
-        """Whether the cache must be checked against the version in the database."""
+    def may_be_stale(self) -> bool:
+        """Whether the cache's version is unknown, or a process has announced a catalog change."""
         return (
             self.catalog_version is None
-            or self._shared_state.numbers[CATALOG_CHANGE_MARK] != self._verified_shared_version
+            or self._shared_state.numbers[SHARED_CATALOG_VERSION] != self._verified_shared_version
         )
 
     def record_shared_version(self) -> None:
@@ -64,7 +63,7 @@ class SqliteNameCache(CatalogCache):
         To verify the cache, call this method, then read the catalog version from the database, and
         then pass that version to `adopt_version`.
         """
-        self._verified_shared_version = self._shared_state.numbers[CATALOG_CHANGE_MARK]
+        self._verified_shared_version = self._shared_state.numbers[SHARED_CATALOG_VERSION]
 
     def adopt_version(self, database_version: str) -> bool:
         """Returns True if the cache already has this version. Otherwise clears the cache, adopts
@@ -81,7 +80,7 @@ class SqliteNameCache(CatalogCache):
         # Shared memory holds integers, and the catalog version is hexadecimal text. If the version
         # is unknown, write the arbitrary number 1. Other processes do not interpret the number,
         # and only check whether it has changed.
-        self._shared_state.numbers[CATALOG_CHANGE_MARK] = int(self.catalog_version or "1", 16)
+        self._shared_state.numbers[SHARED_CATALOG_VERSION] = int(self.catalog_version or "1", 16)
 
     def clear(self) -> None:
         self.catalog_version = None

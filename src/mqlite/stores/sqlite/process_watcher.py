@@ -178,15 +178,15 @@ class ProcessWatcher:
                 self._schedule.on_outbox_commit_announced()
 
     def _run_scheduled_poll(self, now: float) -> None:
-        # mqlite must notice soon if the database file is moved or deleted. Every poll checks the
-        # file, so turn off the committer's own check. If the database is idle, polls become too
-        # rare for that purpose, and the last line below turns the committer's check on again.
+        # Each poll checks that the database file was not moved or deleted. While polls are
+        # frequent, writes need not check that too.
         self._committer.next_file_check_at_s = inf
         self.poll(_POLL_LOCK_TIMEOUT_S, force_all_checks=False)
         self._schedule.update_is_idle(
             now, self._committer.commit_count, receives_wakeups=self._listener.is_listening
         )
         if self._schedule.is_idle:
+            # The next poll is far off, so a write that comes before it must check the file.
             self._committer.next_file_check_at_s = now + POLL_INTERVAL_S
 
     def poll(
@@ -195,7 +195,8 @@ class ProcessWatcher:
         """Looks for new commits and dead processes. Raises Unavailable if waiting for a lock takes
         longer than `wait_s`.
 
-        Unless `force_all_checks` is set, the expensive checks run only when they are due.
+        Two expensive steps normally have their own intervals: waking all waiters after a commit,
+        and looking for dead processes. `force_all_checks` ignores those intervals.
         """
         if not self._files_are_in_place():
             return
@@ -222,10 +223,9 @@ class ProcessWatcher:
         send returns before the commit, so the send stores its effects as a row in the database.
         This method removes those rows, and carries out the effects.
         """
-        # In some SQLite versions, it is unsafe for the application's connection to run its own
-        # checkpoints. The `collect` operation warns about that, so it must know whether the
-        # application has committed. That is certain only if another connection has committed, and
-        # no other mqlite process has opened the file.
+        # `collect` also warns of a SQLite bug that matters only if the application writes to the
+        # file. Another connection's commit proves that it does, provided that no other mqlite
+        # process could have made the commit.
         is_only_process = not self._coordinator.shared_state.numbers[OTHER_PROCESS_JOINED]
         # The first check always counts as a detection, so only a count above 1 proves a commit.
         saw_commit = self._external_commits.detection_count > 1
@@ -239,9 +239,9 @@ class ProcessWatcher:
             self._schedule.on_outbox_commit_found()
 
     def _end_leases_of_dead_processes(self, deadline: float) -> None:
-        # A process that holds leases records that fact in shared memory, and also in a file of its
-        # own, its *slot file*. Shared memory is faster to read, which suits the frequent polls of
-        # the watcher thread. Without that thread, read the slot files instead.
+        # A process that holds leases records that fact in its own *slot file*, and leaves a hint in
+        # shared memory. The watcher thread polls often, so it relies on the hints, which are faster
+        # to read. A process without that thread reads the files.
         dead_ids = self._coordinator.find_dead_lease_holders(read_slot_files=self._thread is None)
         for holder_id in dead_ids:
             self.end_leases_of(holder_id, deadline)

@@ -123,6 +123,8 @@ class SqliteRunner(Driver):
         super()._handle_catalog_change(step)
         version = os.urandom(7).hex()
         self._execute_statement(Statement(SET_VERSION, (version,)))
+        # The base class has dropped the changed entry from our own cache. The other entries are
+        # still valid under the new version, unless the cache's version was unknown (None).
         if (
             isinstance(self._name_cache, SqliteNameCache)
             and self._name_cache.catalog_version is not None

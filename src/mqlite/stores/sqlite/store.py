@@ -16,8 +16,8 @@ A new store has no background threads. The threads start with `start`, or with t
 Before that, the recurring work runs *inline*: an application's thread first does the work that is
 due, and then runs its own operation.
 
-The inherited flag `_auto_maintenance` is true unless the store was given a `clock`, as in tests
-that control time. With a `clock`, maintenance runs only when `maintain` is called.
+Tests that control time pass their own `clock`. That turns the inherited flag `_auto_maintenance`
+off, so that maintenance runs only when `maintain` is called.
 """
 
 from __future__ import annotations
@@ -111,6 +111,7 @@ class SqliteStore(Store):
         self._next_inline_poll_at = 0.0
         self._backlog = Backlog(max_pending, max_pending_bytes)
         """The operations that wait for the writer thread."""
+        # A child that was forked now would inherit connections that are only partly set up.
         with delay_forks(), ExitStack() as cleanup:
             parts = SqliteComponents(
                 self,
@@ -254,7 +255,7 @@ class SqliteStore(Store):
         """Queues an operation, and does not wait for its result. Does nothing if the store is
         closed."""
         with suppress(Closed):
-            self._writer.run_without_waiting(operation, monotonic() + timeout)
+            self._writer.submit_cleanup(operation, monotonic() + timeout)
 
     def begin(self, timeout: float = DEFAULT_LOCK_TIMEOUT_S) -> SqliteTransaction:
         self.check_usable()
@@ -321,11 +322,11 @@ class SqliteStore(Store):
                 if self.reserve.refuses_sends:
                     self._maintenance.request_pass(_RESTORE_RESERVE_PASS)
                 self._maintenance.start()
-            # Only a database in a file has a checkpointer, and other processes to watch.
-            if self._checkpointer is not None and (self._auto_maintenance or self._is_shared):
+            is_file = self._checkpointer is not None
+            if is_file and (self._auto_maintenance or self._is_shared):
                 self._process_watcher.start()
             self._threads_started = True
-            self.waiters.poll_other_processes = None
+            self.waiters.poll_other_processes = None  # waiting calls no longer run maintenance
 
     def _register_as_lease_holder(self) -> None:
         """Makes new leases record this process's id. If this process dies, other processes can then
@@ -398,7 +399,7 @@ class SqliteStore(Store):
 
     @property
     def can_postpone_expiry(self) -> bool:
-        """Whether `postpone_expiry` works. That method tells the other processes through shared
+        """Whether `postpone_expiry` works. That method notifies the other processes through shared
         memory, which is not always available."""
         return self._coordinator.shared_state.attached
 
@@ -480,7 +481,8 @@ class SqliteStore(Store):
             return self._writer.run(operation, monotonic() + DEFAULT_LOCK_TIMEOUT_S)
 
     def _check_wal_size(self) -> None:
-        """Requests a checkpoint if the write-ahead log has grown large."""
+        """Requests a checkpoint if the write-ahead log has grown large: from `_upkeep` while the
+        work runs inline, and otherwise from the maintenance thread."""
         self._upkeep.check_wal_size()
         if (
             self._threads_started

@@ -72,11 +72,10 @@ class WakeupRelay:
         number of checks so far that have found a new commit.
         """
         external_commits = self._committer.external_commits
-        if detection_count != external_commits.detection_count_at_invalidation:
-            # The commit may have added maintenance work, so invalidate the cached times at which
-            # such work is next due. Remember the count, so that the next call can compare with it.
+        if detection_count != external_commits.detections_applied_to_due_times:
+            # The commit may also have added maintenance work, so make all maintenance due now.
             self._due_times.invalidate(self._clock.now())
-            external_commits.detection_count_at_invalidation = detection_count
+            external_commits.detections_applied_to_due_times = detection_count
             for channel in self._waiters.active_channels():
                 self._wake(channel)
 

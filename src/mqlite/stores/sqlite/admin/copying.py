@@ -93,8 +93,9 @@ class SqliteCopyDatabase:
 
     def continue_ids_after(self, table: CopiedTable, last: int) -> None:
         """Makes the table assign only ids above `last`."""
-        # Choose between UPDATE and INSERT. An upsert would need a key, which `sqlite_sequence`
-        # lacks, and we cannot delete the row first, because Turso ignores that.
+        # SQLite keeps each table's last id in `sqlite_sequence`, which has no key for an upsert.
+        # DELETE followed by INSERT would not work on Turso (hosted SQLite), which ignores the
+        # DELETE. So check whether the row exists.
         existing_rows = self.execute(_SELECT_LAST_ID, (table.name,))
         self.execute(_UPDATE_LAST_ID if existing_rows else _INSERT_LAST_ID, (last, table.name))
 

@@ -86,8 +86,7 @@ _VIEWS: Final = {
         " ordering_mode created_at updated_at",
         computed_columns={
             "id": "q.rowid",
-            # In these columns, all negative values mean the same upstream. We store that meaning as
-            # one value, which is 0 or -1 depending on the column.
+            # Upstream treats all negative values of a column alike, so reduce them to one value.
             "default_ttl_ms": "max(default_ttl_ms, 0)",
             "dedup_window_ms": "max(dedup_window_ms, 0)",
             "dlq_max_age_ms": "max(dlq_max_age_ms, -1)",
@@ -136,9 +135,9 @@ _VIEWS: Final = {
             "line": _FIFO_GROUP,
             "priority": "0",
             "sort_at": "0",
-            # Upstream stores only the time of expiry, so derive the time to live. For a message
-            # that was never delivered, count from `visible_at`. Otherwise count from when the
-            # message was sent.
+            # Upstream stores only the time of expiry, so derive the time to live (0 for none).
+            # Count from `visible_at`, when the message became available. A retry can move that
+            # time, so for a message that has been delivered, count from when it was sent.
             "ttl_ms": """CASE WHEN expires_at <= 0 THEN 0 WHEN delivery_count = 0
                 THEN max(expires_at - visible_at, 1) ELSE max(expires_at - enqueued_at, 1) END""",
             "group_id": "nullif(group_id, '')",

@@ -64,6 +64,7 @@ class DiskReserve:
         self._file = ReserveFile(database)
         self._file_lock = new_lock()
         self._is_released = False
+        """True from a `release` until `restore` has brought back at least part of the file."""
         # An earlier process may have left its reserve file behind, and opening the database may
         # need that space. So delete the file, unless another process still relies on it.
         self.had_leftover_file = is_only_process and self._file.delete()
@@ -86,9 +87,9 @@ class DiskReserve:
         # The disk must hold the whole reserve, and the growth that the reserve cannot absorb.
         excess_growth = max(0, self._pending_growth_bytes - self.max_absorbable_growth_bytes)
         needed_on_disk = self._target_bytes + excess_growth + _NEVER_ALLOCATED_BYTES
-        # The operating system may also limit the size of each file (`ulimit -f`). Releasing the
-        # reserve does not help with that limit. So the limit must leave space for all of the
-        # pending growth. It must also leave consumers as much space as the reserve would give them.
+        # The operating system may also limit the size of each file (`ulimit -f`). Deleting the
+        # reserve file does not help with that, so nothing is absorbed. The database file must be
+        # able to grow by all of the pending growth, plus the reserve's size for consumers.
         needed_below_size_limit = self._target_bytes + self._pending_growth_bytes
         return min(
             self._free_and_reserved_bytes() - needed_on_disk,
@@ -102,7 +103,7 @@ class DiskReserve:
 
     def needs_measurement_for(self, send_bytes: int) -> bool:
         """Whether this send exceeds the estimated budget, so that the caller should run
-        `measure_disk` first. Returns False while all sends are refused."""
+        `measure_disk` first. False while all sends are refused, as `charge_send` then measures."""
         return not self.refuses_sends and _COPIES_ON_DISK * send_bytes > self._send_budget_bytes
 
     def charge_send(self, send_bytes: int) -> None:
@@ -216,9 +217,11 @@ class DiskReserve:
         return self._free_and_reserved_bytes() < self._target_bytes
 
     def reserve_pending_growth(self) -> None:
-        """Extends a released or incomplete reserve file to the size of the pending growth, but not
-        beyond its full size. Otherwise the WAL could use up the space that the next checkpoint
-        needs."""
+        """Holds space for the next checkpoint, which the growing WAL could otherwise use up.
+
+        For example, if the reserve was released and 3 MiB of growth are pending, this creates a
+        reserve file of 3 MiB. The file never exceeds its normal size.
+        """
         with self._file_lock:
             wanted_bytes = min(self._pending_growth_bytes, self._target_bytes)
             if not self.creation_error and self._file.size_bytes() < wanted_bytes:

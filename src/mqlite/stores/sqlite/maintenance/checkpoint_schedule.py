@@ -44,14 +44,14 @@ class CheckpointSchedule:
         # commit is allowed because even a worker without jobs commits an occasional heartbeat.
         this_process_is_idle = own_commits - self._own_commits_at_last_tick <= 1
         others_have_ever_committed = commits != own_commits
-        only_others_write = this_process_is_idle and others_have_ever_committed
+        others_are_main_writers = this_process_is_idle and others_have_ever_committed
         self._commits_at_last_tick = commits
         self._own_commits_at_last_tick = own_commits
 
         self._notice_other_processes_checkpoints(commits, is_quiet=is_quiet)
         if commits != self._wal.commit_count_at_checkpoint:
             self._handle_uncopied_commits(
-                commits, is_quiet=is_quiet, only_others_write=only_others_write
+                commits, is_quiet=is_quiet, others_are_main_writers=others_are_main_writers
             )
         yield from ()
 
@@ -65,23 +65,20 @@ class CheckpointSchedule:
             self._wal.commit_count_at_checkpoint = commits
 
     def _handle_uncopied_commits(
-        self, commits: int, *, is_quiet: bool, only_others_write: bool
+        self, commits: int, *, is_quiet: bool, others_are_main_writers: bool
     ) -> None:
         """Runs a checkpoint if the database is quiet or the WAL is large."""
         if is_quiet and self._checkpointer.would_block_others_for_long():
-            # Other processes use the database, and this process has busy threads that compete for
-            # the GIL. A checkpoint would be slow here, and would block the other processes. So only
-            # flush the WAL to disk, which needs no lock. The flush makes the commits as durable as
-            # a checkpoint would, so record that they need no checkpoint.
+            # Busy threads in this process would slow a checkpoint down, while other processes wait.
+            # Flush the WAL to disk instead, which blocks no writer and makes the commits just as
+            # durable. Then treat them as copied, so that the next tick does not flush again.
             sync_wal(self._checkpointer.wal_path)
             self._wal.commit_count_at_checkpoint = commits
         elif is_quiet or self._checkpointer.is_checkpoint_urgent():
-            if only_others_write:
-                # Checkpoint without the write lock, because holding it can make other connections
-                # fail: if a transaction has already read, SQLite refuses its write instead of
-                # waiting for the lock.
-                # But if the other connections never pause, such a checkpoint cannot catch up with
-                # them. `may_block_them` then allows taking the lock once the WAL is very large.
+            if others_are_main_writers:
+                # Avoid the write lock. If another connection's transaction has read and then finds
+                # the lock taken, SQLite fails its write instead of waiting. Allow the lock only if
+                # the others are still writing, because the copying might otherwise never catch up.
                 self._checkpointer.checkpoint_beside_other_writers(may_block_them=not is_quiet)
             else:
                 self._checkpointer.checkpoint()

@@ -114,8 +114,7 @@ class Checkpointer:
         self._last_attempt_at = float("-inf")
         self._retry_delay_s = _MAX_RETRY_DELAY_S
         self._copied_frames = 0
-        """The total number of copied frames, as last reported by a checkpoint without the write
-        lock."""
+        """How far into the WAL the last checkpoint without the write lock got, in frames."""
         self._made_progress = True
         """Whether the last checkpoint without the write lock copied any new frames."""
 
@@ -187,7 +186,8 @@ class Checkpointer:
 
         If the other connections write quickly, the checkpoint never catches up, and the WAL keeps
         growing. With `may_block_them`, a very large WAL therefore gets a second checkpoint, which
-        takes the write lock.
+        takes the write lock. That is skipped if the first one copied nothing new: the obstacle is
+        then an open read or another checkpoint, and blocking the writers would not help.
         """
         self.checkpoint(take_write_lock=False)
         if (
@@ -207,9 +207,10 @@ class Checkpointer:
         would use up the remaining space.
         """
         growth_bytes = self.pending_growth_bytes()
-        reserve_released = growth_bytes > self._reserve.growable_bytes and self._reserve.release()
+        lacks_space = growth_bytes > self._reserve.growable_bytes
+        reserve_released = lacks_space and self._reserve.release()
         try:
-            # Count this attempt as incomplete until it has succeeded.
+            # Prepare for a failure: set the retry delay, and count the attempt as incomplete.
             self._retry_delay_s = (
                 _FIRST_RETRY_DELAY_S
                 if self._last_was_complete
@@ -231,9 +232,9 @@ class Checkpointer:
 
     def _copy_with_write_lock(self, wait_s: float) -> bool:
         """Returns whether the whole WAL was copied."""
-        # Check whether another program has overwritten the WAL or the database file. Check before
-        # copying, because the checkpoint would copy a damaged WAL into the database. The
-        # checkpoint's writes would also hide the signs that the database file was overwritten.
+        # Check whether another program has overwritten the WAL or the database file. If so, `begin`
+        # below raises. A check after the copy would come too late: the checkpoint would have copied
+        # a damaged WAL, and its writes would hide the signs of the overwriting.
         self._file_monitor.inspect_files()
         try:
             if wal_has_reached(self.wal_path, _PRECOPY_BYTES):
@@ -244,9 +245,8 @@ class Checkpointer:
             run_checkpoint = partial(
                 self._checkpoint_connection.execute, "PRAGMA wal_checkpoint(PASSIVE)"
             )
-            # An open read can keep frames from being copied, so run the checkpoint when none of
-            # this process's readers is reading. Each `call_between_reads` waits for one reader, and
-            # then calls the next function in the chain. The last function runs the checkpoint.
+            # An open read can keep frames from being copied, so pause this process's readers. With
+            # readers A and B, the nested calls do this: lock B, lock A, checkpoint, unlock both.
             for reader in self.readers:
                 run_checkpoint = partial(reader.call_between_reads, run_checkpoint, READER_WAIT_S)
             was_busy, total_frames, copied_frames = run_checkpoint().fetchone()

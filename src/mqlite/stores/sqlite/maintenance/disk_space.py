@@ -74,11 +74,10 @@ class DiskSpaceManager:
         """Tries to make room after a write has found the disk full. Returns whether to retry the
         write.
 
-        This method releases the reserve and runs a checkpoint. A retry is worthwhile if either step
-        succeeds.
-
-        `for_send` means that the failed write was a send. The remaining space is meant for
-        consumers. So for a send, this method keeps the reserve and always returns False.
+        - For a consumer's write, this method releases the reserve and runs a checkpoint. It returns
+          True if either step succeeds.
+        - For a send (`for_send`), it only runs the checkpoint. It returns False, because the
+          remaining space is meant for consumers.
         """
         should_retry = not for_send and self._reserve.release()
         has_uncopied_commits = self._wal.commit_count != self._wal.commit_count_at_checkpoint
@@ -95,8 +94,8 @@ class DiskSpaceManager:
         return should_retry
 
     def report_pending_growth(self) -> None:
-        """Tells the reserve how much space the next checkpoint needs. The reserve can then refuse
-        sends before they use up that space.
+        """Reports the pending growth to the reserve, which can then refuse sends before they use up
+        that space.
 
         A small WAL needs no report, because releasing the reserve would free enough space for the
         checkpoint.
@@ -159,11 +158,9 @@ class DiskSpaceManager:
         """
         if self._file_monitor.problem:  # the database was moved, deleted or overwritten
             return
-        # Compute how much space to free. Freeing `shortfall_bytes` makes the reserve accept sends
-        # again. Add room for the largest send that was refused, so that a retry of that send fits.
+        # Free enough that sends are accepted again, and that the largest refused send would fit.
         lacking_bytes = self._reserve.shortfall_bytes + self._reserve.largest_refused_send_bytes
-        # `is_depleted` means that the disk has no room for the whole reserve. Only then does the
-        # code below truncate the WAL, so only then does the WAL count as space that can be freed.
+        # The WAL is truncated only if the disk has no room for the whole reserve (`is_depleted`).
         reclaimable_wal_bytes = self._checkpointer.wal_bytes() if self._reserve.is_depleted else 0
         try:
             reclaiming_helps = 0 < lacking_bytes <= self._free_page_bytes() + reclaimable_wal_bytes
@@ -186,7 +183,8 @@ class DiskSpaceManager:
 
     def reclaim_free_pages(self, wanted_bytes: int = sys.maxsize) -> TransactionPlan[None]:
         """Reclaims free pages until none are left, or until `wanted_bytes` have been freed. The
-        work is done in chunks, so that other writers can run in between."""
+        work is done in chunks, so that other writers can run in between. Like any write, reclaiming
+        goes to the WAL first, so the file shrinks only at a checkpoint."""
         yield Pause(0)
         self._checkpointer.checkpoint()
         previous_free_pages = None

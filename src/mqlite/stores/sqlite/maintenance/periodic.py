@@ -38,9 +38,8 @@ _SLOW_INTERVAL_S: Final = 1.0
 """The interval for work that should run less often, such as refilling the reserve."""
 _INLINE_CHECKPOINT_TIMEOUT_S: Final = 0.5
 _INLINE_CHECKPOINT_BYTES: Final = CHECKPOINT_BYTES * 3 // 2
-"""The WAL size at which an inline checkpoint starts. An inline checkpoint delays the application,
-so this size is larger than the `CHECKPOINT_BYTES` of background threads. If another process has
-background threads, that process then does the checkpoint first."""
+"""The WAL size at which an inline checkpoint starts. Background threads start theirs earlier, at
+`CHECKPOINT_BYTES`. So if any process has such threads, the application is rarely delayed."""
 
 
 class FileUpkeep:

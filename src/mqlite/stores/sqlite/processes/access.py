@@ -7,8 +7,8 @@ A process takes three locks:
   migrating a database while an earlier version is using the database.
 - It takes a lock in the *process registry*, which tracks the processes that have the database open.
   The registry shows whether a process is the first to open the database, or the last to close it.
-- It locks the database's inode, so that nobody opens the file under another name, such as a hard
-  link.
+- It locks the database's inode, so that no process opens the file under another name, such as a
+  hard link.
 
 One of the processes that have the database open also describes itself in the *owner file*, next to
 the database. Error messages use that description to say who is using the database. The owner file
@@ -102,7 +102,7 @@ class FileAccess:
             _check_no_hard_links(database)
         check_no_wal_under_other_name(database)
 
-        # The registry and the inode lock must agree that no other process is there.
+        # Check the inode lock too, because the registry misses processes if its files were deleted.
         self.is_only_process = self.registry.is_first_process and not (
             self.inode_lock and self.inode_lock.has_other_holders()
         )
@@ -225,14 +225,13 @@ def _raise_unless_worth_waiting(
 ) -> None:
     """Raises DatabaseLocked if the caller should stop trying to lock `lock_file`.
 
-    The caller normally keeps trying until it has `timed_out`. But a request for exclusive access
-    fails immediately if the process that holds the lock runs this version of mqlite.
+    The caller normally keeps trying until it has `timed_out`, in case the lock's holder is about to
+    exit. A request for exclusive access does not wait for a holder that runs this mqlite version.
     """
     wants_exclusive = not share
-    # Find out which version the other process runs. Earlier versions never take a shared lock, and
-    # never join the process registry. So the other process runs this version if it has done either.
-    # To detect a shared lock, try to take a shared lock too.
+    # If an exclusive lock has failed but a shared one succeeds, the holder's lock is shared.
     is_held_shared = wants_exclusive and lock_file.try_lock(shared=True)
+    # Earlier versions never take a shared lock, and never join the process registry.
     held_by_this_version = is_held_shared or _has_registered_process(database)
     must_fail_at_once = held_by_this_version and wants_exclusive
     if timed_out or must_fail_at_once:
@@ -245,7 +244,7 @@ def _raise_unless_worth_waiting(
 
 
 def _has_registered_process(database: Path) -> bool:
-    """Whether a process of this version has the file open."""
+    """Whether the process registry has any process. Each of them keeps the state file locked."""
     with suppress(OSError), CompanionFile(database, STATE_FILE_SUFFIX, create=False) as state:
         return not state.try_lock()
     return False
@@ -265,8 +264,8 @@ def _in_use_error(database: Path, *, share: bool) -> DatabaseLocked:
 
 def _older_version_error(database: Path) -> DatabaseLocked:
     owner = owner_file.read(database)
-    # Name the process only if an earlier version wrote the owner file. This version always sets the
-    # field `alone`. A file with that field is therefore a leftover, and names the wrong process.
+    # Only a record that an earlier version wrote can name the right process. This version always
+    # sets the field `alone`, so a record with that field is a leftover.
     where = f", in {owner}" if owner and not owner.alone else ""
     return DatabaseLocked(
         f"an older version of mqlite has {database} open{where}: stop all of its processes before "

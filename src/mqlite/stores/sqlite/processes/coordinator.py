@@ -3,7 +3,7 @@
 `ProcessCoordinator` locks the database, and registers this process under a number, its *slot*. It
 then shares three things with the other processes:
 
-- *Wake-ups*: datagrams that tell a waiting process that there is work for it.
+- *Wake-ups*: datagrams that notify a waiting process that there is work for it.
 - *Heartbeats*: timestamps in shared memory, which show that a process is running the database's
   maintenance, such as expiring old messages.
 - Metrics.
@@ -24,10 +24,10 @@ from mqlite.stores.sqlite.processes.access import FileAccess
 from mqlite.stores.sqlite.processes.counters import SharedCounters
 from mqlite.stores.sqlite.processes.expiry_postponement import ExpiryPostponement
 from mqlite.stores.sqlite.processes.shared_memory import (
-    BROKER_SEEN_AT,
     MAINTENANCE_HEARTBEAT_AT,
     MAX_PROCESS_SLOTS,
     OPENED_AT,
+    SERVER_HEARTBEAT_AT,
     SharedMemoryState,
 )
 from mqlite.stores.sqlite.processes.wakeups import WakeupListener, WakeupSender
@@ -45,9 +45,8 @@ class ProcessCoordinator:
     def __init__(self, database: Path | None, clock: Clock, meters: StoreMeters) -> None:
         self.shared_state = SharedMemoryState()
         self.is_server = False
-        """Whether this process is a *server*: a process that runs maintenance on behalf of the
-        others. Examples are the broker (mqlite's HTTP server) and the main process of `mqlite
-        worker`."""
+        """Whether this process is the broker (mqlite's HTTP server) or the main process of `mqlite
+        worker`. Other processes let such a *server* go first in running maintenance."""
         self.access: FileAccess | None = None
         """The locks on the database. It stays None for a database in memory."""
         self._database = database = database or Path()
@@ -91,7 +90,7 @@ class ProcessCoordinator:
 
     def interrupt_listener(self) -> None:
         """Wakes this process's own listening thread, by sending it a datagram."""
-        if self.listener.slot < MAX_PROCESS_SLOTS:
+        if self.listener.slot < MAX_PROCESS_SLOTS:  # otherwise the listener has no socket
             self.wakeup_sender.wake_process(self.listener.slot)
 
     def restore_companion_files(self) -> None:
@@ -100,13 +99,14 @@ class ProcessCoordinator:
             has_new_slot = self.access.recreate_missing_files(self._clock.now())
             if has_new_slot:
                 self._use_slot(self.access.registry.slot)
-            if self._is_listening and (has_new_slot or not self.listener.socket_file_exists):
+            if self._is_listening and (has_new_slot or self.listener.socket_file_was_deleted):
                 self.listen()
 
     def register_lease_holder(self) -> str:
         """Records that this process is a *lease holder*: a process that may lease messages, that
         is, lock them temporarily. If a lease holder dies, the other processes end its leases early.
-        Returns the id with which this process must mark its leases."""
+        Returns the id with which this process must mark its leases, or "" for a database in
+        memory."""
         return "" if self.access is None else self.access.registry.register_as_lease_holder()
 
     def find_dead_lease_holders(self, *, read_slot_files: bool) -> Iterable[str]:
@@ -123,7 +123,8 @@ class ProcessCoordinator:
         """Keeps other processes from ending this process's leases after it has closed the database.
         One CLI command can then receive a message, and a later command can complete the message.
 
-        Does nothing if no other process had the database open when this process opened it.
+        This is for a command that runs next to an application. So it does nothing in the process
+        that opened the database first, whose leases end when it closes.
         """
         if self.access is not None and not self.access.is_only_process:
             self.access.registry.let_leases_outlive_process()
@@ -138,7 +139,7 @@ class ProcessCoordinator:
         heartbeat_at = self._clock.now() if running else 0
         self.shared_state.numbers[MAINTENANCE_HEARTBEAT_AT] = heartbeat_at
         if self.is_server:
-            self.shared_state.numbers[BROKER_SEEN_AT] = heartbeat_at
+            self.shared_state.numbers[SERVER_HEARTBEAT_AT] = heartbeat_at
 
     def any_process_runs_maintenance(self) -> bool:
         """Whether the maintenance threads of some process have a recent heartbeat."""
@@ -147,18 +148,17 @@ class ProcessCoordinator:
 
     def other_process_is_server(self) -> bool:
         """Whether another process is a server with a recent heartbeat. Always False in a server."""
-        seen_at = self.shared_state.numbers[BROKER_SEEN_AT]
+        seen_at = self.shared_state.numbers[SERVER_HEARTBEAT_AT]
         return not self.is_server and abs(self._clock.now() - seen_at) < _HEARTBEAT_VALID_MS
 
     def wake_other_processes(self, effects: Sequence[Effect]) -> None:
         """Wakes the processes that are waiting for a change that a commit has made.
 
-        `effects` describes the commit's changes. A wake-up is addressed to one of two things:
+        `effects` describes the commit's changes. A process listens on one *bucket* for each kind of
+        maintenance work, and on a *channel* for each queue or event that it waits for.
 
-        - A *channel* is a number that stands for a queue, or for an event such as the end of a job.
-        - A *bucket* stands for one kind of maintenance work.
-
-        This method does not announce new messages, because the store's `Waiters` object does that.
+        New messages are left to the store's `Waiters`, which first offers them to this process's
+        own receivers.
         """
         for effect in effects:
             if isinstance(effect, WorkDue):

@@ -11,6 +11,8 @@ two types of record:
 - A queue's record counts events, such as sent messages.
 - The record for a kind of storage operation, such as a read, holds the operations' durations.
 
+Counts start at record 1. The space of record 0 belongs to `registry.py`, which creates the files.
+
 Before a process reports metrics, it *merges* the other slots' files. That is, it works out how much
 each count has grown since the last merge, and adds the growth to its in-memory metrics, the
 `meters`.
@@ -41,8 +43,7 @@ _MAX_RECORDS: Final = 16_384
 """The maximum number of records in a slot file. A program may keep creating and deleting queues,
 and each new queue needs a record. When the file is full, its oldest records are reused."""
 
-# The following constants are indexes of the integers within a record. The first record of a file
-# (record 0) holds no counts, because the registry of processes uses that space.
+# The following constants are indexes of the integers within a record.
 _KEY_INDEX: Final = 0
 """The index of the record's key, which says what the record counts:
 

@@ -27,10 +27,10 @@ OWNER_FILE_SUFFIX: Final = ".owner"
 
 _NEWER_VERSION_SUFFIX: Final = ", with a newer version of mqlite"
 """Appended to the owner's program name. An earlier version prints that name when it cannot open the
-database, so the suffix tells the user why."""
+database, so the suffix shows the user why."""
 _CHALLENGE: Final = b"\n"
 """A process appends this to the owner file to test whether the owner is alive. That is a
-*challenge*, which a live owner answers by rewriting the file."""
+*challenge*, to which a live owner responds by rewriting the file."""
 _CHALLENGE_TIMEOUT_S: Final = 3.0
 """How long the owner gets to rewrite the file."""
 _POLL_INTERVAL_S: Final = 0.05
@@ -45,9 +45,9 @@ class OwnerRecord(msgspec.Struct, frozen=True):
     secret: str
     """Required by earlier versions. This version does not read it."""
     alone: bool = False
-    """Tells earlier versions that the owner serves no requests. This version always sets it."""
+    """To earlier versions, True means that the owner serves no requests. `write` always sets it."""
     kernel: str = ""
-    """The owner's `_kernel_id()`, which tells machines apart. Empty if it is unknown."""
+    """The owner's `_kernel_id()`, which identifies its machine. Empty if it is unknown."""
 
     def __str__(self) -> str:
         since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(self.since_ms / 1000))

@@ -135,7 +135,8 @@ class ProcessRegistration:
         self._has_exclusive_lock = state_file.try_lock()
         if not self._has_exclusive_lock and not state_file.try_lock(shared=True):
             return False
-        # A slot file that cannot be locked belongs to a running process.
+        # The exclusive lock does not prove that this process is the first: others may have locked a
+        # state file that has since been deleted. So look for their locks on the slot files too.
         any_slot_in_use = any(
             not file.try_lock(shared=True) for _, file in iter_slot_files(self._database)
         )
@@ -150,9 +151,9 @@ class ProcessRegistration:
     def register(self, now_ms: int, *, is_only_process: bool) -> None:
         """Takes a slot. Raises OSError.
 
-        `is_only_process` means that no other process has the database open. The caller determines
-        this from `is_first_process` and from a lock on the database file itself. If it is true,
-        this method first removes the slot files that earlier processes left behind.
+        `is_only_process` means that no other process has the database open: `is_first_process` is
+        true, and the caller has found no other lock on the database file itself. Any slot files and
+        shared memory are then left over from earlier processes, and are discarded.
         """
         if is_only_process:
             self._remove_slot_files()
@@ -234,6 +235,7 @@ class ProcessRegistration:
                     # it had the lock, no other process could take over the cleanup.
                     file.unlock()
                     yield holder_id
+                    # Meanwhile the slot may have been cleaned up, and taken by a new process.
                     if file.try_lock() and _read_holder_id(file) == holder_id:
                         _erase_holder_id(file)
                         self._clear_holder_flag(slot)
@@ -241,8 +243,8 @@ class ProcessRegistration:
     def _lease_holder_slots(self, *, read_slot_files: bool) -> list[int]:
         """Returns the slots of all lease holders, dead or alive.
 
-        The flags in shared memory give the answer quickly. `read_slot_files` ignores the flags, and
-        reads every slot file instead.
+        This normally reads only the flags in shared memory, which is fast. With `read_slot_files`,
+        it reads every slot file instead.
         """
         start = LEASE_HOLDER_FLAGS_START
         flags = self._shared_state.numbers[start : start + MAX_PROCESS_SLOTS]

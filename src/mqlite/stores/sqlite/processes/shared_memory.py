@@ -30,16 +30,16 @@ OPENED_AT: Final = 0
 """When the first of the current processes opened the database."""
 OTHER_PROCESS_JOINED: Final = 1
 """1 if a second process has opened the database, or might have done so. Otherwise 0."""
-CATALOG_CHANGE_MARK: Final = 2
+SHARED_CATALOG_VERSION: Final = 2
 """A value that changes whenever a commit changes queues or topics."""
-BROKER_SEEN_AT: Final = 3
+SERVER_HEARTBEAT_AT: Final = 3
 """When a broker (mqlite's server) or the main process of `mqlite worker` last recorded a
 heartbeat."""
 CHECKPOINT_STARTED_AT: Final = 4
 """When the running checkpoint (a copy of SQLite's write-ahead log into the database) began, or 0 if
 there is none."""
 CHECKPOINT_COUNT: Final = 5
-"""The number of checkpoints that have copied the whole write-ahead log."""
+"""The number of checkpoints that have copied the whole write-ahead log while writers waited."""
 WAITING_SINCE: Final = 6
 """A process that waits for SQLite's write lock can request priority over other writers. This is
 when that process began to wait."""

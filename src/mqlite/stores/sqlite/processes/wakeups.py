@@ -90,8 +90,11 @@ class WakeupSender:
             self.wake_bucket(bucket_of(channel))
 
     def wake_bucket(self, bucket: int) -> None:
-        """Signals the bucket's armed flags, and wakes the processes that own those flags. This
-        process wakes itself only for `OUTBOX_BUCKET`."""
+        """Signals the bucket's armed flags, and wakes the processes that own those flags.
+
+        This process is skipped, because it knows of its own commits. `OUTBOX_BUCKET` is the
+        exception: there the application commits, so even this process must watch for the commit.
+        """
         memory = self._shared_state.memory
         row_start = _ROW_OFFSETS[bucket]
         row_end = row_start + MAX_PROCESS_SLOTS
@@ -152,9 +155,8 @@ class WakeupListener:
         return self.slot < MAX_PROCESS_SLOTS and self._shared_state.attached
 
     @property
-    def socket_file_exists(self) -> bool:
-        """False only if this listener's Unix socket file has been deleted."""
-        return self._socket_path is None or self._socket_path.exists()
+    def socket_file_was_deleted(self) -> bool:
+        return self._socket_path is not None and not self._socket_path.exists()
 
     def listen(self, slot: int) -> None:
         """Opens a socket, publishes its address, and resets the slot's flags."""
@@ -207,10 +209,9 @@ class WakeupListener:
     def is_only_waiter(self, channel: int) -> bool:
         """Whether no other process waits on this channel's bucket.
 
-        A process that dies leaves its flags set, so a flag does not prove that its owner is alive.
-        This method therefore counts a process only if shared memory also marks that process as a
-        *lease holder*: a process that may have locked messages. Unlike the flags, that mark is
-        cleared after the process has died.
+        A dead process leaves its wake-up flags set. To ignore those, this method also requires the
+        process's entry at `LEASE_HOLDER_FLAGS_START`. A process sets that entry before it receives
+        messages, and the surviving processes clear the entry when they notice its death.
         """
         row_start = _ROW_OFFSETS[bucket_of(channel)]
         flags = self._shared_state.memory[row_start : row_start + MAX_PROCESS_SLOTS].rstrip(b"\0")

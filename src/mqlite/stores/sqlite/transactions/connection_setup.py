@@ -55,8 +55,8 @@ def configure_app_locking(
     """Configures a Django connection. mqlite's Django app calls this function automatically.
 
     `lock_mode` says when a `transaction.atomic()` block takes the write lock. If the application
-    has also called `configure` on this connection, `lock_mode` is ignored, and the block takes the
-    lock at its first write.
+    has also called `configure` on this connection, that call's mode, "first_write", wins.
+    `alias_context` lets the connection find the thread's other connections to the same file.
     """
     _configure_underlying_connection(django_connection)
     django_setup.install_lock_wrapper(django_connection, lock_mode, alias_context)
@@ -70,8 +70,8 @@ def _configure_sqlite3_connection(connection: Any) -> None:
     get_connection_state(connection).is_configured = True
     _begin_transactions_at_first_write(connection)
     cursor = sqlite3.Cursor(connection)
-    # These settings are optional here: SQLite may refuse to change them while this connection or
-    # another connection has a transaction open.
+    # SQLite may refuse the next two settings while any connection has a transaction open. Ignore
+    # that, because mqlite tries them again when it opens the file.
     with suppress(sqlite3.OperationalError):
         # mqlite needs auto-vacuum, which must be set before the first table is created. Setting the
         # pragma always writes to the file, so skip the write if the value is already right.
@@ -89,10 +89,9 @@ def _configure_sqlite3_connection(connection: Any) -> None:
 
 
 def _begin_transactions_at_first_write(connection: Any) -> None:
-    # `isolation_level = "IMMEDIATE"` makes `sqlite3` begin a transaction at the first write. But a
-    # connection with `autocommit=False` ignores `isolation_level`, and always has a transaction
-    # open. So switch such a connection to legacy transaction control, where `isolation_level`
-    # applies. Switching commits the open transaction, which is safe only if nothing was written.
+    """Sets `isolation_level`, so that `sqlite3` sends BEGIN IMMEDIATE before the first write."""
+    # With `autocommit=False`, `sqlite3` ignores `isolation_level` and always keeps a transaction
+    # open. So leave that mode. Leaving commits, which is safe only if nothing has been written.
     if getattr(connection, "autocommit", None) is False and not connection.total_changes:
         connection.autocommit = True  # ends the transaction that `autocommit=False` keeps open
         connection.autocommit = _LEGACY_TRANSACTION_CONTROL
@@ -178,7 +177,7 @@ def _buffer_query_rows(
 
     raw_connection = driver_connection_of(connection)
     if not (isinstance(raw_connection, sqlite3.Connection) and cursor.description):
-        return  # SQLAlchemy buffers the rows of aiosqlite itself
+        return  # the driver is aiosqlite, whose rows SQLAlchemy buffers, or there are no rows
     if {"yield_per", "stream_results"} & context.execution_options.keys():
         context.cursor = BufferedCursor(cursor, raw_connection)
     elif not raw_connection.in_transaction:

@@ -55,8 +55,8 @@ class AliasContext(NamedTuple):
     file: Path
     """This alias's database file."""
     is_queue_alias: bool
-    """Whether mqlite's queues use this alias. Other aliases give up the lock when this alias starts
-    to read, because a transaction on this alias is likely to write later."""
+    """Whether mqlite's queues use this alias. Its transactions are likely to write, so they take
+    the lock away from other aliases at their first read, and not only at their first write."""
     list_thread_connections: Callable[[], Iterable[Any]]
     """Returns the current thread's Django connections."""
 
@@ -77,8 +77,8 @@ class WriteLockWrapper:
 
         # The remaining attributes describe the current transaction.
         self.total_changes_at_begin = -1
-        """SQLite's count of changed rows at BEGIN. A different count shows that the transaction has
-        written."""
+        """SQLite's count of changed rows at BEGIN, or -1 if no BEGIN was seen yet. A different
+        count shows that the transaction has written."""
         self.took_lock = False
         """Whether the transaction has taken the write lock, in the mode "first_query"."""
         self._must_try_lock = False
@@ -107,8 +107,7 @@ class WriteLockWrapper:
         mode = self.effective_mode(django_connection)
 
         with django_connection.wrap_database_errors:
-            # Check whether SQLite is in a transaction. While a BEGIN is delayed, Django considers
-            # itself in a transaction although SQLite is not.
+            # This is SQLite's view. It is False inside an `atomic` block whose BEGIN is delayed.
             in_transaction = raw_connection.in_transaction
             if not in_transaction:
                 self._reset_for_new_transaction(raw_connection, mode, sql)
@@ -134,8 +133,8 @@ class WriteLockWrapper:
                         return result
                     self._can_give_up_lock = False  # the statement may write
 
-        # In the mode "first_write", Django can be in a transaction that SQLite has not begun yet.
-        # Begin that transaction before its first write.
+        # In the mode "first_write", send the delayed BEGIN before the first write. Django turns its
+        # `autocommit` off while it considers a transaction open.
         begin_is_delayed = mode == "first_write" and not (
             in_transaction or django_connection.autocommit
         )
@@ -153,6 +152,7 @@ class WriteLockWrapper:
         self.took_lock = False
         self._can_give_up_lock = False
         if mode == "first_query" and self.alias_context and sql == "BEGIN":
+            # A plain BEGIN asks for no lock, so the transaction may lose ours to another alias.
             self._schema_version_at_begin = _read_schema_version(raw_connection)
             self._savepoints_to_replay = []
             self._can_give_up_lock = True
@@ -160,8 +160,9 @@ class WriteLockWrapper:
     def _try_take_lock(self, raw_connection: sqlite3.Connection, sql: str) -> None:
         """Takes the write lock before `sql`, the transaction's first query, if possible.
 
-        If the lock is not available, the transaction behaves as it would without mqlite. It can
-        read, but SQLite refuses a later write if another connection has committed in between.
+        If the lock is not available, the transaction behaves as it would without mqlite. A write
+        fails with SQLite's "busy" error. A read goes ahead, but SQLite refuses a later write if
+        another connection has committed in between.
         """
         if TRANSACTION_CONTROL_PATTERN.match(sql):
             return  # not a query, so the next statement tries again

@@ -113,8 +113,7 @@ class SqliteTransaction(BackendTransaction):
         return self.connection.executemany(sql, rows)
 
     def _commit(self, collect_effects: Operation[None] | None) -> Sequence[Effect]:
-        """Commits, and publishes the effects. Returns an empty tuple, which tells the base class
-        that no effects are left to publish.
+        """Commits, and publishes the effects. So it returns none for the base class to publish.
 
         Effects are normally kept in memory. If the application uses savepoints, they are kept in a
         table instead, so that a rollback to a savepoint discards them too. In that case the base
@@ -175,8 +174,8 @@ class SqliteTransactionFactory:
     def enable_check_constraints(self) -> None:
         """Turns CHECK constraints on, because the application's SQL may rely on them.
 
-        The store starts with them turned off. Once on, they stay on, because each change of this
-        setting makes SQLite recompile all statements.
+        The store starts with them off, for speed. Once on, they stay on, because each change of
+        this setting makes SQLite recompile all statements.
         """
         if not self._check_constraints_enabled:
             set_ignore_check_constraints(self.connection, ignore=False)

@@ -99,7 +99,7 @@ class SqliteJoinedTransaction:
         except sqlite3.Error as error:
             raise _translate_error(error, self._app_connection.library) from error
         if not operation.read_only:
-            # Tell waiting receivers that a commit is coming, and keep the write-ahead log small.
+            # Notify waiting receivers of the coming commit, and keep the write-ahead log small.
             wal_limit.announce_send_and_limit_wal(self._app_connection)
         return result
 
@@ -144,10 +144,9 @@ class SqliteJoinedTransaction:
             pending_effects = runner.take_effects()
             if pending_effects:
                 text = effects.encode(pending_effects)
-                # A checkpoint copies the write-ahead log into the database file. In some SQLite
-                # versions, a bug makes it unsafe for the application to run its own checkpoints.
-                # The process that reads this row warns about that risk, unless the row has the
-                # prefix. So add the prefix if this connection leaves checkpoints to mqlite.
+                # Record whether this connection leaves checkpoints (copying the write-ahead log
+                # into the database file) to mqlite. If it does not, some SQLite versions can lose
+                # data, and the process that reads this row logs a warning.
                 if wal_limit.delegates_checkpoints_to_mqlite(self._connection):
                     text = DELEGATES_CHECKPOINTS_PREFIX + text
                 cursor.execute(INSERT_EFFECTS, (text,))

@@ -11,7 +11,7 @@ of two ways:
 
 - In SQLAlchemy and Django, `mqlite.configure` installs hooks. The hooks call
   `checkpoint_large_wals` between the application's transactions.
-- A connection without such hooks gets an `_InTransactionWalLimiter`.
+- On a connection without such hooks, each send through mqlite calls `_InTransactionWalLimiter`.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ _BLOCK_WRITERS_AT_BYTES: Final = 2 * _LARGE_WAL_BYTES
 Only then can SQLite overwrite the WAL from its start."""
 _MQLITE_AUTOCHECKPOINT_PAGES: Final = _LARGE_WAL_BYTES // 4096
 """When this module turns automatic checkpoints back on, it sets `PRAGMA wal_autocheckpoint` to this
-number of pages. An application is unlikely to choose the same number, so mqlite can tell its own
-setting from an application's."""
+number of pages. An application is unlikely to choose the same number, so mqlite can recognize its
+own setting."""
 
 _SIZE_CHECK_INTERVAL_S: Final = 0.05
 """The normal pause between two checks of a WAL's size."""
@@ -62,7 +62,7 @@ _limiters: Final[WeakKeyDictionary[ConnectionState, _InTransactionWalLimiter]] =
 
 
 def announce_send_and_limit_wal(app_connection: CallerConnection) -> None:
-    """Call this after a write inside the application's transaction. It tells waiting receivers
+    """Call this after a write inside the application's transaction. It notifies waiting receivers
     that a commit is coming, and limits the size of the WAL."""
     announce_outbox(app_connection.database_path)
     state = get_connection_state(app_connection.connection)
@@ -165,7 +165,8 @@ class _WatchedWal:
         self.database = database
         self.next_size_check_at = 0.0
         self._previous_copied_frames = -1
-        """How many of the WAL's frames (pages) were copied as of the last checkpoint."""
+        """How many of the WAL's frames (pages) were copied as of the last checkpoint, or -1 if that
+        is unknown."""
 
     def checkpoint(self) -> None:
         """Copies the WAL into the database file. If writers keep appending to a very large WAL,
@@ -178,16 +179,19 @@ class _WatchedWal:
         with (
             delay_forks(),
             suppress(sqlite3.Error),
-            # One connection holds a lock while the other runs the checkpoint.
-            closing(open_extra_writer(location)) as lock_connection,
+            # `guard_connection` keeps a read or the write lock during each checkpoint, which
+            # prevents the WAL-reset bug.
+            closing(open_extra_writer(location)) as guard_connection,
             closing(open_extra_writer(location)) as checkpoint_connection,
         ):
             # Run two checkpoints. The first does most of the copying, and the second shows whether
             # the WAL grew meanwhile. Each call returns the number of frames in the WAL, and the
             # number of copied frames. Both numbers are -1 if another checkpoint is running.
-            frames_before, _ = checkpoint_without_write_lock(lock_connection, checkpoint_connection)
+            frames_before, _ = checkpoint_without_write_lock(
+                guard_connection, checkpoint_connection
+            )
             frames_after, copied_frames = checkpoint_without_write_lock(
-                lock_connection, checkpoint_connection
+                guard_connection, checkpoint_connection
             )
             writers_keep_appending = frames_before >= 0 and frames_after > frames_before
             # An open read transaction can also keep a checkpoint from finishing, and blocking the
@@ -199,7 +203,7 @@ class _WatchedWal:
                 and copying_is_unhindered
                 and wal_has_reached(wal_path_of(self.database), _BLOCK_WRITERS_AT_BYTES)
             ):
-                _checkpoint_with_write_lock(lock_connection, checkpoint_connection)
+                _checkpoint_with_write_lock(guard_connection, checkpoint_connection)
             made_progress = copied_frames != self._previous_copied_frames
             if made_progress:
                 self._previous_copied_frames = copied_frames
@@ -207,12 +211,12 @@ class _WatchedWal:
 
 
 def _checkpoint_with_write_lock(
-    lock_connection: sqlite3.Connection, checkpoint_connection: sqlite3.Connection
+    guard_connection: sqlite3.Connection, checkpoint_connection: sqlite3.Connection
 ) -> None:
     """Checkpoints with all writers blocked, so that the WAL cannot grow during the copy. The lock
-    is released when `lock_connection` closes."""
+    is released when `guard_connection` closes."""
     # Retry every millisecond. With a longer `busy_timeout`, SQLite would sleep longer between
     # attempts, and miss the short moments when the write lock is free.
-    lock_connection.execute("PRAGMA busy_timeout = 1")
-    retry_while_busy(lambda: lock_connection.execute("BEGIN IMMEDIATE"), _WRITE_LOCK_TIMEOUT_S)
+    guard_connection.execute("PRAGMA busy_timeout = 1")
+    retry_while_busy(lambda: guard_connection.execute("BEGIN IMMEDIATE"), _WRITE_LOCK_TIMEOUT_S)
     checkpoint_connection.execute("PRAGMA wal_checkpoint(PASSIVE)")

@@ -6,7 +6,7 @@ steps. Two kinds of operation need no transaction:
 - An operation that only reads.
 - A *send*, which adds messages to a queue, if a single INSERT writes all of its data.
 
-If an operation turns out to need more, this runner raises `NeedsWriteLock`. The caller then runs
+If an operation turns out to need more, this runner raises `NeedsTransaction`. The caller then runs
 the operation again in a transaction.
 """
 
@@ -39,11 +39,11 @@ because they read only queues, topics and subscriptions (the *catalog*), and the
 change to the catalog."""
 
 
-class NeedsWriteLock(Exception):
+class NeedsTransaction(Exception):
     """The operation must run in a transaction. Nothing was written."""
 
 
-class StaleCatalogCache(Exception):
+class StaleNameCache(Exception):
     """Queues or topics have changed since they were cached. Nothing was written."""
 
 
@@ -52,7 +52,7 @@ class AutocommitRunner(SqliteRunner):
 
     A send looks up its queue or topic in `name_cache`, which might be out of date. So the INSERT
     also compares the cache's version number, `catalog_version`, with the number in the database. If
-    the numbers differ, the INSERT writes nothing, and the runner raises `StaleCatalogCache`.
+    the numbers differ, the INSERT writes nothing, and the runner raises `StaleNameCache`.
 
     `effects` collects the notifications to deliver after the commit, such as waking a receiver. A
     send must yield its effects before its INSERT, because the INSERT commits immediately. Otherwise
@@ -72,34 +72,33 @@ class AutocommitRunner(SqliteRunner):
         self.is_outside_transaction = True
         self.is_send = False
         """Whether the current operation is a send. The caller sets this before each run."""
-        # Before a write, the base class calls `_call_before_write_once`, which this class overrides
-        # to refuse the write. The base class makes that call only if `before_write` is set.
-        self.before_write = _raise_needs_lock
+        # Refuse every write that reaches the base class. A send's INSERT does not reach it.
+        self.before_write = _raise_needs_transaction
         self._handlers[InsertSingleMessage] = self._insert_single_message
         self._sqlite_name_cache = name_cache
         self._has_trigger = False
 
     def _call_before_write_once(self) -> NoReturn:
-        """Refuses a write other than a send's INSERT. Unlike the base class, this method does not
-        clear `before_write`, because the runner must also refuse the writes of later operations."""
-        raise NeedsWriteLock
+        """Refuses the write. The inherited method would also clear `before_write`, and so let the
+        writes of later operations through."""
+        raise NeedsTransaction
 
     def _execute_statement(self, step: Statement) -> list[Row]:
         if self.is_send and step.sql not in _QUEUE_LOOKUPS:
-            raise NeedsWriteLock
+            raise NeedsTransaction
         return super()._execute_statement(step)
 
     def _execute_final_statement(self, step: FinalStatement) -> Any:
         """Runs an operation's final statement if it is a send's INSERT, and returns the new row
-        ids. Raises NeedsWriteLock for any other statement."""
+        ids. Raises NeedsTransaction for any other statement."""
         insert = step.step  # a `FinalStatement` wraps the actual step
         if not isinstance(insert, Insert) or not self.is_send or len(insert.rows) > MAX_INSERT_ROWS:
-            raise NeedsWriteLock
+            raise NeedsTransaction
         row_count = len(insert.rows)
         sql = autocommit_send.insert_if_catalog_current(insert.into.text, insert.values, row_count)
         values = insert.rows[0] if row_count == 1 else chain.from_iterable(insert.rows)
         if not self.execute(sql, (*values, self._sqlite_name_cache.catalog_version)).rowcount:
-            raise StaleCatalogCache
+            raise StaleNameCache
         last_id = self._cursor.lastrowid or 0
         return [last_id] if row_count == 1 else [*range(last_id - row_count + 1, last_id + 1)]
 
@@ -125,10 +124,11 @@ class AutocommitRunner(SqliteRunner):
                 autocommit_send.INSERT_THROUGH_TRIGGER,
                 (*step.row, *extra_values, self._sqlite_name_cache.catalog_version),
             )
-        except sqlite3.IntegrityError:  # a job with this id already exists
-            raise NeedsWriteLock from None
+        except sqlite3.IntegrityError:
+            # A job with this id already exists. Dealing with that takes more than one statement.
+            raise NeedsTransaction from None
         if self._connection.total_changes == changes_before:
-            raise StaleCatalogCache
+            raise StaleNameCache
         [(seq, is_first_in_group)] = self.execute(autocommit_send.SELECT_TRIGGER_RESULT).fetchall()
         if not is_first_in_group:
             # The messages of a FIFO group are delivered one at a time, in order. This message must
@@ -137,5 +137,5 @@ class AutocommitRunner(SqliteRunner):
         return int(seq)
 
 
-def _raise_needs_lock() -> NoReturn:
-    raise NeedsWriteLock
+def _raise_needs_transaction() -> NoReturn:
+    raise NeedsTransaction

@@ -13,7 +13,7 @@ There are two such statements:
   `mqlite_payloads`, which is called a *payload*.
 
 The sender computes the values for either statement from cached queue settings, which may be stale.
-The *catalog version* detects this: it is a number in the database that changes whenever a queue or
+The *catalog version* detects this: it is a value in the database that changes whenever a queue or
 topic changes. The sender passes the version that it has cached. If the database has a different
 version, the statement writes nothing.
 """
@@ -90,7 +90,7 @@ _INSERT_MESSAGE: Final = f"""
         VALUES ({", ".join(_PAYLOAD_VALUES.get(name, f"NEW.{name}") for name in _MESSAGE_COLUMNS)},
                 NEW.job_id, NEW.line, NEW.line IS NULL OR NOT EXISTS (
             SELECT 1 FROM mqlite_messages WHERE queue_id = NEW.queue_id AND line = NEW.line));"""
-"""`head` is true unless an earlier message of the same FIFO group must be delivered first."""
+"""The last value is `head`: true if the message has no FIFO group, or if that group is empty."""
 
 _STORE_RESULT: Final = """
         UPDATE mqlite_appended SET seq = last_insert_rowid(), head = NEW.line IS NULL OR (

@@ -11,9 +11,10 @@ A signal handler's exception, such as KeyboardInterrupt, can arrive at almost an
 between stages 2 and 3. So the `Committer` records how far each attempt got, and
 `finish_interrupted_attempt` completes stage 3 if the commit succeeded, and otherwise rolls back.
 
-Operations look up queues and topics in an in-memory *name cache*. Another process can change a
-queue or topic at any time, so an attempt must *validate* the cache: check that it still matches the
-database.
+Operations look up queues and topics in an in-memory *name cache*, which becomes stale when another
+process changes a queue or topic. Each such change stores a new *catalog version* in the database.
+`validate_name_cache` compares that version with the one that the cache was filled from. If they
+differ, it clears the cache and returns False.
 """
 
 from __future__ import annotations
@@ -49,8 +50,8 @@ from mqlite.stores.sqlite.processes.shared_memory import OTHER_PROCESS_JOINED, W
 from mqlite.stores.sqlite.runner import SqliteRunner
 from mqlite.stores.sqlite.write.autocommit_runner import (
     AutocommitRunner,
-    NeedsWriteLock,
-    StaleCatalogCache,
+    NeedsTransaction,
+    StaleNameCache,
 )
 from mqlite.stores.sqlite.write.disk_full_recovery import DiskFullRecovery
 from mqlite.stores.sqlite.write.gil_contention import ShortSwitchInterval
@@ -113,14 +114,14 @@ class Committer:
         self._clock = clock
 
         def earliest_due_time(kind: str) -> int:
-            """Returns when background work of this kind, such as expiring leases, is next due."""
-            # `due_times` caches these times. A commit by another connection may add work that is
-            # due earlier, so do not trust the cache if such a commit has been detected since the
-            # cache was last reset.
-            due_times_are_current = (
-                external_commits.detection_count_at_invalidation == external_commits.detection_count
+            """Returns when timed work of this kind is next due. For example, a receive skips its
+            search for expired messages if no message is due to expire yet."""
+            # `due_times` is kept in memory, and may lack work that another connection has added.
+            # So it can be trusted only once it has been updated for every such commit.
+            is_up_to_date = (
+                external_commits.detections_applied_to_due_times == external_commits.detection_count
             )
-            return due_times.earliest(kind) if due_times_are_current else UNKNOWN_DUE_TIME
+            return due_times.earliest(kind) if is_up_to_date else UNKNOWN_DUE_TIME
 
         self.runner = SqliteRunner(connection.cursor(), clock, name_cache, earliest_due_time)
         """Runs an operation's statements inside a transaction, and collects its effects."""
@@ -160,9 +161,10 @@ class Committer:
         """Whether the transaction might hold only some of an operation's writes. The flag stays set
         if an operation fails and its writes are not undone."""
         self._has_savepoint = False
-        self._cache_version_at_start = name_cache.version
-        """The name cache's version when the attempt started. If the version differs at a rollback,
-        the cache may hold uncommitted changes."""
+        self._cache_invalidations_at_start = name_cache.version
+        """`name_cache.version` is not the catalog version: it counts how often entries were dropped
+        from the cache. If it grows during an attempt, the attempt may have changed a queue and
+        cached the new settings. A rollback must then clear the cache."""
         self._publish_failures_in_a_row = 0
 
     @property
@@ -235,7 +237,8 @@ class Committer:
 
     def _attempt(self, operation: Operation[T]) -> T:
         """Returns the operation's result after the commit, or `BUSY` with nothing written."""
-        # On a nearly full disk, `SpaceGuard` must check a send before it commits.
+        # On a nearly full disk a send needs a transaction, so that it can be rolled back if it has
+        # used too much space.
         needs_space_check = operation.estimated_bytes and self._reserve.is_disk_low
         if (
             operation.try_without_write_lock
@@ -272,13 +275,10 @@ class Committer:
     def _run_without_transaction(self, operation: Operation[T]) -> T:
         """Runs the operation in autocommit mode. Returns its result, `BUSY` or `NEEDS_TRANSACTION`.
 
-        The name cache is validated in one of two ways:
-
-        - For most operations, an extra query validates the cache before the operation runs.
-        - A send normally avoids that query, because its INSERT writes nothing if the cache is
-          stale. So a send that has written rows has also validated the cache. If the send fails or
-          writes nothing, the query runs afterwards. If the query finds the cache stale, the cache
-          is cleared and the send runs again.
+        Validating the name cache costs a query, which a send normally saves. Its statement has the
+        form `INSERT ... WHERE <the database's catalog version> = <the cache's version>`. If the
+        cache is stale, no row is inserted, and the runner raises `StaleNameCache`. This method then
+        clears the cache and runs the send again.
         """
         is_send = operation.estimated_bytes != 0
         # A send's INSERT takes the write lock, so give way to a process that has waited longer.
@@ -290,27 +290,26 @@ class Committer:
             changes_before = self._connection.total_changes
             self._autocommit_runner.is_send = is_send
             try:
-                # `needs_verification` is true if the cache is already suspected to be stale.
-                if not is_send or self._name_cache.needs_verification:
+                if not is_send or self._name_cache.may_be_stale:
                     self.external_commits.validate_name_cache()
                 self._changes_before_autocommit = changes_before
                 try:
                     result = self._autocommit_runner.run(operation)
                 except MqliteError:
-                    # A send that failed before its INSERT has not validated the cache. If the cache
-                    # was stale, that might have caused the error, so retry.
+                    # The send did not reach its INSERT, so the versions were not compared. Do that
+                    # now, because outdated queue settings might have caused the error.
                     if is_send and not self.external_commits.validate_name_cache():
-                        raise StaleCatalogCache from None
+                        raise StaleNameCache from None
                     raise
                 wrote = self._connection.total_changes != changes_before
-                # A send that wrote nothing has not validated the cache either.
+                # The same goes for a send that returned without running an INSERT.
                 if is_send and not wrote and not self.external_commits.validate_name_cache():
-                    raise StaleCatalogCache
-            except StaleCatalogCache:
+                    raise StaleNameCache
+            except StaleNameCache:
                 self._name_cache.clear()
                 self.rollback()
                 continue
-            except NeedsWriteLock:
+            except NeedsTransaction:
                 self.rollback()
                 return NEEDS_TRANSACTION  # type: ignore[no-any-return]
             except sqlite3.Error as error:
@@ -321,7 +320,7 @@ class Committer:
             if wrote:
                 self.is_write_lock_contended = False
                 self.wal.record_commit(1 + operation.estimated_bytes // BYTES_PER_WRITE_UNIT)
-            self.publish_effects(wake_other_processes=wrote)
+            self.publish_effects(wrote=wrote)
             return result
 
     def detect_external_commits(self, deadline: float) -> None:
@@ -343,17 +342,18 @@ class Committer:
         """Runs an operation in a transaction that it may share with others. If the operation fails,
         only its own writes are undone.
 
-        SQLite undoes a single failed statement automatically. To undo several statements, this
-        method needs a savepoint. The savepoint is named `member`, because the operation is one
-        member of the group that shares the transaction.
+        To that end, the runner opens a savepoint before the operation's first write. It omits the
+        savepoint if that write is also the last, because SQLite undoes a failed statement itself.
 
-        Raises TransactionLost if the whole transaction must be rolled back.
+        Raises TransactionLost if the operation cannot be undone separately: SQLite has ended the
+        transaction, or the operation has failed after starting a write without a savepoint. The
+        caller must then roll back the whole transaction.
         """
         if operation.estimated_bytes:
             self._reserve.charge_send(operation.estimated_bytes)
         runner = self.runner
         effect_count_before = len(runner.effects)
-        cache_version = self._name_cache.version
+        cache_invalidations_before = self._name_cache.version
         self._has_savepoint = False
         self.has_partial_operation = True
         runner.before_write = self._open_savepoint
@@ -367,7 +367,7 @@ class Committer:
                 self._execute("ROLLBACK TO member")
                 self._execute("RELEASE member")
             del runner.effects[effect_count_before:]
-            if self._name_cache.version != cache_version:
+            if self._name_cache.version != cache_invalidations_before:
                 self._name_cache.clear()
             self.has_partial_operation = False
             raise
@@ -435,30 +435,30 @@ class Committer:
         if self._gil_switch_interval.saved_interval_s:
             self._gil_switch_interval.restore()
         self.runner.effects.clear()
-        if self._name_cache.version != self._cache_version_at_start:
+        if self._name_cache.version != self._cache_invalidations_at_start:
             self._name_cache.clear()
         self._attempt_in_progress = self._commit_started = self.has_partial_operation = False
 
-    def publish_effects(self, *, wake_other_processes: bool = True) -> None:
-        """Publishes the effects of a committed attempt, and ends the attempt."""
+    def publish_effects(self, *, wrote: bool = True) -> None:
+        """Publishes the effects of a committed attempt, and ends the attempt. Pass `wrote=False` if
+        the attempt has only read, and so has no change to announce to other processes."""
         if self._gil_switch_interval.saved_interval_s:
             self._gil_switch_interval.restore()
         effects = self.runner.effects
         if effects:
-            has_effects_for_others = False
+            needs_broadcast = False
             for effect in effects:
-                if type(effect) is MessagesReady:  # `publish` below wakes other processes
-                    self._name_cache.ready_queue_ids.add(effect.queue_id)
+                if type(effect) is MessagesReady:
+                    self._name_cache.ready_queue_ids.add(effect.queue_id)  # as in `expect_messages`
                 elif type(effect) is CatalogChanged:  # a queue or topic has changed
                     self._name_cache.publish_shared_version()
                 elif type(effect) is not CountMessageEvent:  # such an event only updates metrics
-                    has_effects_for_others = True
+                    needs_broadcast = True
+            # Wake this process's waiters. A new message needs only one receiver, so `publish`
+            # passes its wake-up on to other processes only if too few receivers wait here.
             self._publisher.publish(effects)
-            if (
-                wake_other_processes
-                and has_effects_for_others
-                and self._shared_state.numbers[OTHER_PROCESS_JOINED]
-            ):
+            # Other changes, such as a deleted queue, concern the waiters of every process.
+            if wrote and needs_broadcast and self._shared_state.numbers[OTHER_PROCESS_JOINED]:
                 self._coordinator.wake_other_processes(effects)
             effects.clear()
         self._changes_before_autocommit = None
@@ -476,7 +476,7 @@ class Committer:
         """Starts an attempt: cleans up after an interrupted one, and raises if the file is gone."""
         if self._attempt_in_progress:
             self.finish_interrupted_attempt()
-        self._cache_version_at_start = self._name_cache.version
+        self._cache_invalidations_at_start = self._name_cache.version
         self._attempt_in_progress = True
         if self.next_file_check_at_s != inf and monotonic() >= self.next_file_check_at_s:
             self.next_file_check_at_s = monotonic() + BUSY_TIMEOUT_S
@@ -485,17 +485,16 @@ class Committer:
             self._file_monitor.raise_if_lost()
 
     def _try_begin(self) -> Any:
-        """Opens a write transaction and refreshes the name cache, or returns `BUSY`."""
+        """Opens a write transaction and validates the name cache. Returns None, or `BUSY`."""
         # Give way to a process that has waited longer for the write lock.
         priority_requested = self._shared_state.numbers[WRITER_PRIORITY_UNTIL]
         if priority_requested and self.lock_wait.other_writer_has_priority():
             return BUSY
         self._start_attempt()
         has_other_processes = self._shared_state.numbers[OTHER_PROCESS_JOINED]
-        # Other processes wait while this thread holds the write lock, so this thread should not
-        # wait long for Python's GIL. Make Python switch threads more often until the transaction
-        # ends. The broker and the main process of `mqlite worker` set `is_server`, and keep the
-        # normal interval.
+        # The application's busy threads could keep the GIL from this thread, while other processes
+        # wait for its write lock. So make Python switch threads more often during the transaction.
+        # mqlite's own server processes normally run no application threads, and skip this.
         if has_other_processes and not self._coordinator.is_server:
             self._gil_switch_interval.shorten()
         try:
@@ -507,7 +506,7 @@ class Committer:
             return BUSY
         self.is_write_lock_contended = False
         # Only another mqlite process can have changed queues or topics.
-        if has_other_processes or self._name_cache.needs_verification:
+        if has_other_processes or self._name_cache.may_be_stale:
             self.external_commits.validate_name_cache()
         self._space_guard.record_size_before_writes()
         return None

@@ -43,7 +43,7 @@ class DiskFullRecovery:
         self._wal = wal
 
     def checkpoint(self) -> None:
-        """Runs a checkpoint without releasing the reserve."""
+        """Runs a checkpoint, and measures the free space. `for_send=True` keeps the reserve."""
         if self.reclaimer is not None:
             self.reclaimer.free_disk_space(for_send=True)
 
@@ -58,8 +58,9 @@ class DiskFullRecovery:
             # process has not counted. So assume that a checkpoint has something to copy.
             self._wal.assume_uncopied_commits()
         if isinstance(error, GrowthRefused):
-            # mqlite itself refused the commit, to protect the space that must stay free. Retry once
-            # after a checkpoint, and after that only if truncating the WAL frees space.
+            # mqlite itself refused the commit, to protect the space that must stay free. So keep
+            # the reserve. The first retry needs only a checkpoint. Further retries happen only if
+            # truncating the WAL frees space.
             self.checkpoint()
             return is_first_failure or (
                 has_attempts_left and self.reclaimer.truncate_wal_to_free_space()

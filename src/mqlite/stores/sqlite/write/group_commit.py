@@ -12,9 +12,8 @@ A ticket runs alone, *outside the group*, in these cases:
 - A ticket in the group is short of disk space, which can be freed only between transactions. The
   group is then rolled back on purpose, and each ticket is retried alone.
 
-Sends are treated differently from other operations when the disk is nearly full. mqlite keeps some
-disk space in reserve, so that consumers can still empty the queues. A send may not use that space.
-Every operation with a nonzero estimated size counts as a send.
+mqlite keeps some disk space in reserve, so that consumers can empty the queues on a full disk. A
+*send*, which here means any operation with a nonzero estimated size, may not use that space.
 """
 
 from __future__ import annotations
@@ -84,9 +83,8 @@ class GroupCommitter(Committer):
             return
         try:
             self._run_until_group_is_full(backlog, taken)
-            # Measuring the write-ahead log after every commit would be slow. So `_commit` takes an
-            # estimate of the log's growth, and uses it to decide when to measure. Each ticket
-            # counts as one unit of growth, and a large send counts as several.
+            # Estimate how much the write-ahead log grows: one unit for each ticket, and more for a
+            # large send. The estimate decides when the log's real size is next measured.
             write_units = sum(1 + ticket.size_bytes // BYTES_PER_WRITE_UNIT for ticket in taken)
             self._commit(write_units)
         except (sqlite3.Error, TransactionLost):
@@ -121,9 +119,8 @@ class GroupCommitter(Committer):
                 self._run_outside_group(ticket)
             return True
 
-        # Leave the operation to the group if it will probably write. A send always writes. A
-        # receive writes only if its queue has messages. The committer remembers which queues have
-        # recently got messages, and uses each such hint for one receive.
+        # Leave the operation to the group if it will probably write: if it is a send, or a receive
+        # from a queue that has just got messages.
         is_send = operation.estimated_bytes != 0
         if is_send or self._consume_messages_expected_hint(operation):
             return False

@@ -119,7 +119,8 @@ class LockWait:
         """Whether gaps are likely, so that polling quickly is worthwhile.
 
         Gaps are likely at the start of a wait, and for a while after another connection has
-        committed. This method detects such commits by reading `PRAGMA data_version`.
+        committed. To save queries, this method reads `PRAGMA data_version` once as a baseline, and
+        again only when quick polling has run out. If the value has changed, quick polling goes on.
         """
         now = time.monotonic()
         if self._data_version is not None and now < self._poll_quickly_until:

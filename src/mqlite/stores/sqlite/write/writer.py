@@ -196,7 +196,7 @@ class Writer:
             and not self._loop_stalls.is_stall_likely
         )
 
-    def run_without_waiting(self, operation: Operation[Any], deadline: float) -> None:
+    def submit_cleanup(self, operation: Operation[Any], deadline: float) -> None:
         """Queues a cleanup operation, such as undoing a receive, and does not wait for its result.
         The backlog's limits do not apply to the operation. Raises Closed."""
         if self._thread is None:
@@ -258,16 +258,16 @@ class Writer:
         self._backlog.close()
         deadline = monotonic() + timeout
         if self._thread is None:
-            # A closed backlog still accepts cleanup operations, until `wait_for_tickets` finds the
-            # backlog empty. Normally the writer thread makes that call. That thread was never
-            # started, so make the call here. The call does not block on a closed backlog.
+            # A closed backlog accepts cleanup operations until `wait_for_tickets` finds it empty.
+            # There is no writer thread to make that call, so make it here. It does not block.
             self._backlog.wait_for_tickets()
         if self._thread is not None:  # not `else`, because the thread may have started meanwhile
             self._thread.join(timeout)
             if self._thread.is_alive():
                 return False
         self.bypasses_writer_thread = False
-        # Wait behind the threads that are already waiting for the mutex.
+        # New callers now go to the closed backlog, which refuses them. Wait behind the threads that
+        # are already waiting for the mutex.
         lock_handle = LockHandle(self.mutex)
         with suppress(Unavailable):
             self._wait_for_mutex(lock_handle, deadline)
