@@ -85,6 +85,7 @@ def list_recent_stats(
     """Returns each queue's statistics. The counts may be cached, but the list of queues and their
     pause states are always current."""
     overviews, _counted_at_ms = yield from database.recent_counts.get(_count_queues)
+    # Count again if a queue has been created, deleted, paused or resumed since the cached count.
     queues: list[catalog.Queue] = yield catalog.all_queues()
     current_pause_states = [
         (q.name, q.paused, q.topic_paused) for q in sorted(queues, key=lambda q: q.name)
@@ -96,7 +97,8 @@ def list_recent_stats(
 
 
 def _count_queues() -> TransactionPlan[tuple[list[QueueOverview], int]]:
-    """Returns each queue's statistics, and the number of rows scanned, which the cache needs."""
+    """Returns each queue's statistics, and the number of rows scanned. The cache uses that number
+    to decide whether the result is worth keeping."""
     overviews: list[QueueOverview] = yield inventory.list_stats()
     return overviews, sum(queue.total for queue in overviews)
 

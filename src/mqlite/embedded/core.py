@@ -167,8 +167,8 @@ class OpenDatabase:
     def submit_publish(
         self, topic: catalog.Topic, message: Publication, result_sink: ResultSink, *, wait: bool
     ) -> None:
-        """Starts publishing a message, without the cost of creating an asyncio task. The topic's
-        subscriptions must have no filters.
+        """Starts publishing a message, without the cost of creating an asyncio task. This method
+        evaluates no filters, so use it only if the topic's subscriptions have none.
 
         With `wait`, `result_sink` gets the result after the commit. Without `wait`, it gets the
         result once the message is in `publish_buffer`.
@@ -191,13 +191,13 @@ class OpenDatabase:
             if isinstance(target, catalog.Topic)
             else None
         )
-        # Buffer a publish whose caller does not wait for the commit. But do not buffer while the
-        # program is exiting, because nothing would flush the buffer.
+        # A publish goes into the buffer, unless its caller waits for the commit, or the program is
+        # exiting and nothing would flush the buffer.
         if isinstance(request, Publish) and not (request.wait or self.publish_buffer.exiting):
             return self._publish_buffered(request, target, routes)
         operation = self.send_builder.build_operation(request, request.messages, routes)
         # Some stores can save commits by merging the sends of several threads into one transaction.
-        # `merge_spec` tells the store how to merge this send.
+        # A `merge_spec` allows that for this send.
         if self.store.merges_operations and len(request.messages) == 1 and target is not None:
             operation.merge_spec = self.send_batcher.build_merge_spec(request, routes)
         try:

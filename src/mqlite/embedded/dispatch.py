@@ -60,7 +60,7 @@ _SKIP_MAINTENANCE: Final = frozenset(
     )
 )
 """`dispatch` normally runs overdue maintenance, such as expiring leases, before a request, so that
-the result shows the current state. These requests skip that step."""
+the result shows the current state. These requests only add data or read a setting, and skip it."""
 _NEEDS_BACKGROUND_THREADS: Final = frozenset(
     (
         receiving.ReceiveDeferred,
@@ -229,7 +229,8 @@ def try_submit(
         return False
     if isinstance(request, receiving.Receive):
         if store.merges_operations:
-            # This store batches concurrent receives, and a batch cannot reserve memory per caller.
+            # This store may merge the receive with others, and then never calls `reserve_memory`.
+            # Only `dispatch_async` makes up for that, by reserving the memory afterwards.
             return False
         database.claimer.submit_claim(request, context.reserve_memory, result_sink, is_only_request)
         return True

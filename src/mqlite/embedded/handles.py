@@ -72,8 +72,8 @@ class _Handle:
 
     def __init__(self, shared_core: SharedCore) -> None:
         self.opened = shared_core
-        """The object that owns the open database, `opened.core`. After a fork, this object opens
-        the database again in the child process. Several handles can share this object."""
+        """Holds the open database as `opened.core`, and reopens it in a forked child process.
+        Several handles can share one `SharedCore`."""
         self._context = LocalContext()
         """The state that belongs to this handle alone. It tracks the handle's *long polls*: calls
         that are blocked while they wait, for example for a message."""
@@ -105,9 +105,8 @@ class _Handle:
         end of a lease as wall-clock time. The wall clock can jump, so the receiver also needs that
         time on the monotonic clock. A result without leases is returned unchanged.
         """
-        # Only the results of receives and renewals contain leases, and only they have a method
-        # `check_leases_after_commit`. Testing for that method is cheaper than `isinstance`, which
-        # would have to import their lazily loaded classes.
+        # Only the results of receives and renewals contain leases. `isinstance` would have to
+        # import their lazily loaded classes, so recognize them by a method that only they have.
         has_leases = hasattr(result, "check_leases_after_commit")
         if not has_leases:
             return result
@@ -160,8 +159,7 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
     @property
     def _needs_round_trips(self) -> bool:
         """Whether the database is on a server."""
-        # Only the stores (database backends) for servers merge concurrent operations, which they do
-        # to save round trips. So `merges_operations` identifies a server.
+        # The store is the database's backend. Only the stores for servers merge operations.
         return self.core.store.merges_operations
 
     def _watch_queues(self, wake: Callable[[], object]) -> tuple[Embedded, StoreWakeups]:

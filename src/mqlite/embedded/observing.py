@@ -140,9 +140,9 @@ class Observer:
         """Reads from the database how many messages all processes have recently sent, completed and
         failed. Returns None if the read fails or is not needed.
 
-        With SQLite, all processes that use the database share their in-memory totals, which already
-        give these numbers. So the read is needed only for the first sample, to fill in the history
-        from before the database was opened.
+        On a database server, every sample needs this read, because the in-memory totals cover only
+        this process. On SQLite, they include the other processes' totals. There, only the first
+        sample needs the read, to fill in the minutes before the database was opened.
         """
         if self._throughput.has_sampled and self._store.location.backend in _SQLITE_BACKENDS:
             return None
@@ -173,11 +173,11 @@ class Observer:
         error_code = ""
         meters = self._store.meters
         meters.merge_other_processes()
-        # A queue that has in-memory totals, but is missing from the count, has been deleted. List
-        # the queues with totals before counting, or a queue that is created in between would look
-        # deleted. Skip this check for cached counts, where a queue may be missing only because it
-        # is newer than the cache.
-        queue_ids_before_count = (
+        # The count also reveals deleted queues: they have in-memory totals, but are missing from
+        # the count. A queue that is newer than the count is missing too, and must not be mistaken
+        # for a deleted one. So check only the queues that have totals before the count begins. A
+        # cached count began at some earlier time, so then check no queue.
+        expected_queue_ids = (
             set() if get_cached_counts else meters.message_events.counted_queue_ids()
         )
         try:
@@ -191,7 +191,7 @@ class Observer:
             error_code = classify_error(error).code
         else:
             self._last_counted_at_ms = counts.taken_at
-            self._update_known_queues(counts, queue_ids_before_count)
+            self._update_known_queues(counts, expected_queue_ids)
         return counts, CollectionStatus(
             state="unavailable" if counts is None else "available",
             last_success_at_ms=self._last_counted_at_ms,
@@ -200,12 +200,12 @@ class Observer:
         )
 
     def _update_known_queues(
-        self, counts: inventory.Inventory, queue_ids_before_count: set[int]
+        self, counts: inventory.Inventory, expected_queue_ids: set[int]
     ) -> None:
         """Remembers the names of the counted queues, and records the queues that have disappeared
         as deleted. This is the only way to learn that another process has deleted a queue."""
         self._queue_names = {queue.id: queue.name for queue in counts.queues}
-        deleted_ids = queue_ids_before_count - {queue.id for queue in counts.queues}
+        deleted_ids = expected_queue_ids - {queue.id for queue in counts.queues}
         for queue_id in sorted(deleted_ids):
             self._store.meters.message_events.record_queue_deleted(queue_id)
 

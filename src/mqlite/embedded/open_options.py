@@ -94,7 +94,8 @@ def _validate_positive(value: int, field: str) -> int:
 
 
 def _check_result_limit(limit: int, max_message_bytes: int) -> None:
-    """The default for `max_result_bytes` is also its minimum."""
+    """Checks `max_result_bytes`. Its default is also its minimum, and is therefore allowed even if
+    `max_message_bytes` is smaller."""
     checks.validate_integer(
         limit, "max_result_bytes", DEFAULT_MAX_RESULT_BYTES, MAX_CONFIGURABLE_RESULT_BYTES
     )

@@ -56,7 +56,8 @@ publisher alive even if the program no longer refers to the database."""
 
 
 class BufferLimits(NamedTuple):
-    """The capacity of the buffer. While the buffer is empty, it accepts a request of any size."""
+    """The capacity of the buffer. An empty buffer accepts a request that exceeds the capacity,
+    because such a request could otherwise never succeed."""
 
     max_messages: int = 100_000
     max_bytes: int = 256 * 1024 * 1024
@@ -121,7 +122,7 @@ class BackgroundPublisher:
         self._limits = limits
         self._lock = new_lock()
         self._entries: queue.SimpleQueue[BufferEntry | None] = queue.SimpleQueue()
-        """The entries to write. None tells the thread to stop."""
+        """The entries to write. None makes the thread stop."""
         self._closing = False
         self._give_up_at = math.inf
         """The monotonic time at which the thread stops retrying. Only `flush_and_close` makes it
@@ -266,7 +267,7 @@ class BackgroundPublisher:
                     batch.append(entry)
                     message_count += len(entry.messages)
             self._write(batch)
-            if entry is not None:  # None, the signal to stop, may have ended the batch.
+            if entry is not None:  # The inner loop did not meet the signal to stop.
                 if self.pending_messages < _MAX_BATCH_MESSAGES and not self._closing:
                     time.sleep(_BATCH_PAUSE_S)
                 entry = self._entries.get()
@@ -288,8 +289,11 @@ class BackgroundPublisher:
                 self._write([request_entry])
 
     def _write_with_retries(self, batch: Sequence[BufferEntry]) -> Exception | None:
-        """Writes a batch, and retries transient errors until `_give_up_at`. Returns the error if it
-        is permanent, and None after either success or giving up."""
+        """Writes a batch, and retries transient errors until `_give_up_at`.
+
+        Returns a permanent error instead of raising it. None means that the caller has nothing left
+        to do: the batch was written, or time has run out.
+        """
         retry_delay = _FIRST_RETRY_DELAY_S
         outcome_unknown = False
         message_count = sum(len(each.messages) for each in batch)

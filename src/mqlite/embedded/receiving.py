@@ -47,9 +47,8 @@ class MessageClaimer:
         self.store = store
         self._clock = store.clock
         self._last_emptied_queue: dict[str, int] = {}
-        """The queue that the last long poll left empty, as `{name: id}`. `receive` uses this to
-        skip a claim that would probably find nothing. The dict has at most one entry, which a
-        thread can take with an atomic `pop`."""
+        """The queue that the last long poll left empty, as `{name: id}`; see `receive`. There is at
+        most one entry. A dict lets a thread match the name and take the id in one atomic `pop`."""
 
     def _build_claim(
         self,
@@ -113,9 +112,14 @@ class MessageClaimer:
         operation = self._build_claim(request, on_claimed=cleanup.record_claim)
         try:
             deadline = self._deadline(min(request.wait_time_ms, MAX_WAIT_MS))
-            # A waiter is registered under its queue's id. Normally a first claim finds out that id.
-            # But if the previous long poll left this queue empty, the id is already known, and the
-            # first claim would probably find no messages. In that case, skip the first claim.
+            # `deadline` is 0 if the request does not wait. A long poll has three steps:
+            # 1. Claim. Even an empty result has the queue's id.
+            # 2. Register a waiter under that id, and claim again, in case a message has arrived in
+            #    between.
+            # 3. Sleep and claim in turn, until there are messages or the time is up.
+            #
+            # Skip step 1 if the previous long poll left this queue empty. The id is then known, and
+            # the claim would probably find nothing.
             known_queue_id = self._last_emptied_queue.pop(request.queue, 0) if deadline else 0
             skipped_first_claim = known_queue_id != 0
             if skipped_first_claim:
@@ -125,13 +129,9 @@ class MessageClaimer:
                 # claimed messages to `on_abandoned` instead of returning them.
                 claimed = self.store.run(operation, on_abandoned=cleanup.undo_claim_once)
 
-            # The long poll. `deadline` is 0 if the request does not wait.
-            # - The outer loop registers a waiter under the queue's id. It repeats only if the queue
-            #   is deleted and created again, which changes its id.
-            # - The inner loop sleeps until the waiter is woken, and then claims again.
-            #
-            # If the first claim was skipped, this receive has not looked for messages yet. The
-            # outer loop must then run once, even if the deadline has already passed.
+            # Step 2. If step 1 was skipped, this step must run even after the deadline, so that the
+            # receive claims at least once. The loop repeats only if the queue's id changes, because
+            # the queue was deleted and created again.
             while skipped_first_claim or (
                 deadline and self._remaining_ms(claimed, deadline) > 0 and not long_polls.is_stopped
             ):
@@ -140,8 +140,8 @@ class MessageClaimer:
                 cleanup.waiter = waiter
                 self.store.waiters.add_receiver(waiter)
                 long_polls.add(waiter.event)
-                # Claim after registering, so that a message sent in between is not missed.
                 claimed = self.store.run(operation, on_abandoned=cleanup.undo_claim_once)
+                # Step 3.
                 while (remaining_ms := self._remaining_ms(claimed, deadline)) > 0:
                     if claimed.queue_id != waiter.queue_id or long_polls.is_stopped:
                         break
@@ -211,7 +211,7 @@ class MessageClaimer:
         claim = partial(self.store.run_async, operation, on_abandoned=self.undo_claim)
         deadline = self._deadline(wait_ms)
         claimed = await claim()
-        # The two loops work as in `receive`: register, claim again, then wait and claim in turn.
+        # These loops are steps 2 and 3 of `receive`.
         while deadline and self._remaining_ms(claimed, deadline) > 0 and not long_polls.is_stopped:
             with (
                 self.store.waiters.register_task(claimed.queue_id) as waiter,
@@ -237,9 +237,11 @@ class MessageClaimer:
         return self._clock.elapsed() + wait_ms if wait_ms > 0 else 0
 
     def _remaining_ms(self, claimed: ClaimedMessages, deadline: int) -> int:
-        """Returns how many more milliseconds to wait, or 0 if the result is final. A result is
-        final if it has messages, or if it is `replayed`: the client has retried a receive, and gets
-        the earlier result again."""
+        """Returns the time until `deadline`, or 0 if `claimed` should be returned immediately.
+
+        That is so if `claimed` has messages, or is `replayed`: the client has retried a receive,
+        and gets the earlier result again.
+        """
         return 0 if claimed or claimed.replayed else deadline - self._clock.elapsed()
 
 

@@ -22,7 +22,7 @@ MIN_CACHED_ROWS: Final = 20_000
 """A result is cached only if its query scanned more than this many rows."""
 _MIN_REFRESH_AGE_MS: Final = 4_000
 _MAX_AGE_MS: Final = 60_000
-"""An older result is not served; the caller waits for a new one."""
+"""A result that is older than this is not served; the caller waits for a new one."""
 _REFRESH_AGE_FACTOR: Final = 20
 """A result is refreshed once its age is this many times the duration of its query, so slow queries
 run less often."""
@@ -77,7 +77,8 @@ class CountCache:
         self._entries = {}
 
     def _run_and_cache(self, query: CountQuery[T]) -> TransactionPlan[_CacheEntry]:
-        # If `clear` runs during the query, the outdated result goes into the discarded dictionary.
+        # Hold on to the current dictionary. If `clear` replaces it during the query, the outdated
+        # result is then stored in the old dictionary, where it is never read.
         entries = self._entries
         counted_at_ms = self._clock.now()
         began_ms = self._clock.elapsed()

@@ -61,8 +61,11 @@ async def renew_or_postpone_async(store: Store, queue: str, leases: list[Lease])
 
 
 def _lock_timeout_s(store: Store) -> float:
-    """Returns how long to wait for the write lock. The timeout is shorter during a postponement,
-    because a worker must try to renew the leases of all its queues before the postponement ends."""
+    """Returns how long to wait for the write lock.
+
+    A worker renews the leases of each queue separately, so its waits add up. During a postponement,
+    each wait is kept short, so that all queues get their turn before the postponement ends.
+    """
     postponed_until = store.postpone_expiry(until=_KEEP_POSTPONEMENT)
     return (
         _LOCK_TIMEOUT_WHILE_POSTPONED_S if postponed_until > store.clock.now() else _LOCK_TIMEOUT_S

@@ -4,8 +4,8 @@ Most requests become an *operation*, which is one transaction; see `operation_bu
 become a *plan*; see `build_plan`. A plan is a generator that yields operations, and slow functions
 (`BlockingCall`) to run outside any transaction.
 
-A request's `limit` that is out of range is clamped here, because existing broker clients rely on
-that. The Python API refuses such a value earlier, in `mqlite.requests`.
+If a request's `limit` (how many items to list) is out of range, it is clamped and not refused,
+because existing HTTP clients rely on that. The Python API refuses such a value before it gets here.
 """
 
 from __future__ import annotations

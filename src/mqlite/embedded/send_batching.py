@@ -8,7 +8,7 @@ two ways:
 
 - For async code, `SendBatcher` collects the sends of one event loop iteration into one operation.
 - For sync code, a store that talks to a server collects the sends of different threads.
-  `SendBatcher.build_merge_spec` tells the store how to combine those sends.
+  `SendBatcher.build_merge_spec` describes how to combine those sends.
 
 A send goes to a queue or to a topic. A topic copies each message to those of its subscriptions
 whose filters accept the message. The message's *routes* list those subscriptions.
@@ -110,8 +110,8 @@ class SendBatch:
         """Submits the batch to the store. Sends that are canceled before the operation starts are
         left out.
 
-        `is_only_request` tells the store that this loop iteration is not expected to submit another
-        batch.
+        `is_only_request` means that this loop iteration is not expected to submit another batch, so
+        the store need not wait for one.
         """
         messages = [pending.message for pending in self.sends]
         estimated_bytes = estimate_bytes(messages)
@@ -121,9 +121,8 @@ class SendBatch:
             "send",
             self._create_steps,
             estimated_bytes=estimated_bytes,
-            # One send may need a lock that another transaction holds, and must not delay the other
-            # sends. With this flag, the store may report LockContended instead of waiting.
-            # `set_exception` then retries each send separately.
+            # If one send had to wait for a lock, the whole batch would wait. This flag lets the
+            # store report LockContended instead. `set_exception` then retries each send separately.
             combines_requests=len(self.sends) > 1,
             is_quick=True,  # It may run on the event loop's thread.
             # SQLite can run a single insert without an explicit transaction.
@@ -156,6 +155,7 @@ class SendBatch:
             pending = self._started_sends[index]
             if not pending.result_sink.done():
                 pending.result_sink.set_exception(conflict)
+        # The sends that have just failed are now `done()`, so this loop skips them.
         for pending, result in zip(self._started_sends, results, strict=True):
             if not pending.result_sink.done():
                 pending.result_sink.set_result([result])

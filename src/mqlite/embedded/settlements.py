@@ -58,7 +58,7 @@ def _fail_fast_for_worker(operation: Operation[Any], lock_token: str) -> None:
     operation.fail_fast_if_locked = is_worker_token(lock_token)
 
 
-def _record_uncounted_run(
+def _with_uncounted_run(
     operation: Operation[T], request: Any, outcome: AttemptOutcome
 ) -> Operation[T]:
     """Returns an operation that also records the request's report as an uncounted run. Returns the
@@ -110,7 +110,7 @@ def _abandon(request: settling.Abandon) -> Operation[bool]:
     )
     _fail_fast_for_worker(operation, request.lock_token)
     if request.snooze:
-        return _record_uncounted_run(operation, request, outcome="snoozed")
+        return _with_uncounted_run(operation, request, outcome="snoozed")
     return operation
 
 
@@ -130,7 +130,7 @@ def _reject(request: settling.Reject) -> Operation[None]:
 def _defer(request: settling.Defer) -> Operation[None]:
     operation = settle.defer(request.queue, request.seq_number, request.lock_token)
     _fail_fast_for_worker(operation, request.lock_token)
-    return _record_uncounted_run(operation, request, outcome="deferred")
+    return _with_uncounted_run(operation, request, outcome="deferred")
 
 
 def _release(request: settling.Release) -> Operation[None]:
@@ -138,7 +138,7 @@ def _release(request: settling.Release) -> Operation[None]:
         request.queue, request.seq_number, request.lock_token, request.after_ms
     )
     _fail_fast_for_worker(operation, request.lock_token)
-    return _record_uncounted_run(operation, request, outcome="released")
+    return _with_uncounted_run(operation, request, outcome="released")
 
 
 def _release_batch(request: settling.ReleaseBatch) -> Operation[Any]:
@@ -160,7 +160,7 @@ def _renew(request: settling.Renew) -> Operation[Any]:
     operation = renew.renew(request.queue, request.seq_number, request.lock_token, request.durable)
     # A renewal has a report only if the job's run was interrupted and the worker is keeping the
     # message's lease.
-    return _record_uncounted_run(operation, request, outcome="interrupted")
+    return _with_uncounted_run(operation, request, outcome="interrupted")
 
 
 def _renew_batch(request: settling.RenewBatch) -> Operation[Any]:
@@ -177,7 +177,7 @@ def _park(request: resumable.Park) -> Operation[None]:
         request.name,
         request.after_ms,
     )
-    return _record_uncounted_run(operation, request, outcome="released")
+    return _with_uncounted_run(operation, request, outcome="released")
 
 
 def gather(request: resumable.Gather, max_bytes: int) -> Operation[None]:
@@ -185,7 +185,7 @@ def gather(request: resumable.Gather, max_bytes: int) -> Operation[None]:
     operation = parking.gather(
         request.queue, request.seq_number, request.lock_token, request.name, request.jobs, max_bytes
     )
-    return _record_uncounted_run(operation, request, outcome="released")
+    return _with_uncounted_run(operation, request, outcome="released")
 
 
 def _save_checkpoint(request: resumable.SaveCheckpoint) -> Operation[bool]:

@@ -108,8 +108,9 @@ class SharedCore:
     def close(self) -> None:
         """Closes the database for good; see `OpenDatabase.close`. A child that has not reopened the
         database leaves its parent's `OpenDatabase` untouched."""
-        # An in-memory database is never reopened, so even a child closes the original.
-        if self._pid_at_open == forks.reset_if_forked_and_get_pid() or self.reopen_target is None:
+        was_opened_by_this_process = self._pid_at_open == forks.reset_if_forked_and_get_pid()
+        # An in-memory database is never reopened, so the inherited one is all that a child has.
+        if was_opened_by_this_process or self.reopen_target is None:
             self._database.close()
         else:
             _inherited_databases.append(self._database)

@@ -111,10 +111,10 @@ class ThroughputEstimator:
         is_first_read = self.traffic_position is None
         self.traffic_position = traffic.position
         if is_first_read and self.has_sampled:
-            # All earlier reads of the database failed, so this read covers the whole past day.
-            # Adding a day of events to the current sample would show a false peak. It is also too
-            # late to reconstruct past minutes, because the history only accepts newer samples. So
-            # discard this traffic.
+            # Discard this traffic. The first successful read covers the whole past day, and
+            # normally serves to reconstruct past minutes. But here the earlier reads failed, and
+            # samples were taken without them. The history cannot insert minutes before those
+            # samples, and putting a day of events into the current sample would show a false peak.
             return {}
         return _group_by_sample_time(
             traffic, queue_ids_by_name, now, spread_over_minutes=not self.has_sampled
@@ -142,9 +142,9 @@ class ThroughputEstimator:
     ) -> _MetricCounts:
         """Estimates one sample, by taking the largest count among the sources for each queue and
         metric. Call this method once for each sample, oldest first."""
-        # Workers report late, so a report may repeat events that the last sample already counted.
-        # Suppose that sample counted 10 completions, of which workers had reported only 7. Then 3 of
-        # the completions that workers report for this sample are not new, and are subtracted.
+        # Workers report late, so a report may repeat events that the previous sample has counted.
+        # Suppose that the rows showed 10 completions for that sample, but workers had reported only
+        # 7. The other 3 are in this sample's reports, and must not be counted again.
         from_workers = traffic.from_workers - self._unreported_by_workers
         # The union of Counters keeps the maximum of each key.
         estimate = traffic.from_rows | from_workers | from_counters

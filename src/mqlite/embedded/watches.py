@@ -32,8 +32,8 @@ from mqlite.stores.waiters import TaskWaiter, ThreadWaiter
 from mqlite.types.limits import MAX_WAIT_MS
 
 _NO_QUEUE: Final = 0
-"""A placeholder for the `queue_id` argument of a waiter. That argument matters only to waiters that
-receive messages, and the waiters in this file never do. No real queue has this id."""
+"""An id that no queue has. It fills a waiter's `queue_id` argument, which matters only for
+receiving messages. It also serves as a dummy channel."""
 
 
 class _Condition:
@@ -73,17 +73,19 @@ class _QueueCondition(_Condition):
     def _update_channels_and_check(self, states: list[readiness.QueueState]) -> bool:
         """Sets `channels` from the queues' ids, and returns whether there is news for the client.
 
-        News is a ready message or a missing queue that the client has not heard about yet. To show
-        what it has heard, the client repeats its previous response in the request. `request.known`
-        maps each queue to a marker that identifies the first ready message in that queue.
-        `request.missing` lists the queues that did not exist.
+        The client calls in a loop, and each request repeats what the previous response said:
+
+        - `request.known` has a *marker* for each queue, which identifies its first ready message.
+        - `request.missing` lists the queues that did not exist.
+
+        News is a different marker, or another missing queue.
         """
         # An empty list would mean "not known yet", so use a dummy channel if no queue exists.
         self.channels = [state.id for state in states] or [_NO_QUEUE]
         current = self.to_response(states)
-        # Once the poll has slept, any ready message counts as news. For example, the client knows
-        # that message A is first in the queue, and the arrival of message B wakes the poll. The
-        # marker still identifies A, so comparing markers would hide B from the client.
+        # Once the poll has slept, ignore the client's markers, so that any ready message is news.
+        # Suppose that the client knows of message A, and the arrival of message B wakes the poll. A
+        # is still first, so the marker is unchanged, and the client would not hear of B.
         known_markers = {} if self.has_waited else self._request.known
         has_new_message = any(
             known_markers.get(queue) != marker for queue, marker in current.ready.items()
@@ -151,7 +153,7 @@ def watch(store: Store, request: WatchRequest[Any], long_polls: LongPollStopper)
             result = store.run(condition.query)
             if condition.check_result(result):
                 break
-            wait_until = _end_of_next_wait(store, deadline, long_polls)
+            wait_until = _wall_clock_deadline(store, deadline, long_polls)
             if wait_until is None:
                 break
             if waiter.watched_channels:
@@ -181,7 +183,7 @@ async def watch_async(store: Store, request: WatchRequest[Any], long_polls: Long
             result = await store.run_async(condition.query)
             if condition.check_result(result):
                 break
-            wait_until = _end_of_next_wait(store, deadline, long_polls)
+            wait_until = _wall_clock_deadline(store, deadline, long_polls)
             if wait_until is None:
                 break
             if waiter.watched_channels:
@@ -192,7 +194,7 @@ async def watch_async(store: Store, request: WatchRequest[Any], long_polls: Long
     return condition.to_response(result)
 
 
-def _end_of_next_wait(store: Store, deadline: int, long_polls: LongPollStopper) -> int | None:
+def _wall_clock_deadline(store: Store, deadline: int, long_polls: LongPollStopper) -> int | None:
     """Returns the wall-clock time, in epoch milliseconds, until which the poll may sleep.
 
     `deadline` is on the monotonic clock. Returns None if the deadline has passed. Raises Closed if

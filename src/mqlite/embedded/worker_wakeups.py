@@ -110,9 +110,9 @@ class StoreWakeups:
         for state in states:
             self.after_claim(state.name, state.id)
             if state.next_delivery:  # the queue has a claimable message
-                # The store may have woken no other receiver for this message. So treat the message
-                # as a wake-up that this worker has collected. If the worker does not claim the
-                # message, `pass_on_wakeups` then wakes another receiver.
+                # `before_claim` has just discarded any wake-up for this message, but no claim has
+                # followed. So restore the wake-up. If the worker does not claim the message,
+                # `pass_on_wakeups` then wakes another receiver.
                 waiter = self._waiter_by_queue[state.name]
                 self._unused_wakeups[state.name] = waiter
                 waiter.woken = True  # `unregister` passes on only a woken waiter's wake-up.
@@ -145,8 +145,11 @@ class StoreWakeups:
             self._store.waiters.unregister(self._cancellation_waiter)
 
     def _replace_waiter(self, queue: str, queue_id: int) -> None:
-        """Replaces the queue's waiter. The store wakes waiters in the order of their registration,
-        so the other receivers of this process get their turn before this worker does."""
+        """Registers a new waiter for the queue, and discards the old waiter and its wake-up.
+
+        The store wakes waiters in the order of their registration, so this also moves the worker
+        behind the other receivers of this process.
+        """
         waiters = self._store.waiters
         self._unused_wakeups.pop(queue, None)
         old_waiter = self._waiter_by_queue.get(queue)

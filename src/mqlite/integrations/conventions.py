@@ -160,8 +160,9 @@ def _message_with_trace_context(message: M, context: Mapping[str, str]) -> M:
     if has_own_context:
         return message
     if isinstance(message, Publication) and message.idempotency_key:
-        # A retry with the same idempotency key is refused if its properties differ. The trace
-        # context changes with each try, so add only `TRACE_PROPERTIES`, which are not compared.
+        # If the application publishes with the same idempotency key again, mqlite requires the same
+        # properties, except for those in `TRACE_PROPERTIES`. The trace context differs each time,
+        # so add only those exempt properties.
         context = {name: value for name, value in context.items() if name in TRACE_PROPERTIES}
     return replace(message, properties={**context, **message.properties})
 

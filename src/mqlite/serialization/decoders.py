@@ -38,9 +38,8 @@ class _MsgspecSupport(NamedTuple):
     is_complete: bool
     """Whether msgspec can decode the whole type without help."""
     custom_classes: Sequence[Any] = ()
-    """The custom classes that were found inside the type, such as `Path` in `list[Path]`. The
-    search is skipped if the type is itself a pydantic class, or if msgspec refuses to inspect the
-    type. The sequence is then empty, although `is_complete` is False."""
+    """The custom classes inside the type, such as `Path` in `list[Path]`. Also empty if the type
+    was not searched, because it is itself a pydantic class or msgspec refuses to inspect it."""
 
 
 def describe_mismatch(error: Exception) -> str:
@@ -122,9 +121,8 @@ def make_annotation_decoder(annotation: Any) -> Callable[[bytes], Any]:
         if not is_union:
             raise
         support = _MsgspecSupport(is_complete=False)
-    # Prefer the hook to `make_decoder`, whose choice depends on whether pydantic is imported. A
-    # process that has imported pydantic must decode a value in the same way as a process that has
-    # not.
+    # Use the hook if all custom classes are paths or models. `make_decoder` would prefer pydantic,
+    # but only where it is imported, so two processes could decode the same value differently.
     classes = support.custom_classes
     if classes and all(_is_path(each) or _is_pydantic_model(each) for each in classes):
         return msgspec.json.Decoder(annotation, dec_hook=_decode_custom).decode

@@ -31,7 +31,8 @@ def first_difference(sent: Any, received: Any, path: str, require_same_types: bo
     parts = _paired_parts(sent, received)
     if parts is None:
         has_vanished = received is None or received is _MISSING
-        # `!=` proves a change only between values of the same type, if that type defines equality.
+        # The values compared unequal above. That alone proves no change: they may only have
+        # different types, or their class may lack `__eq__` and compare by identity.
         is_reliably_unequal = type(sent) is type(received) and _has_equality(type(sent))
         return path if has_vanished or is_reliably_unequal else ""
     for segment, sent_part, received_part in parts:
@@ -52,7 +53,7 @@ def _loses_type(sent: Any, received: Any) -> bool:
     if isinstance(received, list):
         return not isinstance(sent, list | tuple)  # a set, for example, became a list
     if isinstance(received, bytes | bytearray):
-        return True  # a string was decoded as base64
+        return True  # a string was taken for base64, and arrived as bytes
     if _field_names(sent) is not None:
         return type(sent) is not type(received)  # an object arrived as another class
     # A value such as a datetime or a UUID became a JSON scalar.

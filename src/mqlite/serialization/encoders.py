@@ -43,9 +43,11 @@ def check_size(size: int, limit: int) -> None:
 
 
 def check_estimated_size(values: Iterable[Any], get_limit: Callable[[], int]) -> None:
-    """Raises MessageTooLarge if the first few strings and bytes in these values exceed the limit.
+    """Raises MessageTooLarge if the first few strings and bytes in these values already exceed
+    `get_limit()` bytes. `get_limit` may be slow, so it is called only for large values.
 
-    Call this before `to_json`, because the JSON can be six times as large as the values.
+    Call this before `to_json`, to avoid encoding a huge value. With escapes, the JSON can take six
+    times as much memory as the value.
     """
     size = 0
     pending = [*values]

@@ -33,9 +33,9 @@ def build_json_decoder(adapter: Any) -> Callable[[bytes], Any]:
     """Returns a function that decodes JSON with a pydantic `TypeAdapter`."""
     validate: Callable[..., Any] = adapter.validate_json
     schemas = [*_nested_schemas(adapter.core_schema)]
-    # Skip the translation if the type does not need it. The translation also needs the option
-    # `by_name`, which lets validation find a field by its name as well as by its alias. pydantic
-    # has that option only since version 2.11.
+    # Skip the translation if the type does not need it, or if pydantic is older than 2.11. Those
+    # versions lack the option `by_name`, which the translation relies on: it lets validation find a
+    # field by its name as well as by its alias.
     if not any(map(_is_asymmetric, schemas)) or "by_name" not in validate.__annotations__:
         return validate
     translator = _Translator({schema["ref"]: schema for schema in schemas if "ref" in schema})
@@ -78,7 +78,7 @@ def _is_asymmetric(schema: Schema) -> bool:
     """Returns whether pydantic writes this schema differently from how it reads it."""
     if schema["type"] not in _RECORD_TYPES:
         return bool(schema["type"] == "json")
-    # A pydantic dataclass is encoded by msgspec, which ignores aliases.
+    # Unlike a model, a pydantic dataclass is sent as msgspec writes it, which ignores aliases.
     written_without_aliases = schema["type"] == "dataclass-args"
     return bool(schema.get("computed_fields")) or any(
         field.input_keys != [field.output_key]

@@ -286,8 +286,9 @@ class App:
         # A route is one task's message handler, together with its timeout and retry rules.
         routes = self._registry.routes.values()
         has_async_task = any(is_async(route.handler) for route in routes)
-        # If the whole worker is killed, a prefetched job loses an attempt without having started.
-        # A task that may not restart after a crash would then never run, so it rules out prefetch.
+        # To prefetch is to take jobs from the queue before the worker is free to run them. If the
+        # worker is then killed, each of these jobs has used up an attempt without starting. A job
+        # with only one attempt would never run. So prefetch only if every task allows a retry.
         may_prefetch = all(route.may_restart_after_crash for route in routes)
         for queue in self.queues:
             options: RunOptions = {"concurrency": self._concurrency}
@@ -324,8 +325,8 @@ class App:
             import_module(module)
 
     def _warn_of_low_delivery_limits(self) -> RequestGenerator[None]:
-        """Warns if a queue, such as one created by hand, allows fewer deliveries than a task has
-        attempts."""
+        """Warns if a task cannot use all its attempts. Each attempt is one delivery of the job's
+        message, and a queue that the app did not create may allow too few deliveries."""
         try:
             stored_queues = yield list_queues()
         except PermissionDenied:

@@ -94,11 +94,10 @@ class ArgumentCodec:
         self._task_name = task_name
         self._function = function
         self._is_decorated = is_wrapped(function)
-        # `lenient` makes a parameter optional if a decorator might supply its argument.
+        # The parameters that callers see, after the function's decorators are applied. A decorator
+        # might supply some arguments itself, so `lenient` makes those parameters optional.
         signature = effective_signature(function, lenient=True)
         self._signature_codec = _SignatureCodec(task_name, function, signature)
-        """The codec for the parameters that callers see, after the function's decorators are
-        applied."""
         self._legacy_codec = _SignatureCodec(task_name, function, undecorated_signature(function))
         """The codec for messages from mqlite 0.2.0, which used the parameters of the undecorated
         function."""
@@ -235,8 +234,8 @@ class _SignatureCodec:
             for parameter, body_key, value in arguments
         ]
         size = sum(map(len, encoded_values))
-        # Avoid opening the database for a body of ordinary size. If the database's limit is lower
-        # than the default, the body is still refused later, when the job is enqueued.
+        # `get_max_body_bytes` may have to open the database, so call it only for a large body. A
+        # smaller body is cheap to decode, and its size is checked when the job is enqueued.
         if size > DEFAULT_MAX_MESSAGE_BYTES:
             check_size(size, get_max_body_bytes())
 
@@ -280,6 +279,7 @@ class _SignatureCodec:
         if not body.args and [*body.kwargs] == self._fast_path_names:
             return tuple(map(self._decode_value, body.kwargs, body.kwargs.values())), {}
         args, kwargs = self.decode_with_positional_count(body, positional_count=0)
+        # Binding moves every argument that can be positional into `bound.args`.
         bound = self._signature.bind(*args, **kwargs)
         return bound.args, bound.kwargs
 
@@ -304,6 +304,7 @@ class _SignatureCodec:
             keyword: self._decode_value(self._parameter_for_keyword(keyword), raw)
             for keyword, raw in body.kwargs.items()
         }
+        # Move the arguments that were passed by position, but stored by name, back into `args`.
         for parameter in self._positional_names[len(args) : positional_count]:
             if parameter not in kwargs or parameter not in self._keyword_names:
                 break

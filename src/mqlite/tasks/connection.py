@@ -70,7 +70,8 @@ class AppConnection:
         self.factory = HandleFactory(location, token, schema, max_result_bytes)
         self._mq: MQ | None = self.factory.user_handle
         self._open_locks: dict[object, threading.Lock] = {}
-        """Locks that keep two threads from opening `_mq` at the same time."""
+        """Locks that keep two threads from opening `_mq` at the same time. The property `mq`
+        explains why one lock is not enough."""
         self._async_handles_by_loop: dict[Any, _CachedAsyncHandle] = {}
         """The async handles, by event loop. A broker's client works on only one loop, so each loop
         gets its own client. A database handle works on all loops, and is stored under None."""
@@ -178,7 +179,7 @@ class AppConnection:
         all of the app's missing queues, and tries again.
         """
         refuse_async_connection(transaction)
-        handle = self.mq if transaction is None else self._handle_in(transaction)
+        handle = self.mq if transaction is None else self._handle_in_transaction(transaction)
         try:
             return run_requests(handle, jobs.Enqueue(jobs=new_jobs))
         except NotFound:
@@ -195,8 +196,8 @@ class AppConnection:
             handle: Any = await self.async_handle()
         elif is_async_connection(transaction):
             if self._mq is None and is_postgres_connection(transaction):
-                await self.async_handle()  # otherwise `_handle_in` blocks the loop to open `mq`
-            handle = self._handle_in(transaction)
+                await self.async_handle()  # opens `mq` in a thread, or the next call would block
+            handle = self._handle_in_transaction(transaction)
         else:
             # A sync connection must stay on this thread, so use it here even if it blocks the loop.
             return self.enqueue(new_jobs, queue_names, transaction)
@@ -209,14 +210,14 @@ class AppConnection:
 
     def signal_in_transaction(self, request: Request[Job], transaction: Any) -> Job:
         """Runs a request that sends a signal to a job, inside the user's transaction."""
-        return run_requests(self._handle_in(transaction), request)
+        return run_requests(self._handle_in_transaction(transaction), request)
 
     async def signal_in_transaction_async(self, request: Request[Job], transaction: Any) -> Job:
         if is_postgres_connection(transaction):
-            await self.async_handle()  # otherwise `_handle_in` blocks the loop to open `mq`
-        return await run_requests_async(self._handle_in(transaction), request)
+            await self.async_handle()  # opens `mq` in a thread, or the next call would block
+        return await run_requests_async(self._handle_in_transaction(transaction), request)
 
-    def _handle_in(self, transaction: Any) -> Any:
+    def _handle_in_transaction(self, transaction: Any) -> Any:
         """Returns a handle whose requests run inside the user's transaction.
 
         A handle that writes to mqlite's tables on the user's own connection is called an *outbox*.
@@ -230,11 +231,9 @@ class AppConnection:
             and not is_postgres_connection(transaction)
         )
         if is_unopened_sqlite_file:
-            # The file may not have mqlite's tables yet, so the outbox must create them:
-            # - If the user's transaction has not begun, the outbox calls `create_tables`. That
-            #   opens `self.mq`, and opening a database creates the tables.
-            # - If the transaction has begun, opening `self.mq` could block on the transaction's
-            #   write lock. The outbox then creates the tables inside the transaction.
+            # The file may not have mqlite's tables yet. Opening `self.mq` creates them, but could
+            # block on the write lock of the user's transaction. So this outbox opens `self.mq` only
+            # if the transaction has not begun, and otherwise creates the tables in the transaction.
             from mqlite.embedded.joined import outbox_creating_tables
 
             return outbox_creating_tables(

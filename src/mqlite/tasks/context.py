@@ -317,11 +317,11 @@ class TaskContext:
         return self._cached_job_run.park_outcome if self._cached_job_run else None
 
     def _mark_records_that_caused(self, error: BaseException) -> None:
-        """If the stored outcome of a wait caused `error`, marks that outcome as replaceable.
+        """If a *record*, the stored outcome of a wait, caused `error`, marks it as replaceable.
 
-        For example, `wait_signal` times out, and the task does not catch the error. The timeout is
-        stored in a record, so every later run would fail in the same way. The mark allows a manual
-        retry of the job, or a new signal, to replace the record.
+        For example, `wait_signal` times out, and the task does not catch the error. Every later run
+        would read the stored timeout, and fail in the same way. The mark allows a manual retry of
+        the job to discard the timeout, and wait again.
         """
         if self._cached_job_run:
             self._execute(self._cached_job_run.mark_fatal_records(error))
@@ -343,7 +343,7 @@ class TaskContext:
         """Executes the database requests of a wait. If the wait parks the job, any async steps that
         are still running finish first."""
         if self.message is None:
-            # Only `await_signal` gets here outside of a job. Its generator raises InvalidArgument.
+            # Waiting outside of a job is an error, which the generator raises when it is run.
             return self._execute(requests)
         await asyncio.sleep(0)  # let concurrent steps start before the job can be parked
         async with self._job_run.finish_steps_before_parking():
@@ -434,11 +434,11 @@ class TaskContext:
         """Executes requests synchronously, on the database or broker that delivered the message."""
         message = self.message
         if message is None:
-            # Outside of a job, the generators yield no request, so they need no runner.
+            # Outside of a job, the generators yield no request, so they need no database.
             return run_requests(None, requests)  # type: ignore[arg-type]
         if not isinstance(message, AsyncMessage):
             return run_requests(message._runner, requests)
-        with message.mq.blocking() as sync_mq:
+        with message.mq.blocking() as sync_mq:  # an async task has called a sync method
             return run_requests(sync_mq, requests)
 
     async def _execute_async(self, requests: RequestOrGenerator[T]) -> T:

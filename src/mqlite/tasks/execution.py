@@ -1,7 +1,7 @@
 """Wraps a task's function in the message handler that a worker calls for each attempt.
 
-The handler calls the function, and applies the task's retry rules. It tells the worker what to do
-with the job by returning or raising an outcome: `Abandon` retries the job, and `Reject` fails it
+The handler calls the function, and applies the task's retry rules. It decides what the worker does
+with the job by returning or raising an *outcome*: `Abandon` retries the job, and `Reject` fails it
 for good.
 
 A task can pause, for example to sleep for a day, without occupying a worker. This is called
@@ -69,15 +69,15 @@ def build_task_route(
                     result = asyncio.run(result)
             except BaseException as error:
                 if not _is_parking(context, error):
-                    # The error may come from a stored record, such as "this wait timed out". Every
-                    # later run would read that record and fail again. So mark the record as the
-                    # cause, which allows a manual retry of the job to replace the record.
+                    # The error may come from a wait's record, such as "this wait timed out". Every
+                    # later run would read that record and fail again. Marking the record allows a
+                    # manual retry of the job to discard the timeout, and wait again.
                     context._mark_records_that_caused(error)
                     _raise_translated_error_if_any(error, context, retry_policy)
                     raise
             if not context._park_outcome and isinstance(result, Reject):
                 context._mark_records_that_caused(result)
-            # A task that has reached a wait is parked, even if it caught `Parked` and returned.
+            # If the task has asked to park, park it, even if it caught `Parked` and returned.
             return context._park_outcome or _apply_retry_policy(result, message, retry_policy)
 
     async def async_handler(message: Any) -> Any:

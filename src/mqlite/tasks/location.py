@@ -77,8 +77,8 @@ class HandleFactory:
                 DEFAULT_MAX_RESULT_BYTES,
                 MAX_CONFIGURABLE_RESULT_BYTES,
             )
-        # Warn about options that have no effect on this location. If there is no location, the
-        # warnings depend on the environment, so `_open_own_database` logs them later.
+        # Warn about options that have no effect on this location. Without a location, the
+        # environment decides at first use, so the warnings wait until `_open_own_database`.
         if location is not None:
             for warning in self._option_warnings():
                 warn_at_user_code(warning)
@@ -191,8 +191,8 @@ class HandleFactory:
                 return partial(mqlite.connect, cli_endpoint, token=self._token)
             return None
         # Neither the app nor the command names a broker, so the worker opens a database. The
-        # command does not know the app's options or base directory. So the app opens the database
-        # if it has options, or if its base directory is not the current directory.
+        # command would ignore the app's options, and resolve a relative path against the current
+        # directory. If either makes a difference, the app must open the database.
         has_own_options = self.schema != DEFAULT_SCHEMA or self._token or self._max_result_bytes
         if has_own_options or self._base_directory != current_directory():
             return self._open_own_database

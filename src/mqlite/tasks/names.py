@@ -31,7 +31,8 @@ def default_name(function: Callable[..., Any]) -> str:
 
 def _packages_of_script(function: Callable[..., Any]) -> list[str]:
     """Returns the packages that contain the function's file, outermost first, if that file runs as
-    a script. The current directory and those above it are left out."""
+    a script. For `python shop/billing/tasks.py`, they are ["shop", "billing"]. The current
+    directory and those above it are left out."""
     module = sys.modules.get(function.__module__)
     is_main = function.__module__ in ("__main__", "__mp_main__")
     is_script = is_main and not getattr(module, "__spec__", None)  # `python -m` sets a spec
@@ -106,9 +107,10 @@ class Declaration:
         # The declaring module is being executed again, so it declares all its tasks again.
         if self._declaring_module.is_rerun_of(earlier._declaring_module):
             return True
-        # A newer version has new code under the same name. Two functions with the very same code,
-        # such as two closures from one factory, are different tasks.
-        if self._code is earlier._code or _qualname(self._code) != _qualname(earlier._code):
+        # A newer version is a `def` of the same name that has been compiled again. Two functions
+        # that share one code object, such as two closures from one factory, are different tasks.
+        was_compiled_separately = self._code is not earlier._code
+        if not (was_compiled_separately and _qualname(self._code) == _qualname(earlier._code)):
             return False
         if self._is_interactive_redefinition_of(earlier):
             return True

@@ -34,7 +34,7 @@ def sync_schedules(
 
 
 class _PeriodicTaskSchedules(DeclaredSchedules):
-    """Tells `reconcile` which schedules should exist, and which stored ones to delete."""
+    """The input of `reconcile`: which schedules should exist, and which stored ones to delete."""
 
     def __init__(
         self, declared: Schedules, queues: Collection[str], is_known_task: Callable[[str], bool]

@@ -7,8 +7,9 @@ stored result, so that the task takes the same branch as before.
 
 Three kinds of result raise an error in the task: a timeout, a failed child job, and a signal whose
 value has the wrong type. Suppose that a wait times out, and the task does not catch the error.
-Every retry would read the stored timeout, and fail again. So the record that caused a failure is
-marked as `fatal`, which allows a manual retry or a new signal to replace that record.
+Every retry would read the stored timeout, and fail again. So the worker marks the record that
+caused the failure, which allows a manual retry or a new signal to replace that record. A record
+whose error the task has handled must not be marked. This module distinguishes the two cases.
 
 A task can also run *steps*: function calls whose results the job stores. The class `JobStep`
 represents the stored result of either a step or a wait.
@@ -35,28 +36,27 @@ class RecordErrorTracker:
 
     def __init__(self) -> None:
         self._raised: list[_RecordError] = []
-        self._pending_error: BaseException | None = None
-        """The latest error from a record. It is cleared when the task moves on to a step or another
-        wait."""
+        self._error_just_raised: BaseException | None = None
+        """The latest error from a record, or None if the task has since begun a step or a wait."""
         self._step_errors: list[BaseException] = []
         """The errors that the task's steps have raised since the first error from a record."""
 
-    def raise_for_record(self, error: Exception, record: JobStep) -> NoReturn:
+    def raise_and_remember(self, error: Exception, record: JobStep) -> NoReturn:
         """Raises the error, and remembers which record it came from."""
         # A record can raise several times, for example if its wait times out repeatedly. Only the
         # latest error can fail the job, so drop the earlier one. `number` identifies the record.
         self._raised = [each for each in self._raised if each.record.number != record.number]
         self._raised.append(_RecordError(error, record))
-        self._pending_error = error
+        self._error_just_raised = error
         raise error
 
-    def clear_pending_error(self) -> None:
-        """Notes that the task has handled the latest error and moved on."""
-        self._pending_error = None
+    def note_task_moved_on(self) -> None:
+        """Notes that the task is beginning a step or wait, and so has handled any earlier error."""
+        self._error_just_raised = None
 
     def add_step_error(self, error: BaseException) -> None:
         """Notes an error that one of the task's steps has raised."""
-        if self._raised:
+        if self._raised:  # otherwise there is no record that could be wrongly blamed for this error
             self._step_errors.append(error)
 
     def classify_records(self, attempt_error: BaseException) -> Iterator[tuple[JobStep, bool]]:
@@ -65,21 +65,21 @@ class RecordErrorTracker:
         for error, record in self._raised:
             # Compare by type and arguments rather than by identity, because asyncio copies a
             # TimeoutError that comes from another thread.
-            is_fatal = any(
+            caused_failure = any(
                 type(cause) is type(error) and cause.args == error.args for cause in causes
             )
-            yield record, is_fatal
+            yield record, caused_failure
 
     def _find_causes(self, attempt_error: BaseException) -> list[BaseException]:
         """Returns the error, and all errors that are chained to it or grouped in it."""
         causes_by_id: dict[int, BaseException] = {}
         unvisited = [attempt_error]
-        if isinstance(attempt_error, Reject) and self._pending_error is not None:
+        if isinstance(attempt_error, Reject) and self._error_just_raised is not None:
             # A task raises `Reject` to fail its job without retries. It may catch a timeout, leave
             # the `except` block, and raise `Reject` only then. Python does not chain the two errors
             # in that case. But the task has run no step or wait in between, so assume that the
             # timeout was the reason.
-            unvisited.append(self._pending_error)
+            unvisited.append(self._error_just_raised)
         while unvisited:
             cause = unvisited.pop()
             causes_by_id[id(cause)] = cause

@@ -34,7 +34,7 @@ def deadlock_detecting_wait(job_id: str, *, has_no_timeout: bool) -> RequestGene
     Returns None if the caller should wait without deadlock detection. Detection is used only if the
     caller is a job, the wait has no timeout, and the job's worker sends heartbeats.
 
-    A task that calls this function also gets one warning that its wait occupies a slot.
+    If the caller is a job, this also logs a warning, once per run, that waiting occupies a slot.
     """
     context = current_task()
     message: Any = context.message
@@ -55,7 +55,8 @@ def deadlock_detecting_wait(job_id: str, *, has_no_timeout: bool) -> RequestGene
 
 def _heartbeat_worker_id(message: Any) -> str:
     """Returns the id of the worker that runs this message, or "" if it sends no heartbeats."""
-    # `lane` is the worker's state for the queue that the message came from.
+    # The message leads to the worker through the batch in which the worker handles it, and the
+    # worker's state for that batch's queue (`lane`).
     batch = message.claim.batch
     return batch.lane.worker_stamp.id if batch else ""
 
@@ -70,6 +71,7 @@ def _wait_unless_deadlocked(
         return job
     deadlocked = False
     while not (job.finished or deadlocked):
+        # If the check cannot be made, just keep waiting.
         with suppress(Unavailable, PermissionDenied, Unsupported):
             yield values.set_value(_marker_key(caller_id), b"", ttl=_MARKER_TTL_S)
             deadlocked = yield from _is_deadlocked(job, caller_id, worker_id)
@@ -97,7 +99,7 @@ def _is_deadlocked(awaited: Job, caller_id: str, worker_id: str) -> RequestGener
     serving = [each for each in workers if awaited.queue in each.queues and each.state == "running"]
     for worker in serving:
         other_job_ids = {other.job_id for other in worker.running} - {caller_id}
-        # The caller is known to wait, so only the other jobs and slots need checking.
+        # The caller is known to be waiting, so leave out its slot on its own worker.
         other_slots = worker.capacity - 1 if worker.id == worker_id else worker.capacity
         if len(other_job_ids) < other_slots:
             return False  # a slot is free
@@ -105,7 +107,7 @@ def _is_deadlocked(awaited: Job, caller_id: str, worker_id: str) -> RequestGener
             markers = yield from values.get_values(map(_marker_key, other_job_ids))
             if len(markers) < other_slots:
                 return False  # some job is not waiting, so its slot will become free
-    return bool(serving)
+    return bool(serving)  # a queue that has no worker at all is not deadlocked
 
 
 def _marker_key(job_id: str) -> str:

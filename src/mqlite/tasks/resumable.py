@@ -135,8 +135,8 @@ class JobRun:
         worker holds the *lease*, the exclusive right to run the job."""
         self.records = JobRecordCache(message.job_id)
         self.errors = RecordErrorTracker()
-        """A record can store a failure, such as the timeout of a wait. Reading that record raises
-        an error. This tracker remembers which record raised which error."""
+        """A wait raises an error if its record stores a failure, such as a timeout. This tracker
+        remembers which error came from which record, for `mark_fatal_records`."""
         self.timeouts_raised: Counter[str] = Counter()
         """For each signal name, how many waits for that signal have timed out in this run."""
         self.park_outcome: ParkOutcome | None = None
@@ -169,11 +169,11 @@ class JobRun:
                 f"{kind} {name!r} is nested in step {enclosing_step!r}; call it from the task"
                 " itself"
             )
-        if self.park_outcome is not None:
+        if self.park_outcome is not None:  # the run is already parking, and must begin nothing new
             self._raise_parked(self.park_outcome)
         record = yield from self.records.find(kind, name)
         self.records.count_toward_limit(kind, name)
-        self.errors.clear_pending_error()
+        self.errors.note_task_moved_on()
         # The kind "wait" means a wait for a signal. A task may wait for the same signal repeatedly.
         may_repeat_name = kind == "wait"
         if not may_repeat_name:
@@ -251,12 +251,12 @@ class JobRun:
         return record
 
     def mark_fatal_records(self, attempt_error: BaseException) -> RequestGenerator[None]:
-        """Updates `fatal` on the records that raised an error in this run. The flag is set only on
-        those that made the run fail.
+        """Sets the flag `fatal` on the records that caused `attempt_error`, which makes them
+        replaceable. Clears the flag on the records whose errors the task has handled.
 
         Suppose that a wait times out, and the task does not catch the error. The timeout is stored
-        in a record, so every later run would fail in the same way. The `fatal` flag prevents this:
-        it allows a manual retry of the job, or a new signal, to replace the record.
+        in a record, so every later run would fail in the same way. But a manual retry of the job
+        restarts a wait that is flagged. Likewise, a new signal replaces a flagged signal.
         """
         for record, is_fatal in self.errors.classify_records(attempt_error):
             if record.fatal != is_fatal:
@@ -270,9 +270,9 @@ class JobRun:
     def park(self, request: Park | Gather, *, waiting_for: str) -> NoReturn:
         """Stops the run by raising `Parked`.
 
-        `request` tells the database what the job waits for. It also ends the job's lease. The
-        worker sends the request only after the task has exited, so the task's `finally` blocks run
-        while the worker still holds the lease.
+        `request` stores what the job waits for, and ends the job's lease. The worker sends the
+        request only after the task has exited, so the task's `finally` blocks run while the worker
+        still holds the lease.
         """
         self._raise_parked(ParkOutcome(request, f"waiting for {waiting_for}"))
 
@@ -317,6 +317,7 @@ class JobRun:
         try:
             yield
         except Parked:
+            # Skip this inside a step, which could otherwise end up awaiting its own future.
             if self._async_step_futures and not self.enclosing_step_name():
                 await asyncio.wait(self._async_step_futures)
             raise

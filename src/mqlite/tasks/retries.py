@@ -35,7 +35,8 @@ forked processes would share its state."""
 
 
 def attempt_number_of(message: BaseMessage) -> int:
-    """Returns the number of the current attempt, from 1. Snoozes and releases do not count."""
+    """Returns the number of the current attempt, from 1. Only a failure uses up an attempt; a job
+    that is merely postponed keeps its number."""
     return message.failure_count + 1
 
 
@@ -67,7 +68,7 @@ class RetryPolicy:
         self._retry_on = _parse_retry_on(options.get("retry_on", BaseException))
         backoff = options.get("backoff", DEFAULT_BACKOFF)
         self._backoff_function = backoff if callable(backoff) else None
-        # The default delays apply if the user's backoff function fails.
+        # With a backoff function, the two delays below are used only if that function raises.
         self._first_delay_ms = to_ms(DEFAULT_BACKOFF if callable(backoff) else backoff, "backoff")
         max_backoff_ms = checks.to_positive_ms(options.get("max_backoff"), "max_backoff")
         self._max_delay_ms = max_backoff_ms or max(DEFAULT_MAX_BACKOFF_MS, self._first_delay_ms)

@@ -73,8 +73,8 @@ class TaskJob(Generic[V_co]):
         """
         connection = self._app._connection
         _check_timeout(timeout)
-        # Inside a task, a wait without a timeout could deadlock the workers. `guarded_wait` is None
-        # unless the wait needs to watch for that.
+        # If a task waits without a timeout, all workers could end up waiting, with none left to run
+        # this job. `guarded_wait` detects that deadlock. It is None where no check applies.
         guarded_wait = result_waits.deadlock_detecting_wait(self.id, has_no_timeout=timeout is None)
         if guarded_wait:
             return self._result(connection.run(guarded_wait))

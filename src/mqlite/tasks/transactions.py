@@ -1,8 +1,8 @@
 """Stores a task's steps in the task's own database transaction.
 
 A task can run more than once, for example after a failure. A *step* is a function call whose result
-is stored, so that later runs can skip the call. The task can pass its open transaction in the
-step's `on=` argument. The step's result then commits together with the task's own writes.
+is stored, so that later runs can skip the call. The task can pass its open transaction to
+`current_task().using(on=...)`. A step's result then commits together with the task's own writes.
 
 In this module, `connection` is whatever the task passed as `on=`. That can be a driver's
 connection, an ORM's session, an mqlite transaction, or an mqlite *handle*: an object such as `MQ`
@@ -26,7 +26,8 @@ from mqlite.stores.transactions import orm
 class RequestHolder(Protocol):
     """Delays the requests that save steps until the task's transaction commits.
 
-    Only `mqlite.testing` uses a holder, when the test's queue cannot join that transaction.
+    Only `mqlite.testing` uses a holder, when mqlite cannot write in that transaction. For example,
+    the test's queue may be in memory, and not in the application's database.
     """
 
     def should_hold(self, connection: Any, /) -> bool:
@@ -129,7 +130,8 @@ def _autocommitting_library_name(connection: Any, libraries: set[str]) -> str:
     if "asyncpg" in libraries:
         return "" if connection.is_in_transaction() else "asyncpg"
     if isinstance(connection, sqlite3.Connection) and not connection.in_transaction:
-        # From Python 3.12, `autocommit` is True, False, or -1 to let `isolation_level` decide.
+        # sqlite3 begins a transaction at the next write, unless one of these settings prevents it.
+        # `autocommit` (Python 3.12+) defaults to -1, which is truthy, hence `is True`.
         is_autocommit = (
             connection.isolation_level is None or getattr(connection, "autocommit", 0) is True
         )

@@ -40,8 +40,8 @@ def warn_of_unserved_queues(own_queues: Collection[str]) -> RequestGenerator[Non
 
 
 def warn_of_unserved_new_queues(names: Collection[str]) -> RequestGenerator[None]:
-    """Warns if an enqueue had to create queues that no running worker serves. Workers create their
-    own queues when they start."""
+    """Warns if an enqueue had to create queues that no running worker serves. A worker creates its
+    queues when it starts, so a missing queue suggests that no worker knows the job's task."""
     if not names:
         return
     with suppress(MqliteError):

@@ -71,9 +71,9 @@ class UnknownTasks:
 def _wait_start_ms(message: Any, now_ms: int) -> int:
     """Returns when the job began to wait for a worker that knows its task, in epoch milliseconds.
 
-    The job's history of attempts has a single entry for a series of postponements, with the time of
-    the first postponement. If the history ends with such an entry, the wait began at that time.
-    Otherwise the wait begins now.
+    Consecutive postponements share one entry in the job's history of attempts, and that entry keeps
+    the time of the first postponement. If the history ends with such an entry, the wait began at
+    that time. Otherwise this is the first postponement, and the wait begins now.
     """
     if not message.job_id:  # a message that is not a job has no history of attempts
         return int(message.enqueued_at_ms)
@@ -82,7 +82,7 @@ def _wait_start_ms(message: Any, now_ms: int) -> int:
     try:
         with message.mq.blocking() as sync_mq:
             ended_attempts = [each for each in sync_mq.do(request) if each.outcome != "running"]
-    except Unavailable:
+    except Unavailable:  # an outage must not get the job rejected
         return now_ms
     except MqliteError:  # for example, an older broker does not support the request
         return int(message.enqueued_at_ms)

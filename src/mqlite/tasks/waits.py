@@ -13,13 +13,17 @@ In this module, `run` is the current run. Each wait starts with `run.begin`, whi
 record that an earlier run stored for the wait, or None. A record is a `JobStep`, identified by a
 kind and a name. `run.records` caches the job's records.
 
+A wait that ends badly, as in a timeout, raises its error through `run.errors.raise_and_remember`.
+That method notes which record the error came from. If the error then fails the job, the worker
+flags that record as replaceable, so that a manual retry need not hit the same error.
+
 The functions are generators that yield database requests, so sync and async tasks can share them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, cast
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -33,6 +37,9 @@ from mqlite.tasks.step_calls import decode_stored_value
 from mqlite.types.job_steps import JobStep, StepKind
 from mqlite.types.jobs import HANDLER_NOT_NEEDED_ERROR, MAX_JOBS_PER_ENQUEUE, Job, OutJob
 from mqlite.types.times import Duration
+
+_NO_DEADLINE: Final = 0
+"""How requests and records represent `timeout=None`."""
 
 
 def sleep(run: JobRun, name: str, duration: Duration) -> RequestGenerator[None]:
@@ -60,10 +67,8 @@ def wait_signal(run: JobRun, name: str, timeout: Duration | None) -> RequestGene
     cache_may_be_stale = run.records.is_loaded
     wait_record = yield from run.begin("wait", name)
     if wait_record is None or run.timeouts_raised[name] >= _stored_timeout_count(wait_record):
-        # No timeouts are left to replay, so look for the signal. There are two reasons to query the
-        # database instead of relying on the cache:
-        # - The cache may be stale.
-        # - An earlier run began the wait. Its deadline must be compared with the database's clock.
+        # No timeouts are left to replay, so look for the signal. If the wait has a record, refresh
+        # even a fresh cache: that also reads the database's clock, for checking the deadline.
         needs_refresh = cache_may_be_stale or wait_record is not None
         signal = yield from _find_signal_or_park(run, name, timeout_ms, refresh=needs_refresh)
         if signal is not None:
@@ -73,14 +78,15 @@ def wait_signal(run: JobRun, name: str, timeout: Duration | None) -> RequestGene
         wait_record = yield from _store_failure(run, "wait", name, timeout_count)
     run.timeouts_raised[name] += 1
     error = TimeoutError(f"signal {name!r} did not arrive in time")
-    run.errors.raise_for_record(error, wait_record)
+    run.errors.raise_and_remember(error, wait_record)
 
 
 def _stored_timeout_count(wait_record: JobStep) -> int:
-    """Returns how often the wait for a signal has timed out. The count is stored as the record's
-    value. A record that has timed out but has no value counts as one timeout."""
+    """Returns how often the wait for a signal has timed out. `wait_signal` stores that count as the
+    record's value."""
     if wait_record.value:
         return int(wait_record.value)
+    # Without a stored count, the state shows whether there was a timeout.
     return 1 if wait_record.state == "timed_out" else 0
 
 
@@ -91,37 +97,49 @@ def _find_signal_or_park(
 
     With `refresh`, a signal that is not in the run's cache is looked up in the database.
     """
-    has_timed_out = timeout_ms == 0  # a timeout of zero means "do not wait"
+    # A wait that begins now has timed out only if the task asked not to wait at all.
+    has_timed_out = timeout_ms == 0
     signal = yield from run.records.find("signal", name)
     if signal is None and refresh:
         now_ms = yield from run.records.refresh(name)
         wait_record = yield from run.records.find("wait", name)
         signal = yield from run.records.find("signal", name)
-        if wait_record and wait_record.state != "timed_out":
-            # An earlier run began this wait, so its deadline applies. 0 means no deadline.
-            has_timed_out = 0 < wait_record.due_at_ms <= now_ms
+        if wait_record and not _is_from_previous_wait(wait_record):
+            # This call continues a wait that an earlier run began, so the stored deadline applies.
+            has_deadline = wait_record.due_at_ms > _NO_DEADLINE
+            has_timed_out = has_deadline and wait_record.due_at_ms <= now_ms
     if signal is None and not has_timed_out:
-        request = Park(**run.lease_fields, kind="wait", name=name, after_ms=timeout_ms or 0)
+        after_ms = _NO_DEADLINE if timeout_ms is None else timeout_ms
+        request = Park(**run.lease_fields, kind="wait", name=name, after_ms=after_ms)
         run.park(request, waiting_for=f"signal {name!r}")
     return signal
 
 
+def _is_from_previous_wait(wait_record: JobStep) -> bool:
+    """Returns whether the record is left over from a wait whose timeout the task has caught.
+
+    A record does not become "timed_out" when its deadline passes, but only when `wait_signal`
+    raises the TimeoutError. It keeps that state until the job is parked for the same signal again.
+    """
+    return wait_record.state == "timed_out"
+
+
 def decode_signal(run: JobRun, signal: JobStep, value_type: Any) -> RequestGenerator[Any]:
     """Returns the signal's value as a `value_type`. Raises InvalidArgument if it does not fit."""
-    if signal.fatal:
-        # `fatal` means that an earlier run failed because it could not decode the signal's value.
-        # While that flag is set, a sender may replace the value. This run is about to use the
-        # value, so the value must stop changing.
-        #
-        # The save request only clears the flag; it does not overwrite the value with None. A sender
-        # may have replaced the value just before the save, so read the record again afterwards.
+    # A signal's value normally never changes. But if the value was *fatal*, that is, an earlier run
+    # failed because it could not decode the value, then the sender may replace it.
+    is_replaceable = signal.fatal
+    if is_replaceable:
+        # Later runs must see the same value as this run, so make the value final again. Saving a
+        # signal's record does that: it resets `fatal`, and ignores `value`.
         yield run.build_save_request("signal", signal.name, value=None)
+        # The sender may have replaced the value just before the save, so read the record again.
         yield from run.records.refresh(signal.name)
         signal = (yield from run.records.find("signal", signal.name)) or signal
     try:
         return decode_stored_value(signal.value, value_type, f"signal {signal.name!r}")
     except InvalidArgument as error:
-        run.errors.raise_for_record(error, signal)
+        run.errors.raise_and_remember(error, signal)
 
 
 def gather(run: JobRun, name: str, calls: Iterable[OutJob]) -> RequestGenerator[list[Job]]:
@@ -156,7 +174,7 @@ def gather(run: JobRun, name: str, calls: Iterable[OutJob]) -> RequestGenerator[
             run, "gather", name, msgspec.to_builtins(unsuccessful_child)
         )
     # The record of a failed gather holds the unsuccessful child as its value.
-    run.errors.raise_for_record(JobFailed(msgspec.convert(record.value, Job)), record)
+    run.errors.raise_and_remember(JobFailed(msgspec.convert(record.value, Job)), record)
 
 
 def _find_unsuccessful_child(children: list[Job]) -> Job | None:

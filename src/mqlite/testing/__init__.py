@@ -93,8 +93,8 @@ def open_app(
             # Close the file when the block ends, so that the next test can use it. The handle
             # reopens the file if it is used again.
             stack.callback(test_mq.opened.close_until_next_use)
-        # The app may allow larger job results than the handle does. Use the larger limit until the
-        # block ends.
+        # The app may allow larger job results than the handle does. Raise the handle's limit, and
+        # restore it when the block ends.
         builder = test_mq.core.send_builder
         stack.callback(setattr, builder, "max_result_bytes", builder.max_result_bytes)
         builder.max_result_bytes = max(builder.max_result_bytes, app._connection.max_result_bytes())

@@ -119,7 +119,7 @@ def _awaited_child_ids(mq: Embedded, blocked_job: Job) -> list[str]:
     """Returns the ids of the unfinished child jobs for which this job waits."""
     if blocked_job.waiting_for:  # the job waits for its dependencies, not for children
         return []
-    # A job records each wait for its children as a named step.
+    # `waiting` is the stored record of the job's current wait. Its name identifies the children.
     waiting_step = mq.do(ListSteps(id=blocked_job.id, limit=1)).waiting
     if not waiting_step:
         return []
@@ -195,7 +195,7 @@ class InlineConnection(AppConnection):
     def list_enqueued_arguments(self, task: Task[..., Any, Any]) -> list[dict[str, Any]]:
         """Returns the arguments of the task's jobs, both those that have run and those still in a
         queue."""
-        self._warn_of_uncommitted()
+        self._enqueue_or_warn_of_uncommitted_jobs()
         messages_by_seq = self._started_messages | self._peek_queued_messages(task.name)
         oldest_first = [messages_by_seq[seq_number] for seq_number in sorted(messages_by_seq)]
         return [
@@ -288,6 +288,8 @@ class InlineConnection(AppConnection):
             raise JobFailed(self.embedded.get_job(self._last_job_id))
 
     def _must_start_async_hooks(self) -> bool:
+        """Returns whether the start hooks still have to run, inside an event loop. If all hooks are
+        sync, `use_inline_connection` runs them instead."""
         return (
             self._run_lifecycle_hooks
             and self._app._hooks.needs_event_loop
@@ -311,13 +313,17 @@ class InlineConnection(AppConnection):
         finally:
             _inside_async_hooks.reset(token)
 
-    def _warn_of_uncommitted(self) -> None:
-        if held_ids := self.held_jobs.enqueue_visible_and_list_held_ids():
+    def _enqueue_or_warn_of_uncommitted_jobs(self) -> None:
+        """Enqueues the held jobs that the test expects to see before any commit, such as those in a
+        fixture's transaction. Warns if other jobs are still held."""
+        self.held_jobs.send_calls_early()
+        if held_ids := self.held_jobs.held_job_ids():
             log.warning("%d jobs are not enqueued until their session commits", len(held_ids))
 
     def _begin_wait(self, job_id: str, timeout: Duration | None) -> int:
         """Returns the wait's deadline. Raises NotFound if the job is not committed yet."""
-        if job_id in self.held_jobs.enqueue_visible_and_list_held_ids():
+        self.held_jobs.send_calls_early()
+        if job_id in self.held_jobs.held_job_ids():
             raise NotFound(f"job {job_id} does not exist until its session commits")
         return MAX_MS if timeout is None else self.embedded.clock.now() + to_ms(timeout, "timeout")
 
@@ -341,14 +347,13 @@ class InlineConnection(AppConnection):
         mq, workers = self.embedded, self._app._build_workers()
         # The test may have declared more tasks, and so more queues, since it opened the app.
         self.run(create_missing_queues(self._app.queues))
-        self._warn_of_uncommitted()
+        self._enqueue_or_warn_of_uncommitted_jobs()
         # This module runs the app's start and stop hooks itself. The workers therefore get only the
         # `around_job` hooks, which wrap each job.
         workers.hooks = Hooks()
         workers.hooks.around = [self._record_job, *self._app._hooks.around]
         if self._raise_errors:
-            # Set the `on_error` option of every handler, to collect the errors. Despite its name,
-            # `limit` restricts nothing here, because it gets no queue names.
+            # Without queue names, `limit` only overrides an option of every queue's handler.
             workers.limit(on_error=lambda error, _: self._attempt_errors.append(error))
         handlers = workers.prepare() if self._app.queues else []
         return [InlineRunner(mq, handler, AsyncEmbedded(mq.opened)) for handler in handlers]

@@ -4,8 +4,8 @@ In production, mqlite writes a job in the application's transaction, which the a
 `on=`. That does not work in two kinds of test:
 
 - mqlite's database is in memory, so it is not the application's database.
-- The test uses a rollback fixture: the session is bound to a connection whose transaction is rolled
-  back after the test. Nothing is really committed, so no other connection would see the jobs.
+- The test uses a *rollback fixture* on PostgreSQL: the session is bound to a connection whose
+  transaction is rolled back after the test. No other connection would ever see the jobs.
 
 In both cases this module *holds* the enqueue call in memory, and later *sends* it, which means
 making the real call to mqlite:
@@ -106,18 +106,20 @@ class HeldJobs:
         held.add(HeldCall(jobs=[], request=request))
         return result
 
-    def enqueue_visible_and_list_held_ids(self) -> list[str]:
-        """Sends some held calls early, and returns the ids of the jobs that are still held.
+    def send_calls_early(self) -> None:
+        """Sends the held calls of rollback fixtures and plain connections, without a commit.
 
-        A test that uses a rollback fixture, or a `Connection` without a session, can read the rows
-        that it has not committed yet. Such a test expects to see its uncommitted jobs too, so its
-        calls are sent now. The calls of an ordinary session stay held.
+        A test that uses either can read the rows that it has not committed yet, and expects to see
+        its uncommitted jobs too. The calls of an ordinary session stay held.
         """
         sessions = self._calls_by_session.values()
         in_fixtures = [held for held in sessions if held.fixture_connection is not None]
         for held in (*in_fixtures, *self._calls_by_connection.values()):
             self._send_unsent(held, held.all_calls())
-        calls = [call for held in sessions for call in held.all_calls()]
+
+    def held_job_ids(self) -> list[str]:
+        """Returns the ids of the jobs that are waiting for their session to commit."""
+        calls = [call for held in self._calls_by_session.values() for call in held.all_calls()]
         return [job.id for call in calls if not call.is_sent for job in call.jobs]
 
     def close(self) -> None:

@@ -96,14 +96,12 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def call_with_retries(self, call: Callable[[MQ | Outbox], T]) -> T:
         """Calls `call` with the open database, and retries transient errors by the retry policy.
 
-        In two cases `call` instead gets an `Outbox`, which works inside the application's
-        transaction, and errors are not retried:
-
-        - In a block of this package's `transaction`, if the results are in the broker's database.
-        - In a Django transaction that holds the write lock of the results' SQLite file.
+        If the application has an open transaction on the results' database, `call` may instead get
+        an `Outbox`, which works inside that transaction. Errors are then not retried.
         """
         database = self._database
         if self._shares_broker_database:
+            # Join the same transaction that sending a task would join, if there is one.
             connection = database.app_transaction_connection()
         else:
             # The results are in a separate database, so a transaction on the broker's database does
@@ -236,7 +234,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         self._ensure_not_eager()
         waiting: dict[str, list[Any]] = {}
         for child in result.results:
-            # A child without `_cache` is a nested group.
+            # Celery keeps a finished task's result in `_cache`. A nested group has no `_cache`.
             if not hasattr(child, "_cache"):
                 yield child.id, child.results
             elif child._cache:

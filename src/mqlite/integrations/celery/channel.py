@@ -113,9 +113,9 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             return queue_declare_ok_t(queue, message_count=ready_count, consumer_count=0)
         name_in_database = queue
         if auto_delete and queue.endswith(".pidbox"):
-            # Remote-control commands arrive on ".pidbox" queues. Give each process its own queue.
-            # Then two workers with the same name both get every command, and a restarted worker
-            # does not get old commands.
+            # Remote-control commands arrive on a ".pidbox" queue that is named after the worker.
+            # Make the name unique to this process. Then two workers with the same name both get
+            # every command, and a restarted worker does not get old commands.
             name_in_database = f"{queue}.{self._transport.database.random_process_tag}"
             exclusive = True
         declaration = QueueDeclaration.from_amqp_arguments(
@@ -127,7 +127,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         )
         declaration.bindings = self._declaration_of(queue).bindings
         self._transport.declarations[queue] = declaration
-        if declaration.expires_when_unused:
+        if declaration.expiry_starts_at_declaration:
             self._start_expiry(declaration)
         ready_count = 0
         if self._transport.database.in_app_transaction():
@@ -169,7 +169,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         declaration = self._declaration_of(queue)
         declaration.bindings.add(binding)
         if declaration.auto_delete and binding.exchange_type == "fanout":
-            # Otherwise a queue that never gets a consumer would collect broadcasts forever.
+            # A fanout exchange copies each message to every bound queue. Without an expiry, a queue
+            # that never gets a consumer would collect those copies forever.
             self._start_expiry(declaration)
         self._routing.add([binding])
 
@@ -249,9 +250,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
     def _send(self, queue: str, arguments: dict[str, Any], *, via_exchange: bool) -> None:
         """Sends a message to one queue.
 
-        A missing queue is created if the message is a task, or if this connection has declared the
-        queue as permanent. But a temporary queue that an exchange selected is never recreated. If
-        the queue is not created, the message is dropped.
+        If the queue does not exist, this method either creates it or drops the message.
         """
         # The sender writes in the application's transaction, if there is one.
         sender = self._transport.database.outbox_or_handle()
@@ -262,9 +261,9 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             is_task = bool(arguments["subject"])
             is_declared_permanent = declaration is not None and not declaration.is_temporary
             if not (is_task or is_declared_permanent):
-                return
+                return  # drop the message, for example a reply whose recipient has gone
             if via_exchange and queue in self._routing.temporary_queues():
-                return  # the binding is left over from a deleted temporary queue
+                return  # drop it too: the binding is left over from a deleted temporary queue
             self._admin.create(self._declaration_of(queue))
             sender.send(queue, **arguments)
 
@@ -305,7 +304,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
                 self._admin.delete(declaration.name)
 
     def after_reply_message_received(self, queue: str) -> None:
-        if not self._declaration_of(queue).exclusive:
+        if not self._declaration_of(queue).exclusive:  # `basic_cancel` deletes an exclusive queue
             self.queue_delete(queue)
         self._transport.declarations.pop(queue, None)
 
@@ -324,8 +323,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             else [delivery_tag]
         )
         # Normally a background thread writes the acknowledgment to the database. But a worker
-        # without an event loop might start a task that keeps the background thread from running.
-        # Such a worker writes the acknowledgment immediately.
+        # without an event loop may run the task in this process, and a task that holds the GIL
+        # would stall that thread. So such a worker writes the acknowledgment immediately.
         self.consumers.settle("complete", tags, synchronously=not self._transport.has_event_loop)
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:

@@ -60,4 +60,4 @@ class CommandTracker:
             )
 
     def close(self) -> None:
-        """Does nothing; `SharedDatabase` calls it on each of its services."""
+        """Does nothing. `SharedDatabase` owns this object, and closes everything that it owns."""

@@ -117,8 +117,8 @@ class ChannelConsumers:
     def remove(self, consumer_tag: str) -> QueueDeclaration | None:
         """Forgets a consumer, and returns its queue's declaration, or None for an unknown tag.
 
-        Call `clean_up_after_removal` next. The two steps are separate because only this first step
-        is safe in a forked child process.
+        Call `clean_up_after_removal` next, except in a forked child process, which must not release
+        its parent's messages.
         """
         consumer = self._by_consumer_tag.pop(consumer_tag, None)
         return None if consumer is None else consumer.declaration
@@ -157,11 +157,11 @@ class ChannelConsumers:
     def _on_fetched(self, messages: list[Message]) -> None:
         """Buffers a batch of messages from one queue. Runs in the fetcher's thread."""
         self._leases.keep_renewing(messages)
-        # Wait until earlier commands are handled, so that a task does not overtake its `revoke`.
-        # Waiting costs a database read, so a busy channel does not wait.
         is_task = messages[0].subject != ""  # a task's name is its subject; others have no subject
-        # A channel is busy if it settles messages so quickly that it fetches extra ones in advance.
-        is_busy = self._window.claim_ahead_count > 0
+        is_busy = self._window.claim_ahead_count > 0  # tasks finish so fast that we fetch extra
+        # Commands arrive through a separate queue, so a task could overtake the `revoke` that
+        # should stop it. So let the worker handle pending commands first. Looking for them costs a
+        # database read, which a busy channel skips.
         if is_task and not is_busy:
             self._commands.wait_for_commands()
         if messages[0].queue in self._by_queue:
@@ -186,7 +186,7 @@ class ChannelConsumers:
             return False
         try:
             message = window.undelivered.popleft()
-        except IndexError:  # the fetcher has just released the message
+        except IndexError:  # the fetcher's thread has just returned the message to its queue
             return False
         consumer = self._by_queue.get(message.queue)
         delivery_tag = next(_delivery_tags)
@@ -198,9 +198,9 @@ class ChannelConsumers:
         if consumer.no_ack:
             self.settle("complete", [delivery_tag], synchronously=False)
         elif not has_small_prefetch_limit:
-            # The fetcher may be waiting for room in the buffer, and this delivery has made room.
-            # With a small prefetch limit, waking the fetcher would not help: the delivered message
-            # counts toward the limit until it is settled.
+            # With a large prefetch limit, or none, the fetcher pauses when the buffer holds a full
+            # batch. This delivery has made room there. (With a small limit, the fetcher pauses at
+            # the limit, and only a settlement makes room.)
             window.wake_fetcher_if_needed()
         consumer.callback(envelope.to_kombu(message, self._channel, delivery_tag))
         if message.queue == self._command_queue:

@@ -68,12 +68,12 @@ class QueueDeclaration:
         )
 
     @property
-    def expires_when_unused(self) -> bool:
-        """Whether the queue starts to expire as soon as it is declared. Any other `auto_delete`
-        queue starts to expire only once it has had a consumer or a fanout binding."""
+    def expiry_starts_at_declaration(self) -> bool:
+        """Whether the queue is deleted even if it is never used. In contrast, a queue that is only
+        `auto_delete` stays until it has had a consumer, or has been bound to a fanout exchange."""
         return self.exclusive or self.expires_ms > 0
 
     @property
     def is_temporary(self) -> bool:
         """Whether the queue is deleted once it is no longer in use."""
-        return self.expires_when_unused or self.auto_delete
+        return self.expiry_starts_at_declaration or self.auto_delete

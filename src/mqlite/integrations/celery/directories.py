@@ -1,8 +1,8 @@
 """Resolves a relative SQLite path against the directory in which the Celery app was created.
 
 Celery parses its URLs again for each new connection and thread, and by then the current directory
-may have changed. Celery does not tell a transport which app it serves, so this module patches
-the class `Celery` instead.
+may have changed. A transport (Celery's driver for a broker) does not know which app it serves. So
+this module patches the class `Celery`, to resolve the path while the app is still known.
 """
 
 from __future__ import annotations

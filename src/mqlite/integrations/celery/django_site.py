@@ -68,9 +68,9 @@ def _sqlite_files_of(app: Any, raw_connection: sqlite3.Connection) -> set[str]:
     """Returns the paths of the SQLite files that hold a Celery app's queues and results. Returns an
     empty set if it is too early to read the app's settings."""
     files: set[str] = set()
-    # Reading a value from `app.conf` loads the app's settings and runs its hooks. That side effect
-    # is acceptable only if mqlite's tables show that Celery may be using this database. If
-    # `app.configured` is true, the settings are already loaded, so there is no side effect.
+    # The first read of `app.conf` loads the app's settings and runs its hooks, perhaps earlier than
+    # the project expects. So read it only if it is already loaded (`app.configured`), or if
+    # mqlite's tables suggest that Celery uses this database.
     if app.configured or _has_mqlite_tables(raw_connection):
         for url in (app.conf.broker_read_url, app.conf.broker_write_url, app.conf.result_backend):
             if isinstance(url, str) and url.startswith("mqlite+sqlite:"):
@@ -92,9 +92,9 @@ def _configure_locking(connection: Any, file: str) -> None:
     from mqlite.stores.sqlite.transactions import connection_setup, django_setup, django_write_lock
 
     connections = sys.modules["django.db"].connections
-    # Record that this process has connections that are configured for mqlite. The record must
-    # outlive each connection, so attach it to Django's global `connections` object. The function
-    # is named after SQLAlchemy's engines, but accepts that object too.
+    # mqlite may warn about commits from connections that it has not configured. Record that
+    # Django's connections are configured. The record lasts as long as the object that is passed, so
+    # pass the global `connections` and not this one connection.
     mark_engine_configured(connections)
     setattr(connection, _FILE_ATTRIBUTE, file)
     # An alias is an entry in Django's DATABASES setting. Several aliases can name the same file,

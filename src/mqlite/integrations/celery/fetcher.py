@@ -115,21 +115,21 @@ class Fetcher:
             window.capacity_changed.clear()
             window.update_claim_ahead()  # decides whether tasks are fast enough to claim ahead
             # A settlement normally wakes this thread only once a large batch fits in the window.
-            # With this flag, any settlement does. Set the flag before reading the capacity, so that
-            # a settlement just after the read is not missed.
+            # That is enough for a wait with a timeout. A wait without one must end at any
+            # settlement, and `wake_on_next_settlement` arranges that. Set it provisionally before
+            # reading the capacity, or a settlement just after the read would be missed.
             window.wake_on_next_settlement = True
             capacity = window.free_capacity  # negative if the window holds too many messages
             is_claiming_ahead = window.claim_ahead_count > 0
-            # Keep the flag set only if this thread is about to wait without a timeout, in the last
-            # branch below. The other waits time out, so they do not depend on a wake-up.
-            window.wake_on_next_settlement = capacity <= 0 and not is_claiming_ahead
+            will_wait_without_timeout = capacity <= 0 and not is_claiming_ahead
+            window.wake_on_next_settlement = will_wait_without_timeout
             if self._stopped.is_set():
                 return 0
             if capacity > 0 and (waited_for_full_batch or capacity >= window.preferred_claim_size):
                 return min(capacity, MAX_RECEIVE_BATCH)
             if capacity < 0 and not is_claiming_ahead:
                 self._release_surplus(-capacity)
-            waited_for_full_batch = capacity > 0
+            waited_for_full_batch = capacity > 0  # after the wait below, a small batch will do
             if is_claiming_ahead:
                 # Wake up regularly, so that `update_claim_ahead` can stop the claiming ahead if the
                 # tasks have become slow.

@@ -54,8 +54,8 @@ class QueueHeartbeats:
 
     def start(self, queue: QueueDeclaration) -> None:
         """Refreshes the queue's heartbeat until `stop`."""
-        # A queue that `expires_when_unused` got its first heartbeat when it was declared.
-        if not queue.expires_when_unused:
+        # Write the first heartbeat, unless declaring the queue has already done so.
+        if not queue.expiry_starts_at_declaration:
             self.write(queue)
         self._consumed_queues.append(queue)
         with self._thread_lock:
@@ -83,6 +83,7 @@ class QueueHeartbeats:
                 if self._consumed_queues and successful_rounds >= _ROUNDS_BEFORE_CLEANUP:
                     self._report_expired_queues()
             except Exception as error:
+                # Warn only at the first failure after a success.
                 if successful_rounds and not self._closed.is_set():
                     logger.warning("cannot refresh temporary queues; retrying: %s", error)
                 successful_rounds = 0

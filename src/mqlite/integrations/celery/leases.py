@@ -28,8 +28,8 @@ Verdict = Literal["complete", "release", "requeue", "reject"]
 
 - "complete" removes it.
 - "reject" makes it a dead letter.
-- "release" returns it to its queue, without counting the delivery.
-- "requeue" returns it too, and counts a delivery but no failure.
+- "release" returns it to its queue, as if it had never been received.
+- "requeue" also returns it, but its next delivery counts as a redelivery. No failure is recorded.
 """
 
 _BATCH_WINDOW_S: Final = 0.02
@@ -61,6 +61,7 @@ class LeaseKeeper:
     def __init__(self, database: SharedDatabase) -> None:
         self._database = database
         self._held: dict[Lease, _HeldMessage] = {}
+        """The messages to renew. A settled message stays here until its settlement is sent."""
         self._settlements: deque[tuple[Verdict, Message]] = deque()
         """The pending settlements, which `_flush` has yet to send to the database."""
         self._flush_lock = new_rlock()
@@ -102,6 +103,8 @@ class LeaseKeeper:
         """Settles these messages and all pending ones on the calling thread. After a transient
         error, the background thread retries."""
         self._settlements.extend((verdict, message) for message in messages)
+        # `_settlements` may be empty because another thread is sending them right now. Their
+        # messages are then still in `_held`, and `_flush` waits for that thread.
         if self._settlements or self._held:
             with suppress(MqliteError):
                 self._flush()

@@ -18,7 +18,7 @@ from mqlite.types.limits import MAX_RECEIVE_BATCH
 SAMPLE_PERIOD_S: Final = 0.05
 """The period over which the rate of settlements is measured."""
 _MIN_BUSY_SETTLEMENTS: Final = 10
-"""A channel claims ahead only if it settles at least this many messages per sample period."""
+"""A channel counts as busy only if it settles at least this many messages per sample period."""
 _MAX_CLAIM_AHEAD: Final = 128
 
 
@@ -77,8 +77,9 @@ class PrefetchWindow:
     def update_claim_ahead(self) -> None:
         """Sets `claim_ahead_count`, at most once per sample period.
 
-        Claiming many messages costs little more than claiming one. So a channel that settles more
-        than `limit` messages per period also claims those that it will need in the next period.
+        Claiming many messages costs little more than claiming one. So a busy channel *claims
+        ahead*: it takes the messages that it will probably need in the next period. For example, if
+        `limit` is 4 and 50 messages were settled in the last period, the channel may hold 54.
         """
         now = monotonic()
         elapsed_s = now - self._sample_started_at

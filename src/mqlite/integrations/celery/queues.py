@@ -1,8 +1,8 @@
 """Creates, purges and deletes the mqlite queues that Celery declares.
 
 Temporary queues, such as those for a worker's remote-control commands, must not outlive their
-process. A consumer therefore refreshes a heartbeat for each, and a queue whose heartbeat has
-expired is deleted.
+process. A consumer therefore keeps refreshing a *heartbeat* for each: a database entry with an
+expiry time. A queue whose heartbeat has expired is deleted.
 """
 
 from __future__ import annotations
@@ -37,7 +37,8 @@ class QueueAdmin:
         self.heartbeats = QueueHeartbeats(database, on_expired=self._delete_expired)
 
     def create(self, queue: QueueDeclaration) -> None:
-        # The delivery limit counts only failures, so that a task can requeue itself indefinitely.
+        # A queue gives up on a message after too many deliveries. With `max_counts="failures"`,
+        # only failed deliveries count, so that a task can requeue itself indefinitely.
         settings = QueueSettings(lock_duration=f"{queue.lease_ms}ms", max_counts="failures")
         if queue.ttl_ms:
             settings["default_ttl"] = f"{queue.ttl_ms}ms"

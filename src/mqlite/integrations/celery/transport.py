@@ -62,9 +62,9 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
     def __init__(self, client: Any, **_: Any) -> None:
         super().__init__(client)
         self._unmasked_url = _extract_url_and_hide_secret(client)
-        # A SQLite path in the URL may be relative. This package patches Celery to make such paths
-        # absolute, but the patch comes too late if this very connection made Celery import the
-        # package. So a relative path must be resolved here too.
+        # This package patches Celery to make a relative SQLite path absolute before it gets here.
+        # But Celery may have imported the package only just now, to create this transport. The path
+        # is then still relative, and needs a base directory.
         with using_base_directory(default_directory()):
             self._address = urls.parse_url(self._unmasked_url)
         self._raw_options = redis_options.supported_broker_options(
@@ -135,7 +135,7 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
         `timeout` seconds."""
         deadline = None if timeout is None else monotonic() + timeout
         while True:
-            self._reset_doorbell_and_fetch()
+            self._clear_doorbell_and_start_fetching()
             if self._deliver_next():
                 if self.has_event_loop:
                     self.doorbell.ring()  # make the event loop deliver any further messages
@@ -148,9 +148,9 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         self._loop = loop
         loop.add_reader(self.doorbell.wakeup_socket(), self._on_readable)
-        # Ring the doorbell, so that the loop calls `_on_readable` once. Clear the doorbell first,
-        # because `ring` does nothing if it has already been rung. That earlier ring may have come
-        # before the socket existed, and then the loop would never notice it.
+        # Ring the doorbell, which writes to the socket, so that the loop calls `_on_readable` once.
+        # `ring` does nothing if the doorbell is already rung, even if that happened before the
+        # socket existed. So clear it first.
         self.doorbell.clear()
         self.doorbell.ring()
 
@@ -160,7 +160,7 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
             self._loop = None
 
     def _on_readable(self) -> None:
-        self._reset_doorbell_and_fetch()
+        self._clear_doorbell_and_start_fetching()
         slice_deadline = monotonic() + _TIME_SLICE_S
         drained = False
         try:
@@ -184,7 +184,7 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
                 return True
         return False
 
-    def _reset_doorbell_and_fetch(self) -> None:
+    def _clear_doorbell_and_start_fetching(self) -> None:
         self.doorbell.clear()
         for channel in self.channels:
             channel.consumers.start_fetching()

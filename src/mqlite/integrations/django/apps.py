@@ -44,9 +44,9 @@ class MqliteConfig(AppConfig):  # type: ignore[misc]  # Django has no types
 
     def ready(self) -> None:
         connection_created.connect(_configure_connection)
-        # On some SQLite versions, mqlite warns about commits from connections that it has not
-        # configured. Record that Django's connections are configured, even while none is open.
-        # Otherwise an idle worker would warn about the commits of web requests.
+        # On some SQLite versions, mqlite warns when the application commits to the file, unless
+        # this process has a connection that mqlite has configured. An idle worker has no Django
+        # connection open, and would warn about the commits of web requests. This call prevents it.
         mark_engine_configured(self)
         # `pre_migrate` is needed because migrations and other apps' `post_migrate` receivers may
         # enqueue tasks. `post_migrate` is needed because Django's `flush` sends only that signal.

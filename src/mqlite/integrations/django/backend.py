@@ -202,8 +202,8 @@ class MqliteBackend(BaseTaskBackend):
         return self._rules_by_function[task.func]
 
     def _route_for(self, message: BaseMessage) -> Route:
-        """Returns the `Route` that tells a worker how to run the message's task: its handler,
-        timeout and retry policy. A task is imported when its first message arrives."""
+        """Returns the `Route` of the message's task: its handler, timeout and retry policy. A task
+        is imported when its first message arrives."""
         path = message.subject
         if path not in self._routes_by_path:
             try:
@@ -211,6 +211,7 @@ class MqliteBackend(BaseTaskBackend):
             except results.NotATask as error:
                 return Route(partial(_reject_unknown_task, str(error)))
             except Exception as error:  # importing runs the project's code
+                # Postpone the job, because a worker with newer code may be able to import its task.
                 return self._unknown_tasks.route(f"cannot import task {path[:255]!r}: {error}")
             self._routes_by_path[path] = self._build_route(rules)
         return self._routes_by_path[path]
@@ -218,13 +219,14 @@ class MqliteBackend(BaseTaskBackend):
     def _build_route(self, rules: TaskRules) -> Route:
         """Returns the `Route` for a task with these rules."""
         retry = rules.retry_policy
-        # A task may be granted extra attempts for when its worker crashes. If it is, a timeout
-        # counts as a crash, so that it can use those attempts too.
+        # `execution.run_task` handles the task's own exceptions, which leaves timeouts and worker
+        # crashes. A task that does not set `retries` normally gets extra attempts after a crash.
+        # Let a timeout use those extra attempts too.
         has_extra_attempts = retry.max_attempts_with_crashes > retry.max_attempts
         on_timeout_or_crash = partial(retry.outcome_of_failure, counts_as_crash=has_extra_attempts)
         return build_task_route(
             rules,
-            partial(execution.run_task, self, retry),  # handles the task's own exceptions
+            partial(execution.run_task, self, retry),
             decode_result=lambda job: msgspec.convert(job.result, TaskRecord).return_value,
             failure_to_outcome=on_timeout_or_crash,
         )

@@ -168,9 +168,9 @@ def _connection_for_reading(alias: str) -> Generator[Any]:
     connection.validate_no_broken_transaction()
     connection.ensure_connection()
     if django_setup.has_transaction_without_writes(connection):
-        # Even a read in the open transaction would take the write lock. Holding that lock would
-        # block the workers, so read on a separate connection. The open transaction has written
-        # nothing, so the separate connection sees all tasks.
+        # mqlite configures Django's transactions to take the write lock early, even for a read.
+        # That would block the workers, so read on a separate connection. The open transaction has
+        # written nothing, so the separate connection sees all tasks.
         raw_connection = strip_tracing_proxies(connection.connection)
         file = SqliteLocation(main_database_path(raw_connection))
         with delay_forks(), closing(open_reader(file)) as reader:
@@ -266,7 +266,7 @@ def _read_job(job_id: str) -> OperationSteps[StoredJob]:
     # If the job's message is gone, the peek may return a later one.
     if messages and messages[0].job_id == job_id:
         return StoredJob(job, messages[0], attempts)
-    # The message is gone: its dead letter was purged or, on PostgreSQL, the job has finished since
-    # it was read above. In the second case `job` is out of date, so read it again.
+    # The message is gone. Either the job failed and its message was purged, or, on PostgreSQL, the
+    # job has finished since it was read above. Then `job` is out of date, so read it again.
     job = yield from job_tracking.get_job(job_id).create_steps()
     return StoredJob(job, message=None, attempts=attempts)

@@ -169,8 +169,8 @@ class _AttemptRunner:
     def _handle_task_error(
         self, mqlite_context: mqlite.TaskContext, error: BaseException
     ) -> mqlite.Outcome:
-        """Settles the attempt as failed. Returns the exception that tells the worker how the
-        message was settled.
+        """Settles the attempt as failed. Returns the outcome, an exception that the caller raises
+        so that the worker knows how the message was settled.
 
         Call this inside the `except` block, because mqlite's attempt history and Django's logging
         read the current exception.
@@ -217,8 +217,8 @@ class _AttemptRunner:
 def _original_call_method(task: Any) -> Any:
     """Returns Django's own `call` method for the task.
 
-    mqlite's subclass `DjangoTask` overrides `call`. The override is for a task that is called like
-    a plain function, and stops that task from saving steps in its caller's job. The worker must
-    bypass the override, because here the task has a job of its own.
+    mqlite's subclass `DjangoTask` overrides `call` for the case that one task calls another
+    directly. The override keeps the called task from saving its progress in the running job. Here
+    the running job is the task's own, so the override must be bypassed.
     """
     return super(DjangoTask, task).call if isinstance(task, DjangoTask) else task.call
