@@ -128,7 +128,7 @@ def _validate_cron_function(function: Handler, *, takes_message: bool) -> None:
             return  # it will be called without arguments, and needs none
         if required and required[0].kind in POSITIONAL_KINDS:
             check_takes_message(function, required[0])  # checks its annotation
-    check_message_handler(function)
+    check_message_handler(function)  # rejects generators, and any further required parameter
 
 
 def reconcile_cron_schedules(declared: Sequence[CronFunction]) -> RequestGenerator[None]:

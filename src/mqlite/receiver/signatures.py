@@ -103,9 +103,9 @@ def effective_signature(handler: Any, *, lenient: bool = False) -> Signature:
     """Returns the signature with which the handler must be called, allowing for arguments that its
     decorators supply or consume.
 
-    `lenient` matters for a wrapper that cannot be fully analyzed, and so might supply any argument
-    itself. The inner parameters that such a wrapper fills from its `*args` or `**kwargs` are then
-    reported as optional.
+    Some wrappers cannot be fully analyzed, such as one that calls `kwargs.update(extra)`. That
+    wrapper might supply any argument itself. With `lenient`, all the parameters that it passes on
+    through `*args` or `**kwargs` are therefore reported as optional.
 
     Raises TypeError and ValueError, as `inspect.signature` does.
     """
@@ -225,8 +225,8 @@ def _passed_through_parameters(
     for parameter in inner_signature.parameters.values():
         if parameter.name in handled_by_wrapper:
             if parameter.name in filled_from_args:
-                # A further value in `*args` would land on this parameter, and collide with the
-                # wrapper's value. So the parameters after it can be passed only by keyword.
+                # Take `def inner(a, b, c)` and the call `inner(*args, b=1, **kwargs)`. A second
+                # value in `args` would collide with `b`, so `c` can be passed only by keyword.
                 reachable_by_position = False
         elif parameter.kind in (Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD):
             if reachable_by_keyword:

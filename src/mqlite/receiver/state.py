@@ -135,8 +135,7 @@ class Claim:
         self.deadline = int(message.lease_deadline * 1000)
         """When the lease ends."""
         self.renew_at = self.deadline
-        """When to renew the lease. The initial value, `deadline`, means that no renewal is
-        planned."""
+        """When to renew the lease. No renewal is planned unless this is before `deadline`."""
         self._clock = clock
         self._lock = new_lock()
 
@@ -187,6 +186,7 @@ class Claim:
             if next_state is _SETTLING and self.is_lost_at(self._clock.elapsed()):
                 return False
             self.state = next_state
+            # The callback is set only while `SETTLING`, so this transition ends that settlement.
             callback = self._on_settlement_ended
             self._on_settlement_ended = None
         if callback is not None:
@@ -226,8 +226,9 @@ class Claim:
         self.taken_from_handler = taken
 
     def take_from_handler(self, outcome: Outcome) -> bool:
-        """Lets the dispatcher begin a settlement with `outcome` while the handler is still running.
-        Returns False, and changes nothing, if `try_begin_settlement` fails."""
+        """Acquires the right to settle for the dispatcher, with `outcome`, and withdraws it from a
+        handler that may still be running. Returns False, and changes nothing, if the message is
+        lost, settled or already being settled."""
         if not self.try_begin_settlement():
             return False
         self.taken_from_handler = True
@@ -430,13 +431,12 @@ class QueueLane:
         """
         self.partial_batch: Batch | None = None
         """A batch that is not full yet, and waits for more messages."""
-        self.batch_blocking_receive: Batch | None = None
-        """A batch that must start before the lane receives again.
+        self.batch_to_start_first: Batch | None = None
+        """The lane receives nothing more until this batch has started.
 
-        A queue delivers a message only a limited number of times, and then dead-letters it. This
-        batch may hold a message on its last delivery. Suppose that a newer message started first
-        and crashed the process. The crash would use up that last delivery, so the waiting message
-        would be dead-lettered although its handler had not started.
+        A queue dead-letters a message after a limited number of deliveries. This batch ends a
+        response that may have held a message on its last delivery. A newer message must not
+        overtake that message and crash the process, because the crash would use up the delivery.
         """
 
 
@@ -463,9 +463,8 @@ class LaneGroup:
         self.last_chosen_rank = 0.0
         """The rank of the lane that was last chosen to receive.
 
-        A lane's rank does not grow while its queue is empty. When messages arrive again, that lane
-        would win every turn until its rank had caught up with the others. So its rank is first
-        raised to at least this value.
+        A lane whose queue has been empty resumes with at least this rank. With its old, low rank,
+        it would win every turn until it had caught up.
         """
         self.paused = False
         """Whether receiving is paused, because the executor cannot start handlers."""

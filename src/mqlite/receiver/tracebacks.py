@@ -53,8 +53,9 @@ def describe_failure(result: HandlerResult, *, with_traceback: bool) -> Exceptio
         # `InvalidPayload` is a `Reject`, but it comes from mqlite and not from the handler.
         if not isinstance(result, Abandon | Reject) or isinstance(result, InvalidPayload):
             return None
-        # Go back up to two steps, because `mqlite.tasks` replaces an `Abandon` that a task raised
-        # with a new outcome. The original exception can then be the cause of the cause.
+        # Follow the cause twice. If a task raises `Abandon` while handling a KeyError,
+        # `mqlite.tasks` raises a new outcome in its place. The chain is then: new outcome,
+        # `Abandon`, KeyError.
         error = _cause_of(_cause_of(result))
         if not location_of(error):  # the application's code did not raise it
             return None

@@ -41,7 +41,8 @@ class Forwarding(NamedTuple):
     removed_keywords: tuple[str, ...] = ()
     """The keywords that the wrapper removes from `**kwargs`."""
     optional_keywords: tuple[str, ...] = ()
-    """The keywords that the wrapper sets in `**kwargs`, or passes in only some of its calls."""
+    """The keywords that the wrapper's caller may omit, because the wrapper sets them in `**kwargs`,
+    or passes them in some but not all of its calls."""
     is_exhaustive: bool = False
     """False if the wrapper might supply arguments other than those listed here."""
     returns_result: bool = False
@@ -102,6 +103,7 @@ def analyze_wrapper(wrapper: Any) -> Forwarding | None:
     always_passed = set(keywords).intersection(*map(_explicit_keywords, calls))
     sometimes_passed = [name for name in keywords if name not in always_passed]
     kwargs_changes = _find_kwargs_changes(definition)
+    # An indirect call, such as `to_thread(wrapped, *args)`, returns another function's result.
     direct_calls = [call for call in calls if ast.unparse(call.node.func) in wrapped_names]
     return Forwarding(
         positional=tuple(map(_variable_name, before_star)),

@@ -108,10 +108,8 @@ class Child:
         self._executor.listener = self
         self._executor.link = self._link
         self._workers.attach(self)
-        # Loading the application normally writes its cron schedules to the database. A child that
-        # joins an already running worker suspends those writes while it loads, because a newer
-        # release of the application may have stored its own schedules. Loading is now over, so
-        # allow the writes again.
+        # A child that joins a running worker may not write cron schedules while it loads the
+        # application, because it could overwrite those of a newer release. Loading is over now.
         reconciler.set_suspended(suspended=False)
         self._last_measured_memory_bytes = processes.resident_memory_bytes(os.getpid())
         descriptions = [
@@ -256,7 +254,7 @@ class Child:
         if not self._shared_slots.try_record_start(
             batch.slot_index, now, batch.timeout_ms, batch.at_most_once, batch.max_attempts
         ):
-            return False
+            return False  # the supervisor has taken the batch back
         batch.began_at = now
         batch.claims = claims
         return True
@@ -266,10 +264,9 @@ class Child:
         batch.ended_at = _clock.elapsed()
         timed_out = batch.forced_error is not None
         if timed_out:
-            # At the timeout, the claims were marked as `taken_from_handler`, so that the handler
-            # could no longer settle its messages. A marked claim counts as lost, and the executor
-            # neither logs the error of a lost claim nor passes it to `on_error`. So remove the mark
-            # until `submit_outcomes` restores it.
+            # The executor is about to log the timeout error or pass it to `on_error`, but it skips
+            # lost claims. These claims look lost, because the timeout took them from the handler to
+            # keep it from settling them. So undo that until `submit_outcomes`.
             for claim in batch.claims:
                 claim.set_taken_from_handler(taken=False)
         return True
@@ -292,11 +289,11 @@ class Child:
             final_outcome = claim.outcome if claim.settled else outcome
             batch.lane.reporter.increment_count(final_outcome.counted_as)
 
-        # The slot will be reused for another batch. So a thread that the handler left running must
-        # not be able to settle these messages any more.
         timed_out = batch.forced_error is not None
         for claim in batch.claims:
-            claim.set_taken_from_handler(taken=timed_out)
+            claim.set_taken_from_handler(taken=timed_out)  # restores what `end_attempt` undid
+            # From now on, only the supervisor may settle the message. A thread that the handler
+            # left running must not, because the slot will be reused for another batch.
             claim.hand_over_to_supervisor()
 
         # If the handler succeeded and returned no result, the child can report that through shared
@@ -318,7 +315,7 @@ class Child:
         needs_full_report = (
             batch.lane.settings.batch  # the handler takes a list of messages
             or claim.reply
-            or batch.forced_error is not None
+            or batch.forced_error is not None  # it has timed out
             or claim.canceled
         )
         is_plain_success = isinstance(outcome, Complete) and claim.state is ClaimState.HELD

@@ -37,12 +37,14 @@ class ChildReportReader:
     """Reads the reports of one pool's children."""
 
     def __init__(
-        self, pool: ChildPool, monitor: ChildControl, on_child_ready: Callable[[ChildHandle], None]
+        self,
+        pool: ChildPool,
+        child_control: ChildControl,
+        on_child_ready: Callable[[ChildHandle], None],
     ) -> None:
         self._pool = pool
-        self._monitor = monitor
-        """Watches the children, and stops them when necessary. Its `wake` method makes it check the
-        children now."""
+        self._child_control = child_control
+        """Its `wake` method triggers a check that ends any child that should exit or be killed."""
         self._on_child_ready = on_child_ready
         self._now = pool.mq.clock.elapsed
 
@@ -73,12 +75,11 @@ class ChildReportReader:
             child.last_batch_ended_at_ms = completions[-1].ended_at_ms
             self._on_completions(child, completions)
         if was_connected and not child.connected:
-            self._pool.shared.selector.request_update()
-            self._monitor.wake()
+            self._pool.shared.selector.request_update()  # stops watching the closed socket
+            self._child_control.wake()
         elif completions and child.retired:
-            # A retired child gets no new batches. If it has just finished its last batch, the
-            # monitor can let it exit.
-            self._monitor.wake()
+            # A retired child gets no new batches, and can exit if it has just finished its last.
+            self._child_control.wake()
 
     def _handle_other_frame(self, child: ChildHandle, frame: protocol.ToSupervisor) -> None:
         match frame:
@@ -114,10 +115,10 @@ class ChildReportReader:
             case protocol.Failed():
                 child.startup_failure = frame
             case protocol.Retire(reason):
-                self._monitor.retire(child, reason)
+                self._child_control.retire(child, reason)
             case protocol.StopWorker(abandon):
                 self._pool.shared.stop_worker(abandon)
-                self._monitor.retire(child, "a handler has stopped it")
+                self._child_control.retire(child, "a handler has stopped it")
 
     def _on_completions(
         self, child: ChildHandle, reports: Iterable[protocol.MessageCompleted]
@@ -143,7 +144,7 @@ class ChildReportReader:
         """Handles the full report on a handler call (an *attempt*) that has ended.
 
         A handler that was interrupted, for example by a timeout, may leave threads or processes
-        running. In that case the monitor must kill the child before the outcome is stored.
+        running. In that case the child must be killed before the outcome is stored.
         """
         child.last_batch_ended_at_ms = report.ended_at_ms
         slot_index = report.slot_index
@@ -156,17 +157,17 @@ class ChildReportReader:
             # earlier failure. It has not called a handler.
             ran_handler = assignment.prior_failure is None
             if interrupted and ran_handler and self._left_work_running(assignment, report):
-                # Only killing the child can stop the leftover threads and processes. Keep the
-                # report until the child has ended. A deadline of 0 ends the handler's grace
-                # period, so the monitor schedules the kill. Other running jobs can still delay it.
+                # Keep the report until the child has ended. To get the child killed, treat the
+                # handler as still running, and put its deadline for stopping in the past. The next
+                # check then schedules the kill.
                 assignment.deferred_report = report
                 assignment.grace_deadline_ms = 0
-                self._monitor.wake()
+                self._child_control.wake()
                 return
             apply_attempt_report(self._pool, assignment, report)
         child.shared_slots.free(slot_index)
         if child.retired and not child.assignments:
-            self._monitor.wake()
+            self._child_control.wake()
 
     def _left_work_running(self, assignment: Assignment, report: protocol.AttemptEnded) -> bool:
         """Returns whether a handler might have left threads or processes running."""

@@ -69,8 +69,8 @@ class ChildSelector(ThreadWakeupEvent):
             self._update_registrations()
         children_to_read = [*self.polled_children]
         if children_to_read and timeout != 0 and not self._is_set:
-            # Wait for the polling interval without watching the sockets, so that reports can
-            # accumulate. The `select` below then returns immediately.
+            # Some children are polled, and the loop has nothing else to do now. Sleep without
+            # watching the sockets, so that reports accumulate. The `select` then does not wait.
             time.sleep(_POLL_INTERVAL_S)
             timeout = 0
         self._sleeping = True

@@ -66,8 +66,7 @@ class ChildLifecycle:
         self.state = _STARTING
         self.started_at = now
         self.last_heard_at = now
-        """When `record_message` was last called. `record_stall` also sets this time, so that a
-        stalled child gets the whole of `UNRESPONSIVE_MS` to respond."""
+        """When the child last sent a sign of life, or when it stalled, whichever is later."""
         self.ready_at: int | None = None
         """When the child reported that it is ready; None until then."""
         self.connected = True
@@ -85,8 +84,8 @@ class ChildLifecycle:
         """Whether the child has an *overdue* handler. A handler that is asked to stop, for example
         after a timeout, gets a grace period. It is overdue if it still runs after that."""
         self.overdue_handler_affected_others = False
-        """Whether a handler has blocked other jobs in this child, or an overdue handler has put
-        them at risk of being killed together with the child."""
+        """Whether a handler has blocked other jobs in this child, or put them at risk of being
+        killed with it. If so, a job that timed out here is retried in a process of its own."""
 
     @property
     def available(self) -> bool:
@@ -146,13 +145,11 @@ class ChildLifecycle:
         self.schedule_kill(at=0, reason=reason)
 
     def note_overdue(self, is_overdue: bool, *, may_cancel_kill: bool) -> None:
-        """Records whether the child has an overdue handler now.
+        """Records whether the child has an overdue handler. Cancels the kill if it no longer does.
 
-        The only way to force a handler to stop is to kill its child process. So the supervisor
-        schedules a kill when a handler becomes overdue. If the handler then stops by itself, this
-        method cancels the kill, so that the child's other jobs can finish.
-
-        The supervisor passes `may_cancel_kill=False` when it is killing all busy children anyway.
+        The supervisor schedules a kill when a handler becomes overdue, because nothing else can
+        force the handler to stop. If the handler stops by itself, the kill would only harm the
+        child's other jobs. `may_cancel_kill` is false if a shutdown is killing the child anyway.
         """
         stopped_after_all = self.has_overdue_handler and not is_overdue
         if stopped_after_all and may_cancel_kill and not self.is_exiting_or_killed:

@@ -77,21 +77,25 @@ def recover_batches(pool: ChildPool, child: ChildHandle, exit_code: int) -> None
     pool.requeue_or_release(unstarted, isolated=child.isolated)
 
     for batch in analysis.canceled:
-        pool.settle_batch(batch, outcomes={})
+        pool.settle_batch(batch, outcomes={})  # ends the attempt without a failure
     for batch, error in analysis.failed:
         _isolate_from_now_on(pool, batch, child)
         pool.fail_attempt(batch, error)
     for batch, _ in analysis.interrupted:
         batch.ended_at = now()
-    if analysis.interrupted and not pool.monitor.killing_all:
+    # Recover the interrupted batches, except after a shutdown's kill: the shutdown handles those.
+    if analysis.interrupted and not pool.monitor.killing_for_shutdown:
         # Recovering interrupted batches takes database requests, which can be slow. This thread
         # must keep watching the other children, so the dispatcher's thread does the work.
         pool.dispatcher.loop.call_soon(partial(_recover_interrupted, pool, analysis))
 
 
 def _isolate_from_now_on(pool: ChildPool, batch: Batch, child: ChildHandle) -> None:
-    """Marks the batch's messages, so that their later attempts run in a process of their own. A job
-    that timed out is marked only if it blocked or endangered other jobs."""
+    """Marks the batch's messages, so that their later attempts run in a process of their own.
+
+    Isolation protects other jobs. So a job that timed out is marked only if it blocked other jobs,
+    or put them at risk of being killed with the child.
+    """
     timed_out = batch.forced_error is not None
     if timed_out and not child.overdue_handler_affected_others:
         return
@@ -116,6 +120,7 @@ def _recover_interrupted(pool: ChildPool, analysis: CrashAnalysis) -> None:
     ]
     rerun_in_isolation = False
     if analysis.job_may_be_cause and restartable:
+        # A rerun keeps the current leases. If they cannot be checked, release the batches instead.
         rerun_in_isolation = _try_renew_leases(pool.dispatcher.renewer, restartable)
     if rerun_in_isolation:
         _record_interrupted_attempts(pool.mq, restartable, analysis.exit_description)

@@ -129,7 +129,7 @@ def describe_overdue(child: ChildHandle, overdue: Sequence[Assignment], now: int
     """Returns the reason for ending a child. `overdue` has the jobs that were asked to stop, and
     are still running after their grace period."""
     was_blocked = child.shared_slots.was_event_loop_blocked
-    # If possible, name a job that was not blocked by another.
+    # If possible, name a job that was not blocked by another (False sorts before True).
     named_job = min(overdue, key=lambda assignment: was_blocked(assignment.slot_index))
     claim = named_job.batch.claims[0]
     if named_job.batch.forced_error:
@@ -147,12 +147,14 @@ def describe_overdue(child: ChildHandle, overdue: Sequence[Assignment], now: int
 
 
 def is_canceled_or_expired(batch: Batch) -> bool:
-    """Returns whether each message of the batch was canceled or has an expired lease.
+    """Returns whether each message of the batch was canceled or has an expired lease. The
+    supervisor forces the handler of such a batch to stop.
 
-    A lease can be lost because its time ran out, or because the database refused to renew it. Only
-    the first case counts as expired. A refusal can be harmless: the handler may have completed the
-    message in its own transaction, which leaves no lease to renew. Without `auto_renew`, no lease
-    counts as expired.
+    A lost lease does not count as expired in two cases, where the loss can be normal:
+
+    - The queue has no `auto_renew`, so any long handler outlives its lease.
+    - The database refused a renewal. The handler may have completed the message in its own
+      transaction, which leaves no lease to renew.
     """
     auto_renew = batch.lane.settings.auto_renew
     return all(

@@ -1,7 +1,7 @@
 """The checks that a worker's supervisor makes periodically on each live child process.
 
-The supervisor receives messages, and sends them to child processes that run the handlers. The
-messages for one handler call form a *batch*. An `Assignment` is a batch that was sent to a child.
+The supervisor receives messages, and sends them to child processes that run the handlers. An
+`Assignment` is one handler call that a child was given, and `assignment.batch` has its messages.
 
 The checks look for three problems:
 
@@ -47,11 +47,10 @@ is retired after this long without work."""
 class ChildHealthChecker:
     """Checks the children of one pool. Times are milliseconds of the monotonic clock."""
 
-    def __init__(self, pool: ChildPool, monitor: ChildControl, max_memory_bytes: int) -> None:
+    def __init__(self, pool: ChildPool, child_control: ChildControl, max_memory_bytes: int) -> None:
         self._pool = pool
-        self._monitor = monitor
-        """The object that starts, retires and stops the pool's children."""
-        self._max_memory_bytes = max_memory_bytes
+        self._child_control = child_control
+        self._max_memory_bytes = max_memory_bytes  # 0 for no limit
 
     def check(self, child: ChildHandle, now: int) -> None:
         """Checks a child, and ends it if necessary. The caller holds the pool's lock.
@@ -75,7 +74,8 @@ class ChildHealthChecker:
         if self._max_memory_bytes and running:
             self._check_memory(child, running, now)
         self._release_if_not_started(child, old_assignments, now)
-        if self._monitor.stopped or self._is_unneeded_isolated_child(child, now):
+        pool_has_shut_down = self._child_control.stopped
+        if pool_has_shut_down or self._is_unneeded_isolated_child(child, now):
             child.retire()
         self._exit_or_kill_if_due(child, now, is_running_handler=bool(running))
 
@@ -104,48 +104,49 @@ class ChildHealthChecker:
         overdue = [assignment for assignment in running if assignment.is_overdue(now)]
         if overdue:
             other_running = [assignment for assignment in running if assignment not in overdue]
-            self._retire_and_schedule_kill(child, overdue, other_running, now)
-        child.note_overdue(bool(overdue), may_cancel_kill=not self._monitor.killing_all)
+            reason = describe_overdue(child, overdue, now)
+            has_unstarted = len(child.assignments) > len(running)
+            # `retire` also takes back the unstarted assignments, for another child to run. So call
+            # it even for a retired child, if that child still has some.
+            if not child.retired or has_unstarted:
+                self._child_control.retire(child, reason)
+            self._schedule_kill(child, overdue, other_running, reason, now)
+        child.note_overdue(
+            bool(overdue), may_cancel_kill=not self._child_control.killing_for_shutdown
+        )
 
-    def _retire_and_schedule_kill(
+    def _schedule_kill(
         self,
         child: ChildHandle,
         overdue: list[Assignment],
         other_running: list[Assignment],
+        reason: str,
         now: int,
     ) -> None:
-        """Retires a child that has overdue handlers, and decides when to kill the child.
+        """Decides when to kill a child, which is the only way to stop its overdue handlers.
 
-        A kill also ends the handlers that are not overdue, `other_running`. So the kill is delayed
-        by the setting `drain_ms`, which gives those handlers time to finish.
+        Each check calls this method again, and the earliest scheduled time applies.
         """
-        reason = describe_overdue(child, overdue, now)
-        has_unstarted = len(child.assignments) > len(overdue) + len(other_running)
-        if not child.retired or has_unstarted:
-            self._monitor.retire(child, reason)  # also moves unstarted work to another child
-        # Record whether the kill endangers a job that would otherwise keep running. If it does, the
-        # job that timed out is retried in an isolated child.
+        # A kill also ends the child's other handlers. Record whether any of them is healthy. If so,
+        # a job that timed out here gets an isolated child for its retries.
         child.overdue_handler_affected_others |= any(
             _runs_normally(assignment, now) for assignment in other_running
         )
-        newly_overdue = not child.has_overdue_handler
-        if other_running and newly_overdue:
-            # The overdue handler might hold the database's write lock. Finding that out can take
-            # seconds, so run the test on another thread.
-            self._pool.dispatcher.loop.call_soon(
-                partial(self._kill_if_database_locked, child, reason)
-            )
-        drain_ms = max(
-            (assignment.batch.lane.settings.drain_ms for assignment in other_running), default=0
-        )
-        # There are three cases:
-        # - Other jobs are running. Kill the child after `drain_ms`.
-        # - The child has only overdue handlers. `drain_ms` is 0, so the kill is immediate.
-        # - No other job is running, but the child still has other assignments. Schedule nothing
-        #   yet; a later check decides.
-        has_only_overdue = len(child.assignments) == len(overdue)
-        if other_running or has_only_overdue:
+        if other_running:
+            # Give the other handlers as long to finish as a shutdown would (`drain_ms`), unless the
+            # database is locked. Testing the lock can take seconds, so do it once, on another
+            # thread.
+            was_overdue_at_last_check = child.has_overdue_handler
+            if not was_overdue_at_last_check:
+                self._pool.dispatcher.loop.call_soon(
+                    partial(self._kill_if_database_locked, child, reason)
+                )
+            drain_ms = max(assignment.batch.lane.settings.drain_ms for assignment in other_running)
             child.schedule_kill(now + drain_ms, reason)
+        elif len(child.assignments) == len(overdue):  # the kill would end no other work
+            child.schedule_kill(now, reason)
+        # Otherwise the child has an assignment that could not be taken back, for example because
+        # its handler has just started. A later check decides.
 
     def _kill_if_database_locked(self, child: ChildHandle, reason: str) -> None:
         """Kills a child with an overdue handler immediately if the database is locked.
@@ -165,7 +166,7 @@ class ChildHealthChecker:
         if used_bytes <= self._max_memory_bytes:
             return
         if not child.retired:
-            self._monitor.retire(child, "it uses more than --max-memory-per-child")
+            self._child_control.retire(child, "it uses more than --max-memory-per-child")
         # The memory may have been leaked by earlier jobs. So estimate what the running jobs would
         # use in a new child: the size of a new child, plus the growth since these jobs started.
         bytes_before_jobs = min(
@@ -190,8 +191,8 @@ class ChildHealthChecker:
             and assignment.slot_index in child.assignments
         ]
         if batches := self._pool.revoke_unstarted(late):
-            child.record_stall(now)
-            self._monitor.update_receive_pause()
+            child.record_stall(now)  # the child gets no new work until it responds
+            self._child_control.update_receive_pause()
             self._pool.dispatcher.release_batches(batches)
 
     def _is_unneeded_isolated_child(self, child: ChildHandle, now: int) -> bool:
@@ -202,18 +203,18 @@ class ChildHealthChecker:
     def _exit_or_kill_if_due(
         self, child: ChildHandle, now: int, *, is_running_handler: bool
     ) -> None:
-        """Tells the child to exit, or kills it, if the time for either has come."""
+        """Orders the child to exit, or kills it, if the time for either has come."""
         # Only the children have the application's logging configuration. So the supervisor passes
         # its own log records to a child, which must stay alive until it has written them.
         log_relay = self._pool.shared.log_relay
         has_pending_work = bool(child.assignments) or log_relay.needs_child(
-            child, now, is_last_child=self._monitor.stopped
+            child, now, is_last_child=self._child_control.stopped
         )
         action = child.next_action(
             now, is_running_handler=is_running_handler, has_pending_work=has_pending_work
         )
         if action == "exit":
-            self._monitor.send(child, protocol.Exit())
+            self._child_control.send(child, protocol.Exit())
         elif action == "kill":
             if child.hello is not None:
                 log.warning("killing process %d: %s", child.process.pid, child.kill_reason)

@@ -38,7 +38,7 @@ _BUSY_CHECK_INTERVAL_MS: Final = 25
 """The interval between checks while any work is pending, or a child cannot take work."""
 _RECENTLY_BUSY_CHECK_INTERVAL_MS: Final = 100
 """The interval between checks shortly after a job has ended, when another job is likely to follow.
-`Monitor.send` has to wake the watchdog thread only if the next check is further away than this."""
+That job can wait this long for its first check, so `send` need not wake the watchdog thread."""
 _IDLE_CHECK_INTERVAL_MS: Final = 1000
 _REFUSED_LOGIN_RESTART_MS: Final = 3000
 """If the database refuses the supervisor's login, a main child that has been ready for this long is
@@ -66,17 +66,18 @@ class Monitor:
         """`ready_child` is a child that is already running, if there is one."""
         self.children: list[ChildHandle] = []
         self.main_child = ready_child
-        self.killing_all = False
-        """Whether `kill_busy_children` has been called."""
+        self.killing_for_shutdown = False
+        """Whether a shutdown has stopped waiting for the jobs, and called `kill_busy_children`."""
         self.stopped = False
         """Whether the pool has shut down. All children are then retired, and none is started."""
         self._pool = pool
         self._log_relay = pool.shared.log_relay
-        """Sends the supervisor's log records to a child, which writes them. Only the children have
-        the application's logging setup. The relay *holds* each record until a child confirms it."""
+        """Holds the supervisor's log records until a child has written them. Only the children have
+        the application's logging setup."""
         self._selector = pool.shared.selector
         """The loop thread waits on this selector for the children's sockets. Call its
-        `request_update` after adding or removing a child, or when `unsent_bytes` changes."""
+        `request_update` after adding or removing a child, or when `child.unsent_bytes` (the data
+        that did not fit into the socket) changes."""
         self._start_backoff = ChildStartBackoff(pool.shared.first_start_duration_ms)
         self._report_reader = ChildReportReader(pool, self, self._on_child_ready)
         self._health_checker = ChildHealthChecker(pool, self, options.max_memory_bytes)
@@ -118,7 +119,7 @@ class Monitor:
 
     def kill_busy_children(self) -> None:
         """Makes the next check kill the children that still have work."""
-        self.killing_all = True
+        self.killing_for_shutdown = True
         for child in self.children:
             if child.assignments:
                 child.schedule_immediate_kill("the worker is stopping")
@@ -129,7 +130,8 @@ class Monitor:
         """Whether the monitor is waiting for a child to exit. After the pool has stopped, the
         monitor waits for all children. After `kill_busy_children`, it waits for the busy ones."""
         return any(
-            self.stopped or (self.killing_all and child.assignments) for child in self.children
+            self.stopped or (self.killing_for_shutdown and child.assignments)
+            for child in self.children
         )
 
     def close(self) -> None:
@@ -188,6 +190,7 @@ class Monitor:
                 self._check_all(now)
                 self._send_waiting_work()
             except Exception:
+                # The children can no longer be supervised, so end them and stop the worker.
                 for child in self.children:
                     child.process.kill()
                 self.children.clear()
@@ -247,6 +250,7 @@ class Monitor:
     def _update_unavailable_reason(self, now: int) -> None:
         """Records why the pool cannot run jobs. An empty reason means that nothing is wrong."""
         main_child_is_ready = self.main_child is not None and self.main_child.hello is not None
+        # During a shutdown, it is normal to have no main child.
         if self._pool.dispatcher.stopping or main_child_is_ready:
             self._start_backoff.record_ready()
             self._pool.lane_group.unavailable_reason = ""
@@ -320,8 +324,7 @@ class Monitor:
         )
         template = "a process failed to start; retrying in %g s: %s"
         log.error(template, backoff_ms / 1000, failure.reason)
-        # It may be a long time until a child can write the held log records. Make the supervisor
-        # write them sooner.
+        # It may be long until a child is ready, so let the held log records go to stderr sooner.
         self._log_relay.shorten_hold(now)
         pool = self._pool
         stranded_batches = [*pool.waiting_for_isolation]
@@ -342,8 +345,7 @@ class Monitor:
         self._selector.request_update()
         child.process.close()
         self.children.remove(child)
-        # This child will acknowledge no more log records. Record that it wrote none of the pending
-        # ones, so that the relay sends them again.
+        # Report the child's unconfirmed log records as unwritten, so that they are sent again.
         self._log_relay.record_acknowledgement(child, written_count=0)
         if child is self.main_child:
             self.main_child = None

@@ -5,17 +5,17 @@ the application's handlers. A `Batch` is the messages of one handler call. Each 
 the worker, and a `Claim` tracks that lease.
 
 1. The supervisor's `Dispatcher` receives messages, and passes them to a `ChildPool` as batches.
-2. The pool normally sends each batch to one child, the *main child*. The exception is a batch that
-   has crashed or blocked a child, or is suspected of that. To protect the other batches, the pool
-   sends such a batch to an *isolated child*, which runs one batch at a time.
+2. The pool normally sends all batches to one child, the *main child*. A batch that may have crashed
+   or blocked a child goes to an *isolated child* instead, which runs one batch at a time.
 3. The pool gives the batch a *slot*: an entry in the memory that the supervisor shares with the
    child. The child writes the handler's start time to the slot. An `Assignment` records which child
    and which slot a batch has.
 4. Each message ends with an *outcome*, such as "complete" or "retry". The pool passes the outcomes
    to the dispatcher, which writes them to the database.
 
-The main child is sometimes replaced, for example after it has run `--max-jobs-per-child` batches.
-The old child may then still be finishing its batches while the new main child runs.
+If a batch fails because its child has died, the outcome may depend on the application's callbacks,
+such as `retry_delay`. Only children load the application. So the failure stays *undecided* until
+the main child has run those callbacks and reported the outcome.
 """
 
 from __future__ import annotations
@@ -46,8 +46,7 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 _DECISION_TIMEOUT_MS: Final = 15_000
-"""How long a batch that has failed in a dead child waits for another child to decide its outcome,
-by calling the application's `on_error` and `retry_delay`."""
+"""How long an undecided failure waits for a child. After that, the queue's settings decide."""
 _TIMEOUT_ACK_MS: Final = 1000
 """How long a child may take to acknowledge that a handler has timed out. A child that stays silent
 is assumed to be stuck in a C call that holds the GIL."""
@@ -135,9 +134,9 @@ class ChildPool:
             else:
                 self.waiting_for_main += batches
             self.assign_waiting_batches()
-            self.monitor.update_polling()
+            self.monitor.update_polling()  # a child with a backlog is polled for its results
         if self.waiting_for_isolation:
-            self.monitor.wake()
+            self.monitor.wake()  # so that it starts an isolated child
 
     def _needs_isolation(self, batch: Batch) -> bool:
         for claim in batch.claims:
@@ -214,6 +213,7 @@ class ChildPool:
         return self.monitor.is_waiting_for_exit
 
     def kill(self) -> None:
+        """Ends a shutdown's wait: decides the undecided failures, and kills the busy children."""
         with self.lock:
             self.decide_overdue_failures(now=NEVER)  # NEVER is later than every deadline
             self.monitor.kill_busy_children()
@@ -229,6 +229,7 @@ class ChildPool:
         main_child = self.monitor.main_child
         if main_child is not None and not main_child.available:
             main_child = None  # it cannot take new work now
+        # Isolated children, and former main children that are finishing their last batches.
         other_busy_children = [
             child
             for child in self.monitor.children
@@ -241,13 +242,11 @@ class ChildPool:
         if other_busy_children or self.waiting_for_isolation:
             self._assign_to_several_children(main_child)
         elif main_child is not None:
-            # Only the main child has work, so the child can enforce the concurrency limits itself.
-            # The pool therefore also sends batches that cannot start yet. Only two things limit the
-            # count: how many more batches `--max-jobs-per-child` allows, and how many slots are
-            # free.
+            # Only the main child has work, so it can enforce the concurrency limits itself. Send it
+            # even the batches that cannot start yet.
             count = min(
                 len(self.waiting_for_main),
-                main_child.remaining_batches,
+                main_child.remaining_batches,  # until it reaches --max-jobs-per-child
                 main_child.shared_slots.free_count,
             )
             self._send_batches(main_child, [self.waiting_for_main.popleft() for _ in range(count)])
@@ -255,9 +254,8 @@ class ChildPool:
     def _assign_to_several_children(self, main_child: ChildHandle | None) -> None:
         """Sends only the batches that fit the concurrency limits. Each child sees only its own
         batches, so the pool must enforce the limits while several children have work."""
-        # Count the assigned batches of each queue. Skip a batch with a `prior_failure`: the batch
-        # has already failed in a child that died. Its new child only decides the outcome, and does
-        # not run the handler.
+        # Count the assigned batches of each queue. An undecided failure (`prior_failure`) does not
+        # count, because its child runs no handler for it.
         in_progress = Counter(
             batch.lane
             for batch, assignment in self.assignments.items()
@@ -384,8 +382,8 @@ class ChildPool:
     def settle_batch(self, batch: Batch, outcomes: dict[Claim, Outcome]) -> None:
         """Passes a batch's outcomes to the dispatcher, unless the attempt has already ended. A
         message without an outcome is released, so it returns to its queue."""
-        # The timeout error's own traceback is of little use. Replace it with `timeout_details`,
-        # whose traceback shows where the handler hung.
+        # If a message failed with the timeout error, store `timeout_details` for it instead. The
+        # child captured those at the timeout, so their traceback shows where the handler hung.
         timeout_details = batch.timeout_details
         if timeout_details is not None:
             for claim in batch.claims:
@@ -400,13 +398,13 @@ class ChildPool:
     def fail_attempt(self, batch: Batch, error: Exception) -> None:
         """Fails an attempt whose child has died.
 
-        The application can have callbacks that decide the outcome, such as whether to retry. Only a
-        child can call them. If the queue has such callbacks, the batch waits in
-        `undecided_failures` until the main child has decided. Otherwise the pool decides now.
+        If the queue has callbacks that decide the outcome, the batch waits in `undecided_failures`.
+        It does not wait if none of its messages needs an outcome, or if a shutdown has no time
+        left.
         """
         batch.ended_at = self._now()
         has_callbacks = batch.lane.queue in self._queues_with_failure_callbacks
-        if has_callbacks and held_claims(batch) and not self.monitor.killing_all:
+        if has_callbacks and held_claims(batch) and not self.monitor.killing_for_shutdown:
             deadline_ms = self._now() + _DECISION_TIMEOUT_MS
             self.undecided_failures[batch] = _UndecidedFailure(error, deadline_ms)
         else:

@@ -52,8 +52,8 @@ class ChildControl(Protocol):
     children: list[ChildHandle]
     main_child: ChildHandle | None
     """The child that gets new work."""
-    killing_all: bool
-    """Whether `kill_busy_children` has been called."""
+    killing_for_shutdown: bool
+    """Whether a shutdown has stopped waiting for the jobs, and has called `kill_busy_children`."""
     stopped: bool
     """Whether the pool has shut down. Its children are then told to exit, and no new child
     is started."""

@@ -45,7 +45,10 @@ class ChildStartBackoff:
         return self._back_off(now, 2 * self._backoff_ms)
 
     def record_crash(self, now: int, started_at: int, *, started_any_job: bool) -> int:
-        """Records that a ready child ended unexpectedly. Returns the backoff in milliseconds."""
+        """Records that a ready child ended unexpectedly. Returns the backoff in milliseconds.
+
+        Only a child that died early and before its first job counts as a problem with starting.
+        """
         if started_any_job or now - started_at > _HEALTHY_LIFETIME_MS:
             self._backoff_ms = 0
             return 0

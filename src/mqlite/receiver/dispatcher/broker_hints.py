@@ -101,6 +101,7 @@ class BrokerHints(QueueHints):
         self._cancellation_poller = _PollerThread("cancellations", mq, self._poll_cancellations)
 
     def on_queue_emptied(self) -> None:
+        """Called when a receive request has left its queue empty, or found it missing."""
         self._queue_poller.start()
         self._queue_emptied.set()
 
@@ -119,8 +120,8 @@ class BrokerHints(QueueHints):
 
     def _wait_for_messages(self, poll_mq: BaseMQ, previous: Readiness) -> None:
         """Waits for the broker to report a change since `previous`, and marks the ready queues."""
-        # If the worker has only one queue, the dispatcher's own receive request waits at the broker
-        # for a message. The queue poller is then needed only while that queue is missing.
+        # Skip the poll if the worker has just one queue, and that queue exists. The dispatcher's
+        # own receive request then waits at the broker for a message.
         if len(self._lanes) == 1 and not self._missing_queues:
             self._queue_emptied.wait(RECHECK_MS / 1000)
             self._last_readiness = Readiness()

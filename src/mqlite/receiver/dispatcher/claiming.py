@@ -6,11 +6,12 @@ server, over HTTP) or to a *local database* (a database that this process has op
 
 `Claimer` repeats these steps:
 
-1. Choose a queue that might have messages, and reserve its free *slots*. A slot is room for one
-   handler call, which may be running or waiting to start.
+1. Choose a *ready* queue (one that might have messages), and reserve its free *slots*. A slot is
+   room for one handler call, which may be running or waiting to start.
 2. Send a receive request, and create a `Claim` to track the lease of each message it returns.
 3. Group the claims into one `Batch` for each handler call, and start those calls.
-4. If the queue seems empty now, skip it until `QueueHints` reports that it has new messages.
+4. If the queue probably has more messages, mark it as ready again. Otherwise leave that to
+   `QueueHints`, which watches the queues for new messages.
 
 The worker keeps the settings and state of each queue in an object called a *lane*.
 
@@ -46,8 +47,7 @@ _POLL_HEAD_START_S: Final = 0.2
 """The time that a receive request gets to reach the broker, before a shutdown interrupts the
 request."""
 _MAX_LISTED_QUEUES: Final = 100
-"""A receive request can list all of the worker's queues. A request to a broker omits the list if
-there are more queues than this."""
+"""The most queue names to send to a broker in one request; see `Claimer._served_queues`."""
 
 
 class _PendingReceive:
@@ -78,21 +78,17 @@ class _PendingReceive:
             self.max_messages = min(batch_size - len(self.partial_batch.claims), MAX_RECEIVE_BATCH)
             self.wait_ms = min(max(partial_batch_deadline(lane) - now, 0), lane.settings.wait_ms)
 
-        # A queue delivers a message only a limited number of times. If the *last delivery* fails
-        # too, the message is set aside as a dead letter. A message on its last delivery should
-        # therefore not wait here for a free handler: if this process died meanwhile, the message
-        # would become a dead letter although its handler had not started.
-        #
-        # `max_last_deliveries` limits how many such messages the response may contain. For example,
-        # with two idle handlers, the worker accepts at most two such messages.
-        self.crash_kills_dispatcher = lane.group.executor.runs_in_dispatcher_process
-        """Whether the handlers run in this process. A handler that crashes then also kills the
-        dispatcher, the part of the worker that receives messages and renews their leases."""
+        self.handlers_run_here = lane.group.executor.runs_in_dispatcher_process
+        """Whether the handlers run in this process, and not in child processes."""
+
+        # A queue gives up on a message after a limited number of deliveries. If this process dies
+        # while a message on its *last delivery* waits for a handler, that message never runs again.
+        # So the request accepts only as many last deliveries as can start immediately.
         if batch_size:
-            self.max_last_deliveries = self.max_messages  # a batch handler accepts any number
-        elif self.crash_kills_dispatcher:
-            # Accept at most one such message, because its handler could crash this process before
-            # the handler of a second message has started.
+            # All the messages go to one call, for which a handler is already idle.
+            self.max_last_deliveries = self.max_messages
+        elif self.handlers_run_here:
+            # Only one, because its handler could crash this process before a second has started.
             self.max_last_deliveries = min(idle_handlers, 1)
         else:
             self.max_last_deliveries = idle_handlers
@@ -123,8 +119,9 @@ class Claimer:
         self._now = mq.clock.elapsed
         self._inflight = inflight
         """Counts the slots, and chooses the queue to receive from."""
-        self._hints = hints
-        """Notices when an empty queue gets messages."""
+        self._queue_hints = hints
+        """Marks a queue as ready when it gets messages. Also owns `claim_handle`, the separate
+        client through which the receive requests are sent."""
         self._track_claims = track_claims
         """Passes new claims to the dispatcher, which renews their leases."""
         self._start_or_release = start_or_release
@@ -138,9 +135,8 @@ class Claimer:
         one queue would delay the other queues."""
         too_many_to_list = mq.remote and len(queues) > _MAX_LISTED_QUEUES
         self._served_queues = queues if len(queues) > 1 and not too_many_to_list else []
-        """The queue names to send with each request; empty if no list is sent. Jobs in several
-        queues can share a concurrency limit. The database uses the list to decide which of those
-        jobs runs next."""
+        """All the worker's queues, to send with each request; empty if no list is sent. If jobs in
+        several queues share a concurrency limit, the database uses the list to choose a job."""
         self._pending: _PendingReceive | None = None
         self._is_old_broker = False
         """Whether the broker runs an older version, which rejects some fields of `Receive`."""
@@ -162,7 +158,7 @@ class Claimer:
         if self._stopped:
             return
         self._stopped = True
-        self._hints.stop_claiming()
+        self._queue_hints.stop_claiming()
         self.timer.wake()
         if self._remote:
             new_daemon_thread(self._interrupt_poll, "mqlite closing").start()
@@ -177,7 +173,7 @@ class Claimer:
         briefly before it closes the client.
         """
         self._responded.wait(max(self._request_began_s + _POLL_HEAD_START_S - time.monotonic(), 0))
-        self._hints.claim_handle.close()
+        self._queue_hints.claim_handle.close()
 
     def _on_timer(self, now: int) -> int:
         """Sends or retries one receive request. Returns when to run again; 0 means immediately."""
@@ -189,13 +185,14 @@ class Claimer:
             request_finished = self._receive_and_start(pending)
         # The database notifies only one worker of each new message. If this worker was notified but
         # is too busy to receive the message, pass the notification on to another worker.
-        self._hints.forward_unused_wakeups()
+        self._queue_hints.forward_unused_wakeups()
         if self._pending is not None:  # the request has failed, and waits for its retry
             return 0 if self._stopped else self._pending.retry_at
         if self._stopped:
             self._start_or_release(self._inflight.take_partial_batches())
         if request_finished and self._inflight.has_ready_queues:
             return 0
+        # A new message or a freed slot wakes the timer, so only a partial batch needs a set time.
         return self._inflight.earliest_partial_batch_deadline()
 
     def _receive_and_start(self, pending: _PendingReceive) -> bool:
@@ -223,8 +220,9 @@ class Claimer:
         """Starts one handler call for each claim."""
         now = self._now()
         batches = [Batch(pending.lane, [claim], now) for claim in claims]
+        # If a handler can crash this process, a later request must not overtake a last delivery.
         self._inflight.assign_slots(
-            pending.reservation, batches, protect_last_delivery=pending.crash_kills_dispatcher
+            pending.reservation, batches, protect_last_delivery=pending.handlers_run_here
         )
         self._track_claims(claims)
         self._start_or_release(batches)
@@ -266,7 +264,7 @@ class Claimer:
             messages = self._send_request(pending)
         except MqliteError as error:
             if self._wait_for_queues and isinstance(error, NotFound):
-                self._hints.on_queue_missing(lane)
+                self._queue_hints.on_queue_missing(lane)
                 return []
             self._schedule_retry_or_raise(pending, error)
             return None
@@ -276,21 +274,22 @@ class Claimer:
         if self._in_outage:
             self._in_outage = False
             lane.reporter.write_log(logging.WARNING, "receiving from %r again", lane.queue)
-        self._hints.on_queue_found(lane)
+        self._queue_hints.on_queue_found(lane)
 
-        # Either mark the queue as ready for another request, or wait until `_hints` reports new
-        # messages. A full response suggests that the queue has more messages. If a local database
-        # was asked for only one message, there is no need to guess: `_hints` then reports whether
-        # messages remain.
+        # Reserving the slots has removed the queue's ready mark. Restore it if another request
+        # should follow without waiting for a notification.
+        #
+        # A full response suggests that the queue has more messages. A single message from a local
+        # database does not count, because that database notifies a worker if messages remain.
         got_full_response = len(messages) == pending.max_messages
         more_are_likely = got_full_response and (self._remote or pending.max_messages > 1)
-        # With a limit of 0, the response ends before the first message on its last delivery. The
-        # queue may therefore have messages even if the response was empty.
+        # If the request accepted no last delivery, the response stopped at the first one. So even
+        # an empty response does not show that the queue is empty.
         may_have_skipped_messages = pending.max_last_deliveries == 0
         if self._uses_long_polls or more_are_likely or may_have_skipped_messages:
             self._inflight.mark_queues_ready([lane.queue])
         else:
-            self._hints.on_queue_emptied()
+            self._queue_hints.on_queue_emptied()
         return messages
 
     def _send_request(self, pending: _PendingReceive) -> list[Message]:
@@ -309,13 +308,12 @@ class Claimer:
             request.report_due = True  # include when each message became due
             request.served_queues = self._served_queues
             request.strict_order = bool(self._served_queues) and self._inflight.strict_order
-            # Setting `request.worker` tells the broker or database that this process will renew the
-            # leases for as long as the handlers run.
+            # `worker` declares that this process renews the leases for as long as the handlers run.
             request.worker = pending.lane.settings.auto_renew
             if pending.max_last_deliveries < pending.max_messages:
                 request.max_last_deliveries = pending.max_last_deliveries
         try:
-            return self._hints.claim_handle._receive(request)
+            return self._queue_hints.claim_handle._receive(request)
         except Unsupported:
             if self._is_old_broker:
                 raise

@@ -4,13 +4,9 @@ A heartbeat also lists the worker's running jobs. The worker sends a heartbeat a
 and sooner if its status changes. The response can tell the worker to *drain*, which means to shut
 down gracefully.
 
-Heartbeats carry statistics too. Each *attempt* (one call of a handler for a message) goes through
-three stages in a `SampleBuffer`:
-
-- `new_attempts` lists the attempts that have just ended.
-- `unsent` sums up these attempts into *samples*, one sample for each task in each queue.
-- `unconfirmed` holds the set of samples that is being sent. Every heartbeat carries this set until
-  a heartbeat succeeds.
+Heartbeats also carry statistics about *attempts* (calls of a handler for a message). A
+`SampleBuffer` sums up the attempts in *samples*, one for each task in each queue. The samples are
+`unsent` until a heartbeat takes them, and then `unconfirmed` until a heartbeat succeeds.
 
 The worker's *dispatcher* receives messages and starts their handlers. The dispatcher keeps a
 `Claim` for each received message. A `Batch` holds the claims for one handler call, and a *lane*
@@ -155,7 +151,7 @@ class Heartbeats:
 
     def send_final_heartbeat(self) -> None:
         if self._enabled:
-            self._report(last=True)
+            self._report(final=True)
 
     def record_attempt(self, batch: Batch, claim: Claim) -> None:
         """Adds a finished attempt to the statistics.
@@ -187,12 +183,12 @@ class Heartbeats:
 
     def _on_timer(self, now: int) -> None:
         if self._enabled:
-            self._report(last=False)
+            self._report(final=False)
             self._timer.schedule_within_seconds(_CHECK_INTERVAL_S)
 
-    def _report(self, *, last: bool) -> None:
-        """Sends a heartbeat if one is due, or if the worker's status has changed. `last` means that
-        the worker is exiting; the heartbeat is then always sent."""
+    def _report(self, *, final: bool) -> None:
+        """Sends a heartbeat if one is due, if the worker's status has changed, or if the worker is
+        exiting (`final`)."""
         self._process_mark = self._process_mark or current_process_mark()
         self._samples.aggregate_new_attempts()
         running_jobs = self._running_jobs()
@@ -204,12 +200,12 @@ class Heartbeats:
         now_s = time.monotonic()
         # Samples are expensive: storing them takes a dozen SQL statements, while the rest of a
         # heartbeat takes one. So send samples only once per interval.
-        with_samples = bool(self._samples.unsent) and (last or now_s >= self._samples_due_s)
+        with_samples = bool(self._samples.unsent) and (final or now_s >= self._samples_due_s)
         if with_samples:
             self._samples_due_s = now_s + _send_interval_s()
-        is_due = last or with_samples or now_s >= self._heartbeat_due_s
+        is_due = final or with_samples or now_s >= self._heartbeat_due_s
         if is_due or status != self._last_sent_status:
-            self._try_send(running_jobs, status, with_samples=with_samples, last=last)
+            self._try_send(running_jobs, status, with_samples=with_samples, final=final)
 
     def _try_send(
         self,
@@ -217,17 +213,17 @@ class Heartbeats:
         status: _WorkerStatus,
         *,
         with_samples: bool,
-        last: bool,
+        final: bool,
     ) -> None:
         """Sends a heartbeat, and records its success or failure."""
         try:
-            # A heartbeat carries only one set of samples. If an earlier set is still unconfirmed,
-            # send that set in an extra heartbeat. The last heartbeat can then carry the rest.
-            if last and self._samples.unconfirmed:
+            # A heartbeat carries either the unconfirmed samples or the unsent ones. At exit, both
+            # must go out, so send the unconfirmed samples in an extra heartbeat first.
+            if final and self._samples.unconfirmed:
                 self._send(running_jobs, draining=True, stopped=False)
             if with_samples:
                 self._samples.stage_for_sending()
-            self._send(running_jobs, draining=status.draining, stopped=last)
+            self._send(running_jobs, draining=status.draining, stopped=final)
         except (Unsupported, Closed):  # the broker is too old, or `mq` was closed
             self._enabled = False
         except MqliteError as error:
@@ -279,7 +275,7 @@ class Heartbeats:
             )
         )
         self._samples.confirm_sent()
-        # Correct the clock offset. The database read its clock (`reply.now_ms`) at some moment
+        # Clamp the clock offset to the range that this response allows. The database read its clock
         # between the request and the response. For example, if the request left at 10, the response
         # arrived at 14, and the database read 1000, the offset is between 986 and 990.
         min_offset = reply.now_ms - self._clock.elapsed()

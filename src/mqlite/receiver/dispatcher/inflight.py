@@ -1,25 +1,16 @@
 """Tracks the messages that a dispatcher holds, and chooses the queue to receive from next.
 
-The *dispatcher* receives messages and passes them to *handlers*, the application's functions. The
-handlers may run in several processes. This module keeps the dispatcher from receiving more messages
-than the handlers can cope with.
+The *dispatcher* receives messages for the application's handlers, which may run in several
+processes. This module keeps it from receiving more messages than the handlers can cope with.
 
-The terms:
+Each received message is tracked as a `Claim` until it is *settled*, that is, until its handler's
+outcome is stored. The claims for one handler call form a `Batch`. That is a single claim, unless
+the handler takes a list of messages.
 
-- A `Claim` is one received message. The claim is tracked until the message is *settled*, which
-  means that the handler's outcome is stored.
-- A `Batch` is the claims for one handler call. That is one claim, unless the handler takes a list
-  of messages. A *partial* batch is such a list that is not full yet, and waits briefly for more.
-- A *slot* is room for one batch. The dispatcher receives messages only for free slots.
-- A *lane* (`QueueLane`) counts the slots of one queue in one process. A `LaneGroup` is all the
-  lanes of one process.
-
-For example, a lane that may run 4 handlers at once normally has 4 slots. If 3 slots are in use, the
-dispatcher may receive one more batch for that lane. If the handlers are quick, the lane gets extra
-slots, so that it can *prefetch*: receive messages before a handler is free.
-
-To avoid many small requests, a lane that prefetches does not refill each slot as it becomes free.
-The lane waits until the number of slots in use has fallen to `lane.refill_threshold`.
+Each batch occupies one *slot*, and the dispatcher receives only for free slots. A `QueueLane`
+counts the slots of one queue in one process, and a `LaneGroup` has all the lanes of that process.
+For example, a lane that may run 4 handlers at once normally has 4 slots. If its handlers are quick,
+the lane gets extra slots, so that it can *prefetch*: receive messages before a handler is free.
 """
 
 from __future__ import annotations
@@ -50,7 +41,7 @@ class SlotReservation(NamedTuple):
 
     lane: QueueLane
     slots: int
-    """0 if the request only adds messages to a partial batch, which already has a slot."""
+    """0 if the request only adds messages to an existing batch, which already has a slot."""
     idle_handlers: int
     """How many of the slots have a handler that could start immediately."""
 
@@ -90,15 +81,16 @@ class InFlight:
         self._ready_queues = dict.fromkeys(self.lanes)
         """The *ready* queues: those that might have messages."""
         self._lanes_with_partial_batch: dict[QueueLane, None] = {}
-        """The lanes that have a partial batch."""
+        """A *partial* batch is a list of messages that is not full yet, and waits for more."""
         self._unsettled: dict[Claim, None] = {}
         """The claims whose handlers have ended, but which are not settled yet."""
 
     def reserve_slots(self) -> SlotReservation | None:
         """Reserves slots for the next receive request, or returns None if no lane can send one.
 
-        A lane with a partial batch comes first, if its queue might have more messages or the batch
-        has waited long enough. After that, the least busy process is preferred.
+        A lane with a partial batch comes first if its queue is ready. It also comes first at the
+        batch's deadline, because the dispatcher starts a batch only after a request. Otherwise the
+        least busy process is preferred.
         """
         with self._lock:
             if self.stopped:
@@ -126,19 +118,19 @@ class InFlight:
         return min(map(partial_batch_deadline, self._lanes_with_partial_batch), default=NEVER)
 
     def _reserve_in_group(self, group: LaneGroup) -> SlotReservation | None:
-        """Reserves slots in the first lane that has free slots and might have messages.
+        """Chooses one of a process's ready queues, and reserves the free slots of its lane.
 
-        A lane's `rank` is its position in the order of lanes: the lowest rank is tried first. With
-        `strict_order`, ranks are fixed. Otherwise a lane's rank grows with each batch that it
-        receives, so that the queues take turns.
+        The lanes are tried in the order of their `rank`, lowest first. With `strict_order`, a rank
+        is the queue's fixed priority. Otherwise `assign_slots` raises the rank of a lane that has
+        received messages, so that the queues take turns.
         """
         ready_lanes = [group.lanes[queue] for queue in self._ready_queues]
         for lane in sorted(ready_lanes, key=_BY_RANK):
-            capacity = refresh_capacity(lane, self._clock)
+            total_slots = refresh_capacity(lane, self._clock)
             idle_handlers = count_idle_handlers(lane)
             # If the handler takes a list of messages, one request fills only one batch.
             max_slots = 1 if lane.settings.batch else MAX_RECEIVE_BATCH
-            slots = min(count_reservable_slots(lane, capacity, idle_handlers), max_slots)
+            slots = min(count_reservable_slots(lane, total_slots, idle_handlers), max_slots)
             if slots:
                 # Remove the queue from the ready queues now, before the request is sent. If a new
                 # message arrives during the request, `mark_queues_ready` adds the queue again.
@@ -148,9 +140,10 @@ class InFlight:
                 self._add_slots_in_use(lane, slots)
                 return SlotReservation(lane, slots, min(idle_handlers, slots))
             if lane.slots_in_use < lane.concurrency and group.slots_in_use >= group.max_running:
-                # This lane has room, but its process already runs as many handlers as it may. Skip
-                # the later lanes: by prefetching, they could keep the process full and starve this
-                # lane.
+                # It is this lane's turn, and it is below its own `concurrency`. But it must wait,
+                # because the process has reached `max_running`, its limit for all queues together.
+                # The later lanes must wait too. Prefetching may exceed `max_running`, so they could
+                # otherwise keep the process full, and this lane would never receive.
                 break
         return None
 
@@ -167,35 +160,44 @@ class InFlight:
     ) -> None:
         """Assigns the reserved slots to the received batches, and frees the slots left over.
 
-        A queue delivers a message only a limited number of times, and then makes it a dead letter.
-        Suppose that a message on its last delivery waits for a handler, and the handler of a newer
-        message crashes the process. The waiting message would become a dead letter without having
-        been handled. `protect_last_delivery` prevents this: the lane receives nothing more until
-        the waiting message's handler has started.
+        A queue gives up on a message after a limited number of deliveries. Suppose that a message
+        on its *last delivery* waits to start, and a newer message overtakes it and crashes the
+        process. The waiting message would never run again.
+
+        `protect_last_delivery` prevents that: if the batches may include a last delivery, the lane
+        receives nothing more until they have started. A caller that sets this flag must have
+        limited its request to at most one last delivery.
         """
         lane, reserved_slots, idle_handlers = reservation
         with self._lock:
             lane.group.batches.update(dict.fromkeys(batches))
             unused_slots = reserved_slots - len(batches)
             self._add_slots_in_use(lane, -unused_slots)
-            # More messages are probably waiting if the request prefetched and filled every slot.
+
+            # Keep prefetching only if this request tried to prefetch, and got all that it asked
+            # for. Otherwise stop until `end_batches` sees that messages are waiting.
             filled_all_slots = unused_slots <= 0
             tried_to_prefetch = reserved_slots > idle_handlers
             has_backlog = filled_all_slots and tried_to_prefetch
             lane.queue_seems_empty = not has_backlog
+
             delivery_counts = [
                 claim.message.delivery_count for batch in batches for claim in batch.claims
             ]
             lane.last_response_had_redelivery = max(delivery_counts, default=0) > 1
-            # The queue's delivery limit is unknown here. A message may be on its last delivery if:
-            # - It has been delivered before.
-            # - It arrived alone. The queue may allow only one delivery, so that every delivery is
-            #   a last one. With `protect_last_delivery`, a request accepts only one such message.
-            may_have_last_delivery = lane.last_response_had_redelivery or len(batches) == 1
+            # How many deliveries the queue allows is unknown here, so any redelivery may be the
+            # last. A first delivery is the last only in a queue that allows just one. That queue
+            # would return a single message, because the request was limited to one last delivery.
+            queue_may_deliver_only_once = len(batches) == 1
+            may_have_last_delivery = (
+                lane.last_response_had_redelivery or queue_may_deliver_only_once
+            )
             if protect_last_delivery and may_have_last_delivery:
-                lane.batch_blocking_receive = batches[-1]  # batches start in order
+                # Batches start in order, so waiting for the final one covers them all.
+                lane.batch_to_start_first = batches[-1]
             else:
-                lane.batch_blocking_receive = None
+                lane.batch_to_start_first = None
+
             if not self.strict_order:
                 # Give the other queues a turn. A queue with a higher weight gets its next turn
                 # sooner, because its rank grows more slowly.
@@ -204,9 +206,11 @@ class InFlight:
                 self._on_change_while_stopped()
 
     def on_batch_started(self, batch: Batch) -> None:
-        """Lets the lane receive again if it was waiting for this batch to start."""
+        """Wakes the dispatcher if the lane was waiting for this batch to start, and has room."""
         lane = batch.lane
-        if lane.batch_blocking_receive is batch and lane.slots_in_use <= lane.refill_threshold:
+        # A lane receives only when its slots in use have fallen to `refill_threshold`. That keeps a
+        # prefetching lane from sending a small request for each slot that becomes free.
+        if lane.batch_to_start_first is batch and lane.slots_in_use <= lane.refill_threshold:
             self.on_receive_possible()
 
     def set_partial_batch(self, lane: QueueLane, batch: Batch | None) -> None:
@@ -271,8 +275,8 @@ class InFlight:
                 lane.unsettled_count += len(batch.claims)
                 lane.slots_in_use -= 1
                 group.slots_in_use -= 1
-                if lane.batch_blocking_receive is batch:
-                    lane.batch_blocking_receive = None
+                if lane.batch_to_start_first is batch:
+                    lane.batch_to_start_first = None
 
                 # `recent_end_times` measures the handlers' speed, which decides how many batches
                 # the lane prefetches.
@@ -283,7 +287,7 @@ class InFlight:
                 else:
                     lane.recent_end_times.append(now)
                     if lane.queue in self._ready_queues:
-                        lane.queue_seems_empty = False
+                        lane.queue_seems_empty = False  # allows prefetching again
 
                 needs_refill = lane.slots_in_use <= lane.refill_threshold
                 process_was_full = group.slots_in_use == group.max_running - 1

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 _EARLIEST_RENEWAL_FRACTION: Final = 0.25
 _LATEST_RENEWAL_FRACTION: Final = 0.33
 """A lease is renewed after 25% to 33% of its duration. The exact point is chosen at random."""
-_BATCH_FRACTION: Final = 0.1
+_MAX_EARLY_FRACTION: Final = 0.1
 """To save requests, leases of one queue are renewed together. So a lease may be renewed early, by
 up to this fraction of its remaining time. For example, a lease with 20 s left may be renewed up to
 2 s early."""
@@ -90,7 +90,7 @@ class Renewer:
         fraction = random.uniform(_EARLIEST_RENEWAL_FRACTION, _LATEST_RENEWAL_FRACTION)
         next_due = NEVER
         for claim in claims:
-            lease_ms = claim.lease_ms or claim.deadline - now
+            lease_ms = claim.lease_ms or claim.deadline - now  # 0 means an unknown duration
             lease_began_at = claim.deadline - lease_ms
             claim.renew_at = lease_began_at + int(lease_ms * fraction)
             next_due = min(next_due, claim.renew_at)
@@ -110,7 +110,7 @@ class Renewer:
         due_queues = {claim.queue for claim in renewable if claim.renew_at <= now}
         due_by_queue: dict[str, list[Claim]] = defaultdict(list)
         for claim in renewable:
-            soon = now + max(claim.deadline - now, 0) * _BATCH_FRACTION
+            soon = now + max(claim.deadline - now, 0) * _MAX_EARLY_FRACTION
             if claim.queue in due_queues and claim.renew_at <= soon:
                 due_by_queue[claim.queue].append(claim)
         for claims in due_by_queue.values():
@@ -126,9 +126,9 @@ class Renewer:
     def _retry_partial_renewals(self, now: int) -> None:
         """Makes the partially renewed leases due again.
 
-        This method has its own timer, which runs on real time. The main timer is not enough: it
-        follows `mq.clock`, which a test may have frozen. The retry must happen even then, because
-        the other writer unlocks the database in real time.
+        `renew` schedules each retry on two timers. `_timer` follows `mq.clock`, and so never fires
+        if a test has frozen that clock. The other writer still unlocks the database in real time.
+        So `_partial_retry_timer`, which calls this method, follows real time.
         """
         while self._partially_renewed:
             claim = self._partially_renewed.pop()
@@ -156,6 +156,8 @@ class Renewer:
                 refused.append(claim)
                 continue
             claim.record_renewal(requested_at, result)
+            # The renewal is partial if it leaves so little time that the next one could already be
+            # due. `result.lease_ms` is the granted time, or 0 if the response does not state it.
             min_full_lease_ms = claim.lease_ms * (1 - _EARLIEST_RENEWAL_FRACTION)
             is_partial = 0 < result.lease_ms < min_full_lease_ms
             if is_partial:

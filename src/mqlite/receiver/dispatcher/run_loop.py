@@ -106,12 +106,12 @@ class Dispatcher:
             release_batches=self.release_batches,
         )
         """Waits for the running handlers during a shutdown."""
-        if mq._needs_round_trips:
+        if mq._needs_round_trips:  # a database server or a broker
             self._claim_scheduler = TimerScheduler(clock, self._on_dispatcher_error)
             self._heartbeat_scheduler = TimerScheduler(clock, self._on_dispatcher_error)
         else:
             self._claim_scheduler = self._heartbeat_scheduler = loop
-        self._hints: QueueHints = (
+        self._queue_hints: QueueHints = (
             BrokerHints(mq, inflight, self.stop_with_error)
             if mq.remote
             else StoreHints(mq, inflight, self._claim_scheduler)
@@ -120,7 +120,7 @@ class Dispatcher:
         self._claimer = Claimer(
             mq,
             inflight,
-            self._hints,
+            self._queue_hints,
             self._claim_scheduler,
             track_claims=self._track_claims,
             start_or_release=self._start_or_release,
@@ -214,7 +214,7 @@ class Dispatcher:
     def stop_with_error(self, error: BaseException) -> None:
         """Stops the dispatcher, and keeps the first error in `self.error`."""
         if self._wait_for_queues and isinstance(error, NotFound):
-            return
+            return  # keep running, and wait for the missing queue to be created
         with self._error_lock:
             # During a shutdown, failed requests are expected and do not count.
             if self.error is None and not (self.stopping and isinstance(error, MqliteError)):
@@ -277,20 +277,21 @@ class Dispatcher:
         """
         to_settle = []
         for claim, outcome in outcomes:
-            # The handler has settled the message itself. Still count its attempt in the statistics.
             if claim.settled:
+                # The handler has settled the message. Its call still counts in the statistics,
+                # which the heartbeats send.
                 self._heartbeats.record_attempt(batch, claim)
-            # Normally the message is unsettled, and this call reserves it for the settler.
-            if claim.try_begin_settlement():
+
+            if claim.try_begin_settlement():  # The normal case. This reserves it for the settler.
                 claim.outcome = outcome
                 self._heartbeats.record_attempt(batch, claim)
                 to_settle.append(claim)
             elif not claim.settled:  # The lease is lost, or another thread is settling the message.
                 self._resubmit_or_drop(batch, claim, outcome)
             elif claim.reply is not None or (claim.is_dead_lettered and claim.message.reply_to):
-                # The handler has settled the message, but the message's sender still waits for a
-                # reply, or for a report that the message was dead-lettered. The settler sends that
-                # response. With a reply, it also completes the message again, which has no effect.
+                # The message is settled, but its sender still waits for the reply, or for news of
+                # the failure. The settler sends both kinds of response, so it gets the claim
+                # anyway. After a reply, it completes the message a second time, which is harmless.
                 to_settle.append(claim)
             else:  # The message is settled, and nothing remains to be sent.
                 batch.lane.reporter.increment_count(claim.outcome.counted_as)
@@ -304,8 +305,8 @@ class Dispatcher:
         again when that settlement has ended. If the lease is lost, the outcome is dropped.
         """
         resubmit = partial(self.submit_outcomes, batch, [(claim, outcome)])
-        is_being_settled = claim.after_settling(resubmit)
-        if is_being_settled:
+        will_resubmit_later = claim.after_settling(resubmit)
+        if will_resubmit_later:
             return
         if not claim.settled and claim.lost:
             self._report_lost([claim], "expired")
@@ -367,7 +368,7 @@ class Dispatcher:
         else:
             for claim in expiring_soon:
                 claim.renew_at = claim.deadline  # no further renewal
-        self._hints.on_claimed(claims)  # watches for the cancellation of their jobs
+        self._queue_hints.on_claimed(claims)  # watches for the cancellation of their jobs
         self._skipped_runs.watch_schedules_of(claims)
         self._deadlines.lease_timer.schedule_by(min([claim.deadline for claim in claims]))
 
@@ -407,12 +408,12 @@ class Dispatcher:
         self._claim_scheduler.stop(timeout=0)
         self.loop.stop(timeout=0)
         self._heartbeat_scheduler.stop(wait_s)
-        self._hints.stop(wait_s)
+        self._queue_hints.stop(wait_s)
 
     def _report_unconfirmed(self) -> None:
         """Reports the receive request and the settlements that are still unanswered at the end of
         the shutdown."""
-        self._settler.ignores_failures = True
+        self._settler.ignores_failures = True  # or a late failure would be reported a second time
         if self._claimer.waits_for_response:
             unknown = OutcomeUnknown("the receiver stopped before its last receive returned")
             reporter = next(iter(self.lanes.values())).reporter

@@ -99,13 +99,14 @@ class Settler:
         """Schedules claims to be settled with their `outcome`. The caller must first succeed with
         `Claim.try_begin_settlement` for each claim, so that no claim is settled twice."""
         self._new_claims.extend(claims)
-        # While a batch is being collected, the timer is already set for the end of its window.
+        # Wake the settler if no window is open, or if the window must close early. Otherwise its
+        # timer is already set for the window's end.
         if claims and (not self._batch_window_end_s or len(self._new_claims) >= _FLUSH_SIZE):
             self._timer.wake()
 
     def drop_without_settling(self, claim: Claim) -> None:
         """Stops tracking a claim that has no outcome to send, for example because its lease has
-        expired. If the claim is a canceled job, `_release_canceled_job` runs first."""
+        expired. A canceled job first needs one more request; see `_release_canceled_job`."""
         if claim.canceled:
             self._pending_requests.append(partial(self._release_canceled_job, claim))
             self._timer.wake()
@@ -113,12 +114,11 @@ class Settler:
             self._inflight.forget_claims([claim])
 
     def _release_canceled_job(self, claim: Claim) -> None:
-        """Tells the database that this worker has stopped running a canceled job, by sending a
-        release.
+        """Reports that this worker no longer runs a canceled job, and forgets the claim.
 
-        A job that is canceled while running loses its lease. But the job's handler may still be
-        running, so the job still counts toward its concurrency limit. The release ends that.
-        Without the release, the job would count until the deadline of its lease.
+        Canceling a running job ends its lease, but not its handler. So the database keeps counting
+        the job toward its concurrency limit, until the lease would have expired or the worker sends
+        a release. The release does not return a canceled job to its queue.
         """
         with suppress(MqliteError):
             self._send_releases([claim])
@@ -133,7 +133,7 @@ class Settler:
         began_s = monotonic()
         if not self._pending_requests:
             self._update_batch_window(began_s)
-            if not self._batch_window_end_s:
+            if not self._batch_window_end_s:  # no window is open, so send now
                 self._prepare_requests(self._take_due_claims(now))
         while self._pending_requests:
             send_request = self._pending_requests.popleft()
@@ -170,7 +170,7 @@ class Settler:
     def _take_due_claims(self, now: int) -> list[Claim]:
         """Takes the new claims, and the failed ones whose retry is due. After `stop`, every retry
         is due."""
-        cutoff = NEVER if self._stopped else now
+        cutoff = NEVER if self._stopped else now  # `NEVER` is later than every retry time
         count = min(len(self._new_claims), MAX_RECEIVE_BATCH)
         claims = [self._new_claims.popleft() for _ in range(count)]
         if self._claims_to_retry and len(claims) < MAX_RECEIVE_BATCH:

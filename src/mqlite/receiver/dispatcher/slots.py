@@ -1,13 +1,10 @@
 """Computes how many more messages a worker may receive from a queue.
 
-A worker runs *handlers*, the functions that process messages, in one or more processes. The terms:
+The messages for one call of a handler form a `Batch`. Each batch occupies one *slot*, and the
+worker receives messages only for free slots.
 
-- A *batch* is the messages for one call of a handler.
-- A *slot* is room for one batch. The worker receives messages only for free slots.
-- A *lane* (`QueueLane`) holds the counters of one queue in one process. The lane may run
-  `lane.concurrency` handlers at once.
-- A *group* (`lane.group`) is all the lanes of one process. Together they may run
-  `group.max_running` handlers at once.
+A `QueueLane` counts the slots of one queue in one process, and may run `lane.concurrency` handlers
+at once. All the lanes of that process (`lane.group`) together may run `group.max_running` handlers.
 
 A lane normally has one slot for each handler that it may run. Fast handlers would then spend most
 of their time waiting for the next receive. So their lane gets extra slots to *prefetch*: to receive
@@ -72,16 +69,14 @@ def count_reservable_slots(lane: QueueLane, capacity: int, idle_handlers: int) -
     """Returns how many of the lane's `capacity` slots the next receive request may fill."""
     if lane.slots_in_use > lane.refill_threshold:
         return 0
-    # A queue gives up on a message after a limited number of deliveries. If a waiting batch may be
-    # on its last delivery, the lane stores that batch in `batch_blocking_receive`. Receive nothing
-    # until that batch has started. Otherwise a newer message could start first and crash the
-    # process, and the waiting batch would never run.
-    batch_to_start_first = lane.batch_blocking_receive
+    # A queue gives up on a message after a limited number of deliveries. `batch_to_start_first` is
+    # set if the last response may have held a message on its last delivery. Receive nothing until
+    # that batch has started, or a newer message could overtake it and crash the process.
+    batch_to_start_first = lane.batch_to_start_first
     if batch_to_start_first and batch_to_start_first.began_at is None:
         return 0
-    # After a redelivery, the process may crash again. A crash loses the outcomes of all unsettled
-    # messages, so those messages must be delivered again. To limit that loss, a lane that has just
-    # received a redelivery gets no extra room for unsettled messages.
+    # Limit the total of running, waiting and unsettled work, because a crash makes the queue
+    # deliver all of it again. After a redelivery, a crash is more likely, so the total is smaller.
     max_held = lane.concurrency + (0 if lane.last_response_had_redelivery else MAX_UNSETTLED)
     usable_slots = min(capacity, max_held - lane.unsettled_count)
     free_slots = max(usable_slots - lane.slots_in_use, 0)

@@ -86,9 +86,9 @@ class StoreHints(QueueHints):
             self._must_read_cancellations = True
         if not self._must_read_cancellations:
             return
-        # The base class keeps the canceled ids in case a job is canceled while a receive request is
-        # still returning that job. This thread also sends the receive requests, so no request is in
-        # progress now, and the old ids can be forgotten.
+        # Forget the old ids, even if no new ones are read below. They matter only for a job that
+        # was canceled while a receive request was still returning it. No request is in progress
+        # now, because this same thread sends them.
         self._canceled_job_ids = frozenset()
         if held_claims := self._inflight.held_claims():
             self._read_cancellations(self._mq, wait_ms=0)

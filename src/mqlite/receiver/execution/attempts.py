@@ -115,16 +115,16 @@ class QueueHandler:
         except Exception as error:
             # A router's error must fail only this attempt, and must not stop the worker. So route
             # the message to a handler that returns the error.
-            router_error = error
+            router_error = error  # Python unbinds `error` when the `except` block ends
             return Route(handler=lambda _: router_error)
 
     def call(self, batch: Batch) -> list[HandlerResult]:
         """Calls a handler that is a plain function, and returns a result for each message of the
         batch. If the handler raises an exception, the exception is returned as the result."""
         if batch.at_most_once:
-            # The job must never start twice. If a database crash undid the lease, the job would be
-            # delivered again. So first wait until the lease is on disk. If the wait fails,
-            # `release_outcome` is an outcome that returns the job to its queue.
+            # The job must never start twice, but a database crash that undid the lease would
+            # deliver it again. So first wait until the lease is on disk. If that fails, return the
+            # job to its queue without running it.
             message: Any = batch.claims[0].message
             release_outcome = run_requests(message._runner, make_claim_durable(message))
             if release_outcome is not None:
@@ -142,8 +142,8 @@ class QueueHandler:
                     with self._enter_hooks(batch, messages):
                         returned = handler(*args) if args else None
                 except Parked as parked:
-                    # There are two ways to ask for parking: a hook raises `Parked`, and a handler
-                    # returns a `ParkOutcome`. Convert the first into the second.
+                    # A hook asks for parking by raising `Parked`. Treat that like a handler's
+                    # request, which is to return a `ParkOutcome`.
                     returned = parked.outcome
             if type(returned) is ParkOutcome:  # the job has to wait, and will be resumed later
                 returned = _roll_back_and_park(batch.claims[0], messages[0], returned)

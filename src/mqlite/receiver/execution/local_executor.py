@@ -191,7 +191,7 @@ class LocalExecutor:
             results = [batch.forced_error] * len(batch.claims)
         outcomes = self.queue_handler_for(batch).resolve_outcomes(batch, results)
         for result in results:
-            # An error such as SystemExit or KeyboardInterrupt stops the worker.
+            # Outcomes are `Exception`s too, so only an error such as SystemExit stops the worker.
             if not isinstance(result, Exception | asyncio.CancelledError):
                 self.listener.stop_with_error(result)
         self.listener.submit_outcomes(batch, outcomes)
@@ -217,7 +217,7 @@ class LocalExecutor:
         """Returns a TimeoutError whose traceback shows where the handler is now."""
         if not stacks.can_read_stacks():
             traceback = None
-        elif batch.thread_id or self._task_runner is None:
+        elif batch.thread_id or self._task_runner is None:  # a sync handler
             traceback = stacks.traceback_of_thread(batch.thread_id)
         else:
             traceback = self._task_runner.traceback_of(batch)
@@ -231,7 +231,7 @@ class LocalExecutor:
         """
         runs_in_thread = isinstance(batch.claims[0].message, Delivery)
         if not self.finish_attempt(batch, [self.timeout_error(batch)] * len(batch.claims)):
-            return
+            return  # the attempt has already ended
         self.interrupt(batch)
         with self.lock:
             # If the batch is no longer admitted, its handler has returned in the meantime.

@@ -83,9 +83,9 @@ class OutcomeResolver:
         self, claim: Claim, result: HandlerResult, *, already_reported: bool
     ) -> Outcome:
         message = claim.message
-        # A handler can choose the outcome itself, for example by calling `message.complete()`. That
-        # call raises an error if the database is locked. Such an error does not mean that the
-        # handler's work has failed, so use the outcome that the handler chose.
+        # Suppose that the handler called `message.complete()`, which raised because the database
+        # was locked. `blocked_settlement` then has that error and the intended outcome. If the
+        # handler ended with this same error, its work has not failed, so use the intended outcome.
         blocked = claim.blocked_settlement
         if blocked is not None and result is blocked.error:
             result = blocked.outcome
@@ -132,8 +132,8 @@ class OutcomeResolver:
 def describe_exception(error: BaseException) -> str:
     """Returns the type and text of an exception, as in the last line of a traceback.
 
-    A long text is cut to `MAX_ERROR_BYTES + 1` characters. It is left just over the limit on
-    purpose, so that the storage code can still detect that the text is too long.
+    A long text is cut to one character more than `MAX_ERROR_BYTES`, so that the code that stores it
+    still finds it too long, and marks it as truncated.
     """
     text = "".join(format_exception_only(error)).strip()[: MAX_ERROR_BYTES + 1]
     return text.encode(errors="replace").decode()

@@ -72,7 +72,7 @@ def _pass_message_list(messages: Sequence[BaseMessage]) -> tuple[HandlerArgs, Re
 def _make_decoding_preparer(handler: Handler, payload_type: Any, *, is_batch: bool) -> CallPreparer:
     """Returns the preparer for a handler that takes payloads."""
     _check_callable(handler)
-    also_takes_message = _count_arguments(handler, available=2) == 2
+    also_takes_message = _count_arguments(handler, max_count=2) == 2
     if also_takes_message:
         check_takes_message(handler, parameters_of(handler)[1], batch=is_batch)
     decode = make_decoder(payload_type)
@@ -163,7 +163,7 @@ def check_message_handler(handler: Handler) -> None:
     """Raises InvalidArgument unless the handler can be called with the message as its only
     argument."""
     _check_callable(handler)
-    _count_arguments(handler, available=1)
+    _count_arguments(handler, max_count=1)
 
 
 def _check_callable(handler: Handler) -> None:
@@ -189,10 +189,10 @@ def check_takes_message(
         )
 
 
-def _count_arguments(handler: Handler, *, available: int) -> int:
+def _count_arguments(handler: Handler, *, max_count: int) -> int:
     """Returns how many arguments to pass to the handler: the number of its required positional
     parameters, but at least one. Raises InvalidArgument if the handler accepts no argument, or
-    requires more than `available`."""
+    requires more than `max_count`."""
     try:
         signature = effective_signature(handler)
     except (TypeError, ValueError):  # a callable that is implemented in C may have no signature
@@ -203,9 +203,9 @@ def _count_arguments(handler: Handler, *, available: int) -> int:
     )
     argument_count = max(required_count, 1)
     try:
-        signature.bind(*[None] * min(argument_count, available))
+        signature.bind(*[None] * min(argument_count, max_count))
     except TypeError as error:
-        expected = "the message" if available == 1 else "the value and optionally the message"
+        expected = "the message" if max_count == 1 else "the value and optionally the message"
         raise InvalidArgument(f"handler must take {expected}: {error}") from None
     return argument_count
 

@@ -4,11 +4,10 @@ The request has a unique correlation id, and names a temporary queue for the rep
 (an open `mq` object) has a `ReplyInbox`, which receives from that reply queue in the background.
 The inbox passes each reply to the `PendingCall` with the same correlation id.
 
-A process that crashes leaves its reply queue behind, and other processes must be able to recognize
-such a queue. So a live process never lets its reply queue become empty. It keeps a delayed message,
-the *heartbeat*, in the queue, and replaces the heartbeat every minute. After a crash, the last
-heartbeat eventually expires. An empty reply queue is therefore *orphaned*, and any process may
-delete it.
+A process that crashes leaves its reply queue behind. To show that its queue is still in use, a live
+process always keeps one message in it, the *heartbeat*. The heartbeat is sent with a delay of one
+minute. When it arrives, the inbox sends the next one. After a crash, the last heartbeat eventually
+expires. An empty reply queue is therefore *orphaned*, and any process may delete it.
 """
 
 from __future__ import annotations
@@ -183,7 +182,7 @@ class ReplyInbox:
     def register_call(self, call: PendingCall) -> Generator[str]:
         """Registers a call for its reply. Yields the name of the reply queue, or "" if the caller
         must first create one with `open`."""
-        forks.reset_if_forked_and_get_pid()
+        forks.reset_if_forked_and_get_pid()  # in a newly forked child, this calls `reset`
         with self._lock:
             self._pending_calls[call.id] = call
             self._called_since_heartbeat = True
@@ -259,8 +258,8 @@ class ReplyInbox:
         """Cleans up after the receiver has stopped, whether because it was idle or has failed."""
         calls: list[PendingCall] = []
         with self._lock:
-            # If the receiver was idle, `_on_heartbeat` has already cleared `_reply_queue`. Any
-            # pending calls then belong to a newer reply queue, and must not fail.
+            # Fail the pending calls only if they wait on this queue. After an idle stop,
+            # `_reply_queue` is empty or names a newer queue, to which any pending calls belong.
             if self._reply_queue == queue:
                 self._reply_queue = ""
                 calls = list(self._pending_calls.values())

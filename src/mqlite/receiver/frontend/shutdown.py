@@ -162,7 +162,7 @@ _HandlersBySignal = dict[int, Any]
 
 _replaced_handlers: Final[dict[object, _HandlersBySignal]] = {}
 """The signal handlers that each active `catch_stop_signals` block has replaced, oldest block first.
-A block uses its own signal handler as its key."""
+The key is the block's `on_signal` function, which serves only to identify the block."""
 
 
 def _restore_handlers(handlers: _HandlersBySignal) -> None:
@@ -174,9 +174,9 @@ def _restore_handlers(handlers: _HandlersBySignal) -> None:
 def _restore_handlers_after_fork() -> None:
     """Restores the original signal handlers in a forked child.
 
-    The handler that `catch_stop_signals` installs also restores the original, but only if it is
-    called. The child cannot rely on that: after a fork from a thread, Python 3.15 can miss a signal
-    that has a Python handler.
+    Without this, the child would restore them at its first signal, in `on_signal` below. But that
+    function might never run: after a fork from a thread, Python 3.15 can miss a signal that has a
+    Python handler.
     """
     while _replaced_handlers:
         _, previous_handlers = _replaced_handlers.popitem()
@@ -203,8 +203,8 @@ def catch_stop_signals(notify_signal: Callable[[], object]) -> Generator[None]:
         if os.getpid() == owner_pid:
             notify_signal()
             return
-        # A child that was forked by C code inherits this handler. Restore the original one and send
-        # the signal again, so that the child stops normally.
+        # This process was forked by C code, which skips `_restore_handlers_after_fork`. Restore the
+        # original handler and send the signal again, so that the process stops normally.
         signal.signal(number, previous_handlers[number] or signal.SIG_DFL)
         os.kill(os.getpid(), number)
 

@@ -300,10 +300,9 @@ class Workers:
     def establish(self, mq: BaseMQ | AsyncBaseMQ) -> base.RequestGenerator[None]:
         """Create or update the declared cron schedules. This generator yields the necessary
         requests, and its caller runs them on `mq`."""
-        # Reconciling is useful even if no schedule is declared, because it warns about stored
-        # schedules whose function no longer exists. But a broker (`mq.remote`) requires an extra
-        # permission for reading schedules. A worker without schedules should not need that
-        # permission, so it skips the check on a broker.
+        # With direct access to the database, do this even if no schedule is declared, to warn about
+        # stored schedules whose function is gone. A broker (`mq.remote`) requires an extra
+        # permission for reading schedules, which a worker without schedules should not need.
         if self._schedules or not mq.remote:
             yield from reconcile_cron_schedules(self._schedules)
 
