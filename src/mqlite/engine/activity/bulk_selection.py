@@ -83,7 +83,7 @@ class BulkFilter(msgspec.Struct, frozen=True, kw_only=True):
         if message.state == "deferred":
             selects_every_deferred_message = "deferred" in self.states and not self.jobs_only
             return selects_every_deferred_message or hold_reason in self.states
-        return True
+        return True  # any other message state stands for just one job state
 
     def finished_job_states(self) -> Sequence[str]:
         """Returns which of "completed", "failed" and "canceled" to search for in the table of

@@ -280,8 +280,8 @@ def _spread_over_minutes(periods: _CountsByStartAndQueue, span_ms: int) -> Itera
     for (start, queue), counts in periods.items():
         if counts.succeeded or counts.failed:
             for index in range(minute_count):
-                # Adding `index` gives the remainder to the last minutes. For example, 62 attempts in
-                # an hour become 58 minutes with one attempt, and then two minutes with two.
+                # Adding `index` gives the remainder to the last minutes. For example, 62 attempts
+                # in an hour become 58 minutes with one attempt, and then two minutes with two.
                 yield MinuteAttempts(
                     start=start + index * _MINUTE_MS,
                     queue=queue,

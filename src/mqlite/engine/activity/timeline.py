@@ -200,8 +200,8 @@ class _Timeline:
         self._max_attempts = report.max_attempts or self._max_attempts
         derived_number = earlier_failures + 1 if self._only_failures_count else delivery_count
         number = report.number or derived_number
-        # If the report has a maximum, the worker rejects the message when the last attempt fails.
-        # The outcome "failed" thus implies a further attempt, which must also fit in the maximum.
+        # A worker that reports a maximum ends the last attempt as "rejected". So "failed" means
+        # that another attempt follows, and the label "3 of 3" would be wrong for this one.
         has_next_attempt = bool(report.max_attempts) and outcome == "failed"
         attempt = JobAttempt(
             number=number,

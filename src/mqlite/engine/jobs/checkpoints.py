@@ -46,8 +46,8 @@ _SAVED_STATE_BY_KIND: Final = {
 _SELECT_LEASED_TEMPLATE: Final = (
     f"SELECT job_id, expires_at, {{}} FROM mqlite_messages WHERE {settle.HOLDS_LIVE_LEASE}"
 )
-"""Selects a message's job id and expiry time, if the worker still holds its lease. The `{}` is a
-third column, which is a dummy 0 unless the query needs to call an SQL function."""
+"""Selects a message's job id and expiry time, if the worker still holds its lease. The third
+column, `{}`, is never read. It only gives `CHECK_LEASED` a place to call `set_config`."""
 LOCK_LEASED: Final = Sql.for_key_share(_SELECT_LEASED_TEMPLATE.format("0"))
 """Checks the lease and locks the message's row. Until the commit, the lease can still be renewed,
 but no other worker can receive the message."""
@@ -71,8 +71,8 @@ _SAVE_TEMPLATE: Final = """
      WHERE excluded.kind <> 'step'
     RETURNING id
 """
-"""Inserts or updates a checkpoint. A stored step is never overwritten, and then no row is returned.
-A signal keeps its stored value, because a client may just have sent a newer value."""
+"""Inserts or updates a checkpoint; `{}` supplies the row. A stored step is never overwritten, and
+then no row is returned. A signal keeps its value, because a client may just have replaced it."""
 SAVE: Final = Sql.write(_SAVE_TEMPLATE.format("VALUES (?, ?, ?, ?, ?, ?, ?)"))
 _ROW_IF_LEASED: Final = f"""
     SELECT ?, ?, ?, ?, ?, ?, job_id FROM mqlite_messages
@@ -106,9 +106,9 @@ def save(
     """Saves a checkpoint for the job of the message `seq`, which is leased with `token`. Also
     clears the job's time to live, so that a job with saved progress does not expire.
 
-    Set `fatal` if the checkpoint made the job's attempt fail, such as a wait that timed out or a
-    signal that could not be decoded. A manual retry resets a fatal wait, and a client may replace a
-    fatal signal. Otherwise the retried job would read the same checkpoint, and fail again.
+    `fatal` means that this checkpoint made the attempt fail: for example, a wait timed out, or a
+    signal could not be decoded. A retried job would read the same checkpoint and fail again. So the
+    flag lets a manual retry reset the wait, and lets a client replace the signal.
 
     Returns False if the checkpoint is a step that was already stored. Raises InvalidArgument,
     NotFound, LockLost.

@@ -103,7 +103,7 @@ def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[Rest
     retried_seqs = {*retried_seq_by_id.values()}
     # Lock the unique keys and FIFO groups first, and the rows of the predecessors last. Otherwise
     # this transaction would keep a predecessor locked while it waits for a key or a group.
-    free_key_by_seq = yield from _lock_former_keys(
+    free_key_by_seq = yield from _lock_keys_and_find_free(
         [*{*retried_seq_by_id.values(), *(dependent.seq for dependent in canceled)}]
     )
     queues = yield from _lock_fifo_groups(canceled)
@@ -113,9 +113,8 @@ def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[Rest
         # Read the dependents again, because they may have changed before they were locked.
         canceled = yield from dependents.find_canceled_dependents(retried_seq_by_id)
 
-    # A former key is free if no job holds it now. Several jobs may have held the same key at
-    # different times, but only one job can get the key back. This loop gives each free key to the
-    # oldest failed job that held it. The next loop gives the remaining keys to the dependents.
+    # Several jobs may have held the same key at different times, but only one can get it back. The
+    # failed jobs come first, oldest first. The next loop gives the remaining keys to dependents.
     owner_seq_by_key: dict[UniqueKey, int] = {}
     failed_seqs = retried_seqs - {dependent.seq for dependent in canceled}
     for seq in sorted(failed_seqs):
@@ -133,7 +132,7 @@ def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[Rest
         if key is not None:
             owner_seq_by_key.setdefault(key, dependent.seq)
         gets_key_back = key is not None and owner_seq_by_key[key] == dependent.seq
-        # If another job has taken the key to do the same work, the dependent stays canceled.
+        # A dependent whose key now belongs to another job would repeat that job's work.
         is_duplicate = not gets_key_back and _key_identifies_its_work(dependent)
         if not is_duplicate:
             phase_by_id[dependent.id] = "blocked"
@@ -146,7 +145,7 @@ def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[Rest
     return _summarize(canceled, restorable)
 
 
-def _lock_former_keys(seqs: Sequence[int]) -> OperationSteps[dict[int, UniqueKey]]:
+def _lock_keys_and_find_free(seqs: Sequence[int]) -> OperationSteps[dict[int, UniqueKey]]:
     """Locks the unique keys that the given jobs used to hold. Returns the keys that are still free,
     by the sequence number of their former holder."""
     rows = yield Statement(SELECT_FORMER_KEYS, (json.dumps(seqs),))
@@ -192,7 +191,7 @@ def _lock_with_predecessors(
         if dependent.message_is_kept
         for job_id in (dependent.id, *dependent.predecessor_ids)
     }
-    # `MARK_FOLLOWED` is an UPDATE, so it locks the jobs' rows. It also returns their phases.
+    # This UPDATE flags the jobs as having dependents, which locks their rows.
     rows = yield Statement(job_predecessors.MARK_FOLLOWED, (json.dumps([*job_ids]),))
     return {job_id: phase for job_id, phase, *_ in rows}
 
@@ -223,11 +222,9 @@ def _can_run(
 def _key_identifies_its_work(dependent: CanceledDependent) -> bool:
     """Whether another job with the dependent's former key would be a duplicate of the dependent.
 
-    A dependent's key normally ends with a digest (a hash) of its predecessors. Two jobs with the
-    same key then have the same predecessors, so they do the same work.
-
-    Keys that mqlite 0.2 stored have no digest. Two jobs can share such a key even though their
-    predecessors differ, so this function returns False for such a key.
+    That is normally so: the key ends with a digest (a hash) of the predecessors, so both jobs would
+    do the same work after the same jobs. The result is False if the dependent had no key, or a key
+    from mqlite 0.2, which has no digest.
     """
     return DIGEST_SEPARATOR in dependent.former_key
 

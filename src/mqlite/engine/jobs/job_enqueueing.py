@@ -90,9 +90,8 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationS
     else:
         jobs = [job if job.id else replace(job, id=new_uuid(now)) for job in jobs]
 
-    # Try the fast path if the store has not taken the write lock. The store skips the lock only for
-    # an operation with `try_without_write_lock`. If the lock turns out to be needed, the store
-    # takes the lock and runs this generator again from the start.
+    # This is true only if `enqueue` chose the fast path. If the insert turns out to need the write
+    # lock, the store takes the lock and restarts this generator, which then takes the general path.
     if (yield RUNS_WITHOUT_WRITE_LOCK):
         try:
             return [(yield from _insert_in_one_statement(jobs[0], now, call_id))]

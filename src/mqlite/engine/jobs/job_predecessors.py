@@ -141,4 +141,4 @@ def _store_merge(
     ids_to_link = [
         job.id for job in new_jobs if not stored_predecessors.keys().isdisjoint(job.after)
     ]
-    yield from follow_ups.record(kind="link", names=ids_to_link)
+    yield from follow_ups.record(kind=follow_ups.LINK_TO_PREDECESSORS, names=ids_to_link)

@@ -9,8 +9,8 @@ until the page is full:
 
 1. From each usable index, read the sequence numbers of the next few jobs. Such a list is a
    *window*.
-2. Keep the window that ends at the lowest number. For example, [90, 50, 10] is better than
-   [99, 98, 97], because its index has skipped more jobs that cannot match.
+2. Keep the window that ends at the lowest number. A matching job is in every usable index, so no
+   window misses a match. But [90, 50, 10] gets further than [99, 98, 97] for the same work.
 3. Check the jobs of that window against the whole filter. The next round starts below the window's
    last number.
 

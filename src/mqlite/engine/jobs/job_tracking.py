@@ -120,8 +120,8 @@ SET_PROGRESS: Final = Sql.write(
 def job_from_row(row: Row) -> Job:
     """Builds a job from a row of `JOB_COLUMNS`.
 
-    A field whose value is zero or empty keeps its default. The JSON encoder omits such a field only
-    if the field holds the default object itself, and not an equal 0.0 from the database.
+    Zero and empty values are not passed, so that these fields are left out of the job's JSON. The
+    encoder omits a field only if it `is` the default, which a 0.0 from the database is not.
     """
     return Job(**{field: value for field, value in zip(_FIELD_SQL, row, strict=True) if value})
 

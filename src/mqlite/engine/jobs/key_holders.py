@@ -4,24 +4,17 @@ An application gives a job a unique key, such as "report", to prevent duplicates
 the key until the job ends. A new job with the same key is usually a duplicate, and is not stored.
 The holder is then called the duplicate's *original*.
 
-Two features complicate this rule:
+The column `unique_key` allows each value only once per queue. In two cases, several jobs may hold
+the same key, so the stored value gets a suffix:
 
-- A *debounced* job waits a while before it runs, and each duplicate postpones it further. Once the
-  holder has started or has reached its maximum wait, it is too late to postpone it. The new job is
-  then stored after all, and *supersedes* the holder, which will not be retried.
-- A *dependent* is a job that runs after other jobs, its *predecessors*. A report that runs after
-  job A is not a duplicate of a report that runs after job B. A dependent is *ready* when it no
-  longer waits for any predecessor.
+- "report<newline><digest>" is for a *dependent*: a job that runs after other jobs, its
+  predecessors. The digest is a hash of their ids, because a report that runs after job A is not a
+  duplicate of a report that runs after job B.
+- "report<tab><job id>" is for a job that is stored although "report" is taken. This happens with
+  *debouncing*, where each duplicate postpones the holder. If it is too late for that, because the
+  holder has started or has waited its maximum time, the new job is stored and *supersedes* it.
 
-Because of these features, several stored jobs can have the same key. But the column `unique_key`
-allows each value only once per queue, so mqlite adds a suffix where needed. The key "report" is
-stored in one of three forms:
-
-- "report" in the usual case.
-- "report<tab><job id>" if another job, such as a superseded job, is already stored as "report".
-- "report<newline><digest>" for a dependent. The digest is a hash of the predecessors' ids.
-
-These forms sort next to each other, so a query finds them by reading a range of stored keys.
+All forms of a key sort next to each other, so a query finds them by reading a range of values.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -65,7 +58,7 @@ _SELECT_HOLDERS_IN_RANGE: Final = """
 
 The last column is the field `is_ready_and_current`. It is true if both of these conditions hold:
 
-- The job is ready: `waiting_for`, the number of predecessors that it waits for, is 0.
+- The job is *ready*: it waits for no predecessor (`waiting_for = 0`).
 - The job has not been superseded: the subquery finds no later debounced job `n` with the same key.
 """
 SELECT_HOLDERS: Final = Sql.no_lock(_SELECT_HOLDERS_IN_RANGE)
@@ -111,11 +104,10 @@ class KeyHolderLookup:
         self._holders: dict[UniqueKey, list[KeyHolder]] = {}
         """For the key of each new job, the holders that could be that job's original."""
         self._ready_dependents: dict[UniqueKey, KeyHolder] = {}
-        """For a key without a holder in `_holders`, a ready dependent that has the same key.
+        """For a key without a holder in `_holders`, a dependent that can be the original instead.
 
-        A ready dependent no longer waits for anything, so it is as good as a job without
-        predecessors. A new job "report" is therefore a duplicate of a ready job that is stored as
-        "report<newline><digest>".
+        Once "report<newline><digest>" waits for no predecessor, it is like a plain "report". A new
+        "report" is then its duplicate.
         """
 
     def key_of(self, job: OutJob, predecessor_ids: Sequence[str]) -> UniqueKey:
@@ -136,15 +128,14 @@ class KeyHolderLookup:
     def _holder_to_postpone(self, job: OutJob, key: UniqueKey) -> KeyHolder | None:
         """Returns the newest holder of a debounced job's key, or None if the key has no holder.
 
-        Also returns None if the holder has already been postponed for the longest time allowed
-        (`max_debounce_ms`). This keeps `_read_and_lock` from locking the holder's message.
-        Otherwise a steady stream of duplicates could keep the message locked, and no worker could
-        receive it.
+        Also returns None if the holder has waited its maximum time (`max_debounce_ms`). Such a
+        holder must run now. If every duplicate still locked its message, no worker might get it.
         """
         holder = max(self._holders.get(key, ()), default=None)
-        if holder and debounce_delay_ms(job, waited_ms=self._now - holder.enqueued_at):
-            return holder
-        return None
+        if not holder:
+            return None
+        allowed_delay_ms = debounce_delay_ms(job, waited_ms=self._now - holder.enqueued_at)
+        return holder if allowed_delay_ms else None
 
     def load(self, jobs: Sequence[OutJob]) -> OperationSteps[None]:
         """Reads the holders of the jobs' keys.
@@ -180,9 +171,9 @@ class KeyHolderLookup:
     ) -> OperationSteps[None]:
         """Reads the holders of these keys, and takes the locks that are needed for writing.
 
-        A key needs a lock only if the transaction may write to a job with that key. A job without
-        an original will be inserted, and a debounced job may postpone its original, so both need
-        the lock. Any other job is a duplicate that changes nothing.
+        An ordinary duplicate writes nothing, so it needs no lock. A first read finds these
+        duplicates. The keys of all other jobs are locked: a job without an original will be
+        inserted, and a debounced job is either inserted or postpones its original.
         """
         yield from self._read_holders([key for job, key in jobs_with_keys if not job.debounce_ms])
         keys_to_write = [
@@ -217,10 +208,10 @@ class KeyHolderLookup:
             holders = [KeyHolder(*row) for row in rows]
             if any(holder.unique_key == key_text for holder in holders):
                 self.taken_keys.add(key)
-            # If the key has no digest, the new job has no predecessors. Its original must then be
-            # ready, and must not have been superseded. Readiness needs checking because mqlite 0.2
-            # stored dependents without a digest, so the query may have found a waiting dependent.
-            if DIGEST_SEPARATOR not in key_text:
+            # A job without predecessors cannot duplicate a superseded job or a waiting dependent.
+            # The range can include dependents, because mqlite 0.2 stored them without a digest.
+            new_job_has_predecessors = DIGEST_SEPARATOR in key_text
+            if not new_job_has_predecessors:
                 holders = [holder for holder in holders if holder.is_ready_and_current]
                 if not holders:
                     unheld_keys.append(key)
@@ -244,9 +235,8 @@ class KeyHolderLookup:
     def find_supersedable_ids(self, keys: Sequence[UniqueKey]) -> OperationSteps[set[str]]:
         """Returns the ids of the stored jobs that new debounced jobs with these keys can supersede.
 
-        These are the keys' holders, and the previous debounced job with each key. That job may be
-        unfinished without holding the key: it gave up the key when it failed, and has been put back
-        into its queue since.
+        These are the keys' holders, and the latest debounced job with each key. The latter is not
+        always a holder: a job gives up its key when it fails, and may be requeued without it.
         """
         if not keys:
             return set()

@@ -180,9 +180,9 @@ def _park_job_and_message(
         job_phase = "blocked"
         message_state = "deferred"
     limit_key_by_seq = dict((yield Statement(PARK_JOB, (wait_id, job_phase, seq))))
-    # A running job occupies a *slot* of its concurrency or rate limit, if it has such a limit. Free
-    # the slot before `PARK_MESSAGE` lowers the delivery count. With the lower count, the job would
-    # seem never to have started, and this run would not count toward the rate limit.
+    # Give up the job's place under its concurrency or rate limit, if it has one. `vacate_slots`
+    # reads the delivery count to see whether the job has run, and so counts toward the rate. It
+    # must therefore come before `PARK_MESSAGE`, which lowers that count.
     yield from job_limits.vacate_slots(limit_key_by_seq)
     yield ExecuteMany(PARK_MESSAGE, [(message_state, due_at or now, seq)])
     # If the job is *debounced*, a newer job with the same key replaces it. If such a newer job was

@@ -68,13 +68,11 @@ class DeadLetterLimits(NamedTuple):
 
 
 def effective_limit(queue_setting: int, default: int) -> int:
-    """Returns the limit for a queue, or 0 for unlimited.
-
-    In a queue's own setting, 0 has a different meaning: it selects the default.
-    """
+    """Converts a queue's setting to a value for `DeadLetterLimits`. The setting is 0 for "use the
+    default", and negative for "unlimited"."""
     if queue_setting == 0:
         return default
-    return max(queue_setting, 0)  # a negative setting means unlimited
+    return max(queue_setting, 0)  # `DeadLetterLimits` writes "unlimited" as 0
 
 
 def delete_excess_dead_letters(defaults: DeadLetterLimits) -> TransactionPlan[None]:

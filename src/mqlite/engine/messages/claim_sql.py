@@ -7,15 +7,18 @@ claim deletes the messages instead.
 A message is *ready* if it is active, has not expired, and does not wait behind another message of
 its FIFO group. A FIFO group is a set of messages that are delivered one at a time, in order.
 
-Jobs in different queues can share a concurrency or rate limit. A job that competes with another
-queue's job under such a limit has the flag `standby = 1`. These statements cannot decide which job
-may run. So a claim takes nothing if it would include a flagged message. The caller then chooses
-between the competing jobs, and retries the claim.
+A claim chooses its batch in three steps:
 
-A claim takes messages in *claim order*: highest priority first, then by `sort_at` (a time that sets
-the message's position in the queue), and then by `seq` (the sequence number).
+1. List the first ready messages, as many as the receiver wants. These are the *candidates*. The
+   order is: highest priority, then `sort_at` (a time), then `seq` (the sequence number).
+2. End the batch with the candidate that reaches the byte limit. With a limit of 100 bytes and sizes
+   of 60, 60 and 60, the batch has two messages.
+3. Take nothing if any candidate has `standby = 1`. That flag marks a job that competes with a job
+   of another queue under a shared concurrency or rate limit. The caller must decide which job may
+   run, clear the flag, and claim again.
 
-The file defines fragments for SQLite, then fragments for PostgreSQL, and then the statements.
+Statements are in SQLite's dialect. `postgres=` gives a separate version for PostgreSQL, where
+concurrent claims must skip each other's rows. Fragments of those versions are named `_PG_...`.
 """
 
 from __future__ import annotations
@@ -46,16 +49,8 @@ MORE_READY_INDEX: Final = -1
 """The position of the column that says whether more messages are ready. `LEASE_ONE`, `LEASE_BATCH`
 and `DELETE_BATCH` return this column.
 
-More messages are ready only if the column is true in every row. SQLite computes the column while it
-takes the messages one by one, so an early row also counts the rest of the same batch.
-"""
-
-TOKEN_SUFFIX_CHARS: Final = 8
-"""The length of a lock token's suffix.
-
-A lock token proves that a client holds a message's lease. Each token in a batch consists of the
-batch's random prefix, followed by the last 8 hex digits of the message's sequence number. So only a
-client that holds another token of the same batch could guess a token.
+Combine the rows of a batch with `all`. SQLite computes the column while it takes the messages one
+by one. So if it takes a queue's last three messages, the values are true, true and false.
 """
 
 
@@ -67,14 +62,14 @@ def sort_in_claim_order(rows: list[Row]) -> None:
     rows.sort(key=itemgetter(_PRIORITY_INDEX), reverse=True)
 
 
-# Fragments in SQLite's dialect.
+# Choosing a batch on SQLite.
 
 _READY_IN_ORDER: Final = """
     queue_id = ? AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > ?)
     ORDER BY priority DESC, sort_at, seq
 """
-"""Finds a queue's ready messages, in claim order. `head = 1` means that a message is first in its
-FIFO group, or is in no group. Parameters: the queue id and the current time."""
+"""Finds a queue's ready messages, in order. `head = 1` means that a message is first in its FIFO
+group, or is in no group. Parameters: the queue id and the current time."""
 
 _MORE_READY: Final = """
     EXISTS (SELECT 1 FROM mqlite_messages AS other INDEXED BY mqlite_messages_ready
@@ -93,43 +88,23 @@ _BATCH_TEMPLATE: Final = f"""(
         ) AS summed
      WHERE before < ? AND obstructed = 0) AS fit
 """
-"""A subquery for the messages of the next batch. From the inside out:
+"""A subquery that chooses a batch. `{size}` stands for the SQL that measures the message `this`.
+From the inside out:
 
-1. `ready` lists the candidates: the next ready messages, up to the message limit.
-2. `summed` adds two columns. `before` is the total size of the candidates ahead of this one, and
-   `obstructed` is 1 if any candidate has `standby = 1`.
-3. `fit` keeps the candidates up to and including the one that reaches the byte limit. It is empty
-   if `obstructed` is 1.
+- `ready` lists the candidates.
+- `summed` adds two columns. `before` is the total size of the earlier candidates, such as 0, 60 and
+  120. `obstructed` is 1 in every row if any candidate has `standby = 1`.
+- `fit` is the batch: the rows whose `before` is under the byte limit, unless they are `obstructed`.
 
 Parameters: the queue id, the current time, the message limit and the byte limit.
 """
 _BATCH: Final = _BATCH_TEMPLATE.format(size=MESSAGE_SIZE_SQL)
 
-_SET_LEASE: Final = """
-       SET state = 'locked', locked_until = ?, lock_token = ? || printf('%08x', seq & 0xffffffff),
-           delivery_count = delivery_count + 1
-"""
-"""Leases the messages of a batch. Parameters: the deadline and the token prefix."""
-
-_SIZE_THAT_ENDS_BATCH_AT_GROUP: Final = f"""
-    CASE WHEN line IS NOT NULL AND (
-            SELECT next.seq FROM mqlite_messages AS next
-             WHERE next.queue_id = this.queue_id AND next.line = this.line AND next.seq > this.seq
-             ORDER BY next.seq LIMIT 1) IS NOT NULL
-         THEN {2**40} ELSE {MESSAGE_SIZE_SQL} END
-"""
-"""The size that `DELETE_BATCH` counts for a message. The column `line` is the message's FIFO group.
-
-Suppose the claim order is A1, A2, B1, where A1 and A2 are in one FIFO group. Only A1 and B1 are
-ready. But a batch of A1 and B1 would deliver B1 ahead of A2, so the batch must end after A1.
-
-This expression therefore gives a huge size to any message that has a successor in its group. That
-message then reaches the byte limit, which ends the batch.
-"""
-
-# Fragments for PostgreSQL. A batch claim there defines two tables in a WITH clause. `next` locks
-# the candidates, which are the next ready messages. `fit` keeps the candidates that the claim
-# takes.
+# On PostgreSQL, a batch claim has this outline:
+#
+#   WITH next AS (lock the candidates, skipping rows that other transactions have locked),
+#        fit AS (the candidates that form the batch)
+#   UPDATE or DELETE the messages in `fit`
 
 _PG_READY_IN_ORDER: Final = """
     queue_id = $3 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $4)
@@ -139,24 +114,22 @@ _PG_READY_IN_ORDER: Final = """
          WHERE s.queue_id = $3 AND t.paused = 1)
     ORDER BY priority DESC, sort_at, seq
 """
-"""Like `_READY_IN_ORDER`, with the queue id in `$3` and the current time in `$4`.
+"""Like `_READY_IN_ORDER`. The queue id is `$3` and the current time is `$4`, because the statements
+that lease use `$1` and `$2` for the deadline and the token.
 
-This condition also matches nothing if the queue is paused, or subscribes to a paused topic. The SQL
-must check that, because this process's cache may not yet show a pause by another process.
+The two subqueries make it match nothing if the queue is deleted or paused, or its topic is paused.
+The caller checks that too, but in cached settings, which can miss a change by another process.
 """
-_PG_READY_IN_ORDER_FOR_DELETE: Final = _PG_READY_IN_ORDER.replace("$3", "$1").replace("$4", "$2")
-"""The same, renumbered for `DELETE_BATCH`, which has no parameters for a deadline and a token."""
 
 _PG_FIT_TABLE: Final = """
     fit AS MATERIALIZED (
         SELECT place FROM (
             SELECT seq AS place, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS before
               FROM next) AS summed
-         WHERE before < {budget} AND NOT EXISTS (SELECT FROM next WHERE standby = 1))
+         WHERE before < {byte_limit} AND NOT EXISTS (SELECT FROM next WHERE standby = 1))
 """
-"""Defines the table `fit` as the candidates up to and including the one that reaches `budget`
-bytes. It is empty if any candidate has `standby = 1`. Its only column, `place`, is the sequence
-number."""
+"""Defines `fit`, by the same rules as `_BATCH_TEMPLATE`. Its only column is the sequence number,
+under the name `place`."""
 
 _PG_IN_FIT_TABLE: Final = "seq = ANY (ARRAY(SELECT place FROM fit))"
 """Whether a message is in `fit`. This uses an array instead of a join. The query planner cannot
@@ -168,14 +141,11 @@ _PG_MORE_READY: Final = """
          ORDER BY priority DESC, sort_at, seq LIMIT {limit} + 1) AS ready)
     > (SELECT count(*) FROM fit)
 """
-"""Whether more messages were ready than this statement takes. It counts the ready messages, up to
-one more than the message limit, and compares that count with the number of rows in `fit`. The ORDER
-BY is there only to make the query planner use the index."""
+"""Like `_MORE_READY`. On PostgreSQL, a subquery does not see its own statement's changes, so the
+batch still looks ready. More messages are therefore ready if the count exceeds the size of `fit`.
+The ORDER BY is there only to make the query planner use the index."""
 
-# The statements.
-
-ANY_READY: Final = Sql.no_lock(f"SELECT 1 FROM mqlite_messages WHERE {_READY_IN_ORDER} LIMIT 1")
-"""Selects a row if any message is ready. Parameters: the queue id and the current time."""
+# Leasing messages.
 
 LEASE_ONE: Final = Sql.write(
     f"""
@@ -194,12 +164,22 @@ LEASE_ONE: Final = Sql.write(
     """,
     only_changes_leases=True,
 )
-"""Leases the next message. Parameters: the deadline, the token, the queue id and the current
-time."""
+"""Leases the next message, as a batch of one that needs no byte limit. Parameters: the deadline,
+the token, the queue id and the current time."""
 
-SELECT_BATCH_BYTES: Final = Sql.no_lock(f"SELECT coalesce(sum(size), 0) FROM {_BATCH}")
-"""Selects the total size of the batch that a claim would get. Parameters: the queue id, the current
-time, the message limit and the byte limit."""
+TOKEN_SUFFIX_CHARS: Final = 8
+"""How many hex digits of a message's sequence number end its lock token.
+
+A lock token proves that a client holds a message's lease. A batch needs one token for each message,
+so the caller passes one random prefix, and the SQL appends these digits. Only a client that has
+another token of the same batch could guess a token.
+"""
+
+_SET_LEASE: Final = """
+       SET state = 'locked', locked_until = ?, lock_token = ? || printf('%08x', seq & 0xffffffff),
+           delivery_count = delivery_count + 1
+"""
+"""Leases the messages of a batch. Parameters: the deadline and the token prefix."""
 
 LEASE_BATCH: Final = Sql.write(
     f"""
@@ -210,7 +190,7 @@ LEASE_BATCH: Final = Sql.write(
     WITH next AS MATERIALIZED (
         SELECT seq, {MESSAGE_SIZE_SQL} AS size, priority, sort_at, standby FROM mqlite_messages
          WHERE {_PG_READY_IN_ORDER} LIMIT $5 FOR UPDATE SKIP LOCKED),
-    {_PG_FIT_TABLE.format(budget="$6")}
+    {_PG_FIT_TABLE.format(byte_limit="$6")}
     UPDATE mqlite_messages
        SET state = 'locked', locked_until = $1, lock_token = $2 || lpad(to_hex(seq & 4294967295), 8, '0'),
            delivery_count = delivery_count + 1
@@ -219,7 +199,8 @@ LEASE_BATCH: Final = Sql.write(
     """,
     only_changes_leases=True,
 )
-"""Leases a batch. Parameters: the deadline, the token prefix, and those of `SELECT_BATCH_BYTES`."""
+"""Leases a batch. Parameters: the deadline, the token prefix, the queue id, the current time, the
+message limit and the byte limit."""
 
 LEASE_BY_SEQ: Final = Sql.write(
     f"""
@@ -231,23 +212,52 @@ LEASE_BY_SEQ: Final = Sql.write(
 """Leases the given messages. Parameters: the deadline, the token prefix and the sequence
 numbers."""
 
+# Deleting messages, for receive-and-delete.
+
+_SIZE_FOR_DELETE: Final = f"""
+    CASE WHEN line IS NOT NULL AND (
+            SELECT next.seq FROM mqlite_messages AS next
+             WHERE next.queue_id = this.queue_id AND next.line = this.line AND next.seq > this.seq
+             ORDER BY next.seq LIMIT 1) IS NOT NULL
+         THEN {2**40} ELSE {MESSAGE_SIZE_SQL} END
+"""
+"""SQL for the size of the message `this`, but with a huge value if its FIFO group (the column
+`line`) has a later message. The huge size reaches the byte limit, so the batch ends with `this`.
+
+That keeps the messages in order. Suppose that a queue holds A1, A2 and B1, where A1 and A2 form a
+group. A2 is not ready, so the candidates are A1 and B1. But deleting A1 makes A2 ready, and A2
+should be delivered before B1. So the batch must end after A1.
+"""
+
+_PG_READY_IN_ORDER_FOR_DELETE: Final = _PG_READY_IN_ORDER.replace("$3", "$1").replace("$4", "$2")
+"""Renumbers the queue id to `$1` and the time to `$2`: a delete has no deadline and no token."""
+
 DELETE_BATCH: Final = Sql.write(
     f"""
     DELETE FROM mqlite_messages
-     WHERE seq IN (SELECT seq FROM {_BATCH_TEMPLATE.format(size=_SIZE_THAT_ENDS_BATCH_AT_GROUP)})
+     WHERE seq IN (SELECT seq FROM {_BATCH_TEMPLATE.format(size=_SIZE_FOR_DELETE)})
     RETURNING {DELETED_MESSAGE_COLUMNS}, {MESSAGE_REF_COLUMNS}, {_MORE_READY}
     """,
     postgres=f"""
     WITH next AS MATERIALIZED (
-        SELECT seq, {_SIZE_THAT_ENDS_BATCH_AT_GROUP} AS size, priority, sort_at, standby FROM mqlite_messages AS this
+        SELECT seq, {_SIZE_FOR_DELETE} AS size, priority, sort_at, standby FROM mqlite_messages AS this
          WHERE {_PG_READY_IN_ORDER_FOR_DELETE} LIMIT $3 FOR UPDATE SKIP LOCKED),
-    {_PG_FIT_TABLE.format(budget="$4")}
+    {_PG_FIT_TABLE.format(byte_limit="$4")}
     DELETE FROM mqlite_messages WHERE {_PG_IN_FIT_TABLE}
     RETURNING {DELETED_MESSAGE_COLUMNS}, {MESSAGE_REF_COLUMNS}, {_PG_MORE_READY.format(queue="queue_id = $1", limit="$3")}
     """,
 )
-"""Deletes and returns a batch, for receive-and-delete. Parameters: those of
-`SELECT_BATCH_BYTES`."""
+"""Deletes and returns a batch. Parameters: the queue id, the current time, the message limit and
+the byte limit."""
+
+# Looking at the ready messages without taking them.
+
+ANY_READY: Final = Sql.no_lock(f"SELECT 1 FROM mqlite_messages WHERE {_READY_IN_ORDER} LIMIT 1")
+"""Selects a row if any message is ready. Parameters: the queue id and the current time."""
+
+SELECT_BATCH_BYTES: Final = Sql.no_lock(f"SELECT coalesce(sum(size), 0) FROM {_BATCH}")
+"""Selects the total size of the batch that a claim would get. Parameters: the queue id, the current
+time, the message limit and the byte limit."""
 
 SELECT_OBSTACLES: Final = Sql.no_lock(f"""
     SELECT (SELECT max(standby) FROM (
@@ -256,7 +266,7 @@ SELECT_OBSTACLES: Final = Sql.no_lock(f"""
 """)
 """Finds out why a claim took nothing. It selects two values:
 
-- The highest `standby` flag of the next ready messages, or NULL if none is ready.
+- 1 if a candidate has `standby = 1`, 0 if none has, or NULL if there are no candidates.
 - The id of a due follow-up, or NULL. A follow-up is work that an earlier transaction postponed, and
   that can make messages ready.
 
@@ -266,4 +276,5 @@ Parameters: the queue id, the current time, the message limit, and the current t
 LOCK_NEXT_READY_ROWS: Final = Sql.skip_locked(
     f"SELECT seq, standby FROM mqlite_messages WHERE {_READY_IN_ORDER} LIMIT ?"
 )
-"""Locks the rows of the next ready messages, without leasing the messages."""
+"""Locks the candidates' rows until the commit, so that the caller can resolve their `standby`
+flags. It leases nothing. Parameters: the queue id, the current time and the message limit."""

@@ -13,10 +13,9 @@ After a redrive, the application may enqueue a new job to do B's work: a *replac
 A then fails again, and the user retries A. This retry must not restore B, or the work would be done
 twice.
 
-To recognize a replacement, the retry must know which jobs were enqueued after the redrive. Each new
-job gets a higher sequence number (`seq`). So the redrive *marks* B's kept message: it stores the
-highest existing number there. If the mark is 40, only a job numbered 41 or higher can be a
-replacement.
+A replacement is a job like B that was enqueued after the redrive. Each new job gets a higher
+sequence number (`seq`). So the redrive *marks* B's kept message with the highest existing number,
+in the column `redriven_after`. If the mark is 40, only jobs from 41 on can be replacements.
 
 The generators yield SQL statements, which the store (the database backend) runs.
 """
@@ -94,7 +93,8 @@ SELECT_REPLACED: Final = Sql.no_lock(f"""
 """Selects those of the given dependents that have a replacement. In the SQL:
 
 - `j` is the canceled dependent.
-- `n` is the new job. It was enqueued after the redrive, with the same queue and task as `j`.
+- `n` is the new job. It was enqueued after the redrive, with the same queue and task (`subject`)
+  as `j`. Either both jobs run only after a failure (`if_failed`), or neither does.
 - `d` links `j` to a predecessor, and `e` links `n` to the same predecessor.
 """
 MARK_LEFT_CANCELED: Final = Sql.write("""

@@ -169,9 +169,8 @@ def insert_without_write_lock(
     """Inserts one message in a single statement, even if it has a large body, a FIFO group or a
     job. Returns its sequence number.
 
-    A store may try to run an operation without first taking the database's write lock, which is
-    faster. This function is only for operations that run in this way. An operation finds out
-    whether it does by yielding the step `RUNS_WITHOUT_WRITE_LOCK`.
+    Call this only if yielding `RUNS_WITHOUT_WRITE_LOCK` gave True. The store has then skipped the
+    database's write lock for speed, so the operation may write only once.
 
     For a job's message, `job` is `(job_id, job_subject, job_retain_ms, job_call_id)`. The values
     are passed on to `InsertSingleMessage`.
@@ -196,10 +195,9 @@ def insert_without_write_lock(
 
 def _state_and_times(queue: Queue, times: SendTimes, *, for_job: bool) -> Row:
     """Returns the values of `STATE_AND_TIME_COLUMN_LIST`."""
-    # Messages of equal priority are delivered in order of `sort_at`. For a message without a job,
-    # the queue's settings decide whether `sort_at` is `visible_at` or 0. A job always uses
-    # `visible_at`, because a concurrency or rate limit may hold the job back. When the job is
-    # released, `sort_at` gives the job its place among the other jobs.
+    # Messages of equal priority are delivered in order of `sort_at`, then of sequence number. A
+    # queue that ignores due times uses a `sort_at` of 0. But a job always gets a real time, so that
+    # a job that a concurrency or rate limit has held back can be placed between other jobs.
     sort_at = times.visible_at if for_job else queue.sort_time_for(times.visible_at)
     state = "scheduled" if times.visible_at > times.now else "active"
     may_expire = times.ttl_ms or queue.config.default_ttl_ms

@@ -7,7 +7,7 @@ To save statements, a result is stored in one of two ways:
 - Every other result is *long*. This module stores long results with a separate statement.
 
 `store_long_results` is a generator. It yields requests, such as SQL statements, to the database
-backend, which sends back the answers. `seq` is the sequence number of a message and of its job.
+backend, which sends back the outcome. `seq` is the sequence number of a message and of its job.
 """
 
 from __future__ import annotations

@@ -83,9 +83,9 @@ def _set_completed_sql(*, result: str, attempt_summary: str) -> str:
         now="?3",
         canceled="0",
         not_completed="0",
-        keep_flag="?4",
+        keep_arguments="?4",
         result=result,
-        timing=attempt_summary,
+        attempt_summary=attempt_summary,
     )
 
 
@@ -186,10 +186,10 @@ def complete(
             entries[seq] = (token, result.decode() or None, attempt_summary)
     if not entries:
         return []
-    keep_arguments_flag = yield from job_ending.keep_arguments_match_value(len(entries))
-    statement = Statement(COMPLETE, (json.dumps(entries), queue.id, now, keep_arguments_flag))
+    keep_arguments = yield from job_ending.keep_arguments_parameter(len(entries))
+    statement = Statement(COMPLETE, (json.dumps(entries), queue.id, now, keep_arguments))
     also_deletes_messages = yield SUPPORTS_COMBINED_WRITES  # true on PostgreSQL
-    # `FinalStatement` tells the store that no more SQL follows, so it can commit immediately.
+    # `FinalStatement` lets the store commit together with the statement.
     rows = yield (FinalStatement(statement) if also_deletes_messages else statement)
     completed = [(seq, entries[seq][_TOKEN_INDEX]) for seq, _ in rows]
     if completed and not also_deletes_messages:

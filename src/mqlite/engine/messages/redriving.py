@@ -120,7 +120,7 @@ def redrive_in_place(
     rows = yield Statement(REDRIVE_IN_PLACE, parameters)
     expiry_times = [expires_at for _, expires_at in rows if expires_at]
     if expiry_times:
-        # Tell background maintenance when the first of these messages expires.
+        # Set the maintenance timer for when the first of these messages expires.
         yield WorkDue(TTL_EXPIRY_DUE, min(expiry_times))
     # So far, only the messages that are in no FIFO group have `head = 1`.
     ungrouped_count = sum(is_head for is_head, _ in rows)
@@ -158,7 +158,7 @@ def move_to_queue(
 
     new_seq_by_job_id = {job_id: seq for job_id, seq in copies if job_id}
     yield from job_phases.reopen_failed_jobs(target, new_seq_by_job_id)
-    yield from failure_history.delete_history_if_failed(refs)
+    yield from failure_history.delete_history_if_failed(refs)  # the copies start without a history
     yield from superseded.cancel_superseded_jobs(successor_by_superseded_id)
     return successor_by_superseded_id.keys()
 

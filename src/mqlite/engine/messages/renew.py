@@ -163,10 +163,8 @@ def renew_batch(queue_name: str, leases: Sequence[Lease]) -> OperationSteps[Rene
     # worker's lease, the transaction must stay open for `extend_slots_on_hold` below.
     rows = yield (statement if worker_leases else FinalStatement(statement))
     deadlines = {(seq, token): deadline for seq, token, deadline in rows}
-    # A job with a concurrency limit occupies one of the limit's slots while the job runs. Canceling
-    # the job ends its lease immediately, but the worker may need time to stop the job. Meanwhile,
-    # the slot stays reserved ("on hold") for a limited time. If the worker still tries to renew the
-    # lost lease, the job is still running, so extend the reservation.
+    # A worker may have lost a lease because the job was canceled. Its attempt to renew shows that
+    # it has not stopped the job yet. So keep counting the job toward its concurrency limit.
     lost_worker_seqs = [seq for seq, token in worker_leases if (seq, token) not in deadlines]
     yield from job_limits.extend_slots_on_hold(lost_worker_seqs, new_deadline)
     if deadlines:

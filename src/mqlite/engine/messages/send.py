@@ -171,10 +171,8 @@ def _send(
     # `store_contents` below writes separate rows.
     contents = content.try_inline_contents(messages)
     if len(messages) == 1:
-        # The general code below needs several statements for a large body or for FIFO ordering. But
-        # the store may be running this send without the write lock, which allows only one write.
-        # Yielding `RUNS_WITHOUT_WRITE_LOCK` asks the store whether that is the case. If so, use the
-        # special insert that does all the work in one statement.
+        # Without the write lock, a send may use only one statement. The general code below needs
+        # several for a large body or for FIFO ordering, so these cases have a special insert.
         general_insert_needs_lock = not contents or messages[0].group_id or queue.is_strict_fifo
         if general_insert_needs_lock and (yield RUNS_WITHOUT_WRITE_LOCK):
             seq = yield from insert_without_write_lock(queue, messages[0], times)

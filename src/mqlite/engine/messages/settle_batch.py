@@ -127,6 +127,7 @@ def complete_batch(
     # tokens here, because SQLite would cut a token off at the NUL when it reads the JSON.
     lost_leases = {(seq, token) for seq, token in leases if not token or "\0" in token}
     unique_leases = [lease for lease in dict.fromkeys(leases) if lease not in lost_leases]
+    # The fast paths neither keep copies of completed messages nor advance FIFO groups.
     use_fast_paths = (
         not queue.config.retain_completed_ms and queue.config.ordering_mode == "standard"
     )
@@ -141,10 +142,9 @@ def complete_batch(
             )
         if fast_path_count >= len(chunk):
             continue
-        # The fast path for simple messages returns only a count, so we cannot tell which messages
-        # it deleted. Their leases therefore go to the general path too, which skips a deleted
-        # message. Such a lease is not reported as lost, because the fast path has written its
-        # receipt.
+        # Some messages remain, but the DELETE of simple messages returned only a count. So its
+        # leases are checked again with the rest. That is harmless: the general path finds no row
+        # for a deleted message, and `_find_lost_leases` finds its receipt.
         leases_to_check = [lease for lease in chunk if lease not in completed_jobs]
         completed = yield from _complete_by_general_path(
             queue, leases_to_check, job_return_values, reports, now

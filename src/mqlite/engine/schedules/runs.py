@@ -153,8 +153,8 @@ def run_now(ref: ScheduleRef, *, force: bool = False) -> TransactionPlan[Schedul
 
 
 def _with_message_size(run_operation: Operation[Any], schedule: Schedule) -> Operation[Any]:
-    """Returns the operation with the size of its message, which the store needs on a full disk.
-    The store then refuses the run like any other send, to keep the last space for consumers."""
+    """Returns the operation with `estimated_bytes` set. On a nearly full disk, the store then
+    refuses the run like any other send, to keep the last space for consumers."""
     message_bytes = send.estimate_bytes([schedule.message])
     return msgspec.structs.replace(run_operation, estimated_bytes=message_bytes)
 
@@ -232,7 +232,7 @@ def start_regular_run(
         return
     now: int = yield GET_TIME
     allowed_lateness_ms = {
-        "fire_once": MAX_MS,
+        "fire_once": MAX_MS,  # any lateness; one run stands in for all the missed runs
         "skip": MAX_ON_TIME_DELAY_MS,
         "within": schedule.misfire_grace_ms,
     }

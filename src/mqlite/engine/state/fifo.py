@@ -15,9 +15,8 @@ messages one at a time, so they form a single group, whose name is the empty str
 
 On PostgreSQL, two transactions could change the same group concurrently. To prevent that, a
 statement made with `Sql.with_advisory_lock` first locks the groups that it touches. Its
-`LockKeySpec` says which parameters hold the queue id and the group names. The spec's `kind` is
-"group_send" for adding messages to a group, which an application may do in its own transaction.
-The `kind` is "engine" for a statement that runs only in mqlite's short transactions.
+`LockKeySpec` says which parameters hold the queue id and the group names. Its `kind` says whether
+an application's long transaction may hold the lock ("group_send"), or only mqlite's ("engine").
 
 The generators here yield SQL statements to the store (the database backend), which runs each
 statement and sends back the rows.
@@ -80,7 +79,7 @@ PROMOTE: Final = Sql.with_advisory_lock(
 """Makes a group's first message its head. Parameters: the queue id and the group.
 
 Returns a row with the promoted message's state, or no row if the group needed no promotion. The
-empty second column only gives the row the same shape as the rows of `_PG_PROMOTE`.
+caller needs the group's name only for a skipped message. SQLite skips none, so it returns ''.
 """
 PROMOTE_SEVERAL: Final = Sql.with_advisory_lock(
     """

@@ -45,8 +45,8 @@ LOCK_AND_DELETE: Final = Sql.with_advisory_lock(
 """Deletes follow-ups by id, and returns them. The first parameter is a JSON list of their ids.
 
 The second parameter is a JSON list of lock names. On PostgreSQL, the store takes an advisory lock
-on each name before it runs the statement. So the statement waits for any other transaction that is
-running the same follow-ups. A receive that comes next therefore sees their results.
+on each name before it runs the statement. So if another transaction is running the same follow-ups,
+the statement waits until that work is committed.
 
 The DELETE itself does not need the lock names, but a statement must use every parameter that it is
 given. That is the only purpose of the `length(...)` condition, which is always true.
@@ -73,8 +73,8 @@ class _PendingFollowUp(NamedTuple):
 def run_due(
     limit: int = MAX_FOLLOW_UPS_PER_TRANSACTION, *, wait_for_lock: bool = False
 ) -> OperationSteps[int]:
-    """Runs up to `limit` due follow-ups, and returns how many. It also tells the store when the
-    next one is due.
+    """Runs up to `limit` due follow-ups, and returns how many. It also sets the maintenance timer
+    for the next one.
 
     Another process may be running follow-ups at the same time. By default, this function then asks
     the store to schedule a retry, and returns 0. With `wait_for_lock`, it waits for the other

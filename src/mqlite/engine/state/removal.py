@@ -6,8 +6,8 @@ Removing a message can have three consequences:
 - If the message belongs to a job, the job ends.
 - If the message is in a *FIFO group*, whose messages are delivered one at a time and in order, the
   group's next message can be delivered.
-- If the message is deleted, its *dependent rows* in other tables are deleted too. These rows hold
-  the history of its failures, and its body if the body is stored separately.
+- If the message is deleted, so are the history of its failures and its *payload*: the separate row
+  that holds a large or shared body.
 
 `dead_letter`, `finish_messages` and `purge_messages_of_deleted_queue` each perform a complete
 removal. The other functions are building blocks.
@@ -115,16 +115,16 @@ def finish_messages(
     )
     yield from end_jobs(refs, outcome, reason, reports, results)
     yield delete_rows_step(refs)
-    # The copy of a retained message still needs the message's dependent rows.
-    yield from delete_dependent_rows(not_retained)
+    # The copy of a retained message still needs its history and payload.
+    yield from delete_histories_and_payloads(not_retained)
     yield from fifo.make_group_heads_claimable(queue.id, [ref.fifo_group for ref in refs])
 
 
 def purge_messages_of_deleted_queue(refs: Sequence[MessageRef]) -> OperationSteps[None]:
-    """Deletes messages of a deleted queue with their dependent rows, and cancels their jobs."""
+    """Deletes messages of a deleted queue, and cancels their jobs."""
     yield from end_jobs(refs, "canceled", "its queue was deleted")
     yield delete_rows_step(refs)
-    yield from delete_dependent_rows(refs)
+    yield from delete_histories_and_payloads(refs)
 
 
 def end_jobs(
@@ -136,7 +136,7 @@ def end_jobs(
 ) -> OperationSteps[None]:
     """Ends the jobs of messages that are being removed.
 
-    Ending a job can cancel its dependents and its child jobs. Their messages are deleted.
+    That can cancel their child jobs and the jobs that run after them, whose messages are deleted.
     """
     if seqs := [ref.seq for ref in refs if ref.job_id]:
         error = text_truncation.truncate_for_storage(error)
@@ -163,22 +163,21 @@ def delete_canceled_job_messages(
 
 
 def delete_and_clean_up(queue_id: int, refs: Sequence[MessageRef]) -> OperationSteps[None]:
-    """Deletes messages and their dependent rows, and lets their FIFO groups continue. The queue
-    must still exist, and the caller must already have ended the messages' jobs."""
+    """Deletes messages, and calls `clean_up_after_delete`. The queue must still exist, and the
+    caller must already have ended the messages' jobs."""
     yield delete_rows_step(refs)
     yield from clean_up_after_delete(queue_id, refs)
 
 
 def clean_up_after_delete(queue_id: int, refs: Sequence[MessageRef]) -> OperationSteps[None]:
-    """Deletes the dependent rows of messages that were just deleted, and makes the next message of
-    each FIFO group claimable."""
-    yield from delete_dependent_rows(refs)
+    """Deletes the histories and payloads of messages that were just deleted, and lets receivers
+    take the next message of each FIFO group."""
+    yield from delete_histories_and_payloads(refs)
     yield from fifo.make_group_heads_claimable(queue_id, [ref.fifo_group for ref in refs])
 
 
-def delete_dependent_rows(refs: Sequence[MessageRef]) -> OperationSteps[None]:
-    """Deletes the failure histories of deleted messages, and the separately stored bodies
-    (payloads) that no other message shares."""
+def delete_histories_and_payloads(refs: Sequence[MessageRef]) -> OperationSteps[None]:
+    """Deletes the failure histories of deleted messages, and their payloads unless shared."""
     yield from failure_history.delete_history_if_failed(refs)
     yield from content.delete_unreferenced_payloads([ref.payload_id for ref in refs])
 

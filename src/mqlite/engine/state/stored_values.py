@@ -232,8 +232,8 @@ def _first_page(entries_with_sizes: Iterable[tuple[T, int]]) -> list[T]:
     return page
 
 
-# `is_settlement` makes the store treat this like the completion of a message. The store may
-# then retry the deletion, and lets it use the write capacity that is reserved for completions.
+# `is_settlement` lets the store retry this operation, and run it even when a flood of sends has
+# used up the ordinary write capacity.
 @operation(is_settlement=True)
 def delete_values(keys: Sequence[str]) -> OperationSteps[None]:
     """Deletes keys with their lists. Raises InvalidArgument, or MessageTooLarge for too many

@@ -1,7 +1,6 @@
 """Dead-letters or discards the messages whose time to live has ended, as their queue specifies.
 
-There is one exception: if a message carries a job that is running, the job is normally allowed to
-finish its current attempt first.
+There is one exception: a running job with `expire_running=False` may finish its current attempt.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. `seq` is a message's
 sequence number.
@@ -53,8 +52,8 @@ POSTPONE_IF_RUNNING: Final = Sql.write("""
        AND 0 = (SELECT j.expire_running FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq)
     RETURNING seq
 """)
-"""Sets a later expiry time for each given message whose job is running, and returns these messages.
-A job with the `expire_running` option is left out, because it must expire even while it runs."""
+"""Sets a later expiry time for each given message whose job is running and has `expire_running`
+turned off. Returns these messages."""
 SELECT_NEXT_EXPIRY: Final = Sql.no_lock("""
     SELECT expires_at FROM mqlite_messages
      WHERE expires_at > 0 AND state <> 'dead_lettered' ORDER BY expires_at LIMIT 1

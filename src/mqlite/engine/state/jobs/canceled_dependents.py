@@ -57,9 +57,8 @@ SELECT_UNSUCCESSFUL_PREDECESSORS: Final = Sql.no_lock(f"""
 """)
 """Selects a row for each failed or canceled predecessor `a` of the given jobs `j`.
 
-The last column is 1 if a failure is the reason why `j` cannot run. That is the case if `a` has
-failed. It is also the case if `a` has a kept message, which shows that an earlier failure canceled
-`a`.
+The last column is 1 if `a` has failed, or was itself canceled by a failure (its message is kept).
+It is 0 if, for example, the user canceled `a`.
 """
 KEEP_MESSAGES: Final = Sql.write(f"""
     INSERT INTO mqlite_finished (
@@ -70,10 +69,8 @@ KEEP_MESSAGES: Final = Sql.write(f"""
 """)
 """Copies messages to `mqlite_finished`. Parameters: the time and the sequence numbers.
 
-The copies cannot have a table of their own, because older versions of mqlite may share the
-database. A large message body is stored in a separate row, which is deleted once no message refers
-to it. An older version would not know the new table, and would delete bodies that the copies still
-need.
+A separate table for the copies would be unsafe while older versions of mqlite share the database.
+A large body has a row of its own, which they delete once no table that they know refers to it.
 """
 DELETE_KEPT_MESSAGES: Final = Sql.write(
     f"DELETE FROM mqlite_finished WHERE {_SEQ_IN_LIST} AND queue_id + 0 = 0 RETURNING payload_id"
@@ -91,11 +88,10 @@ SELECT_RETRYABLE: Final = Sql.no_lock(f"""
      WHERE j.workflow = ?1 AND {_IS_IN_WORKFLOW}
        AND 0 < (SELECT m.dead_lettered_at FROM mqlite_messages AS m WHERE m.seq = j.seq) LIMIT 1
 """)
-"""Selects one job of the workflow `?1` that the user may still retry, if there is such a job.
+"""Returns a row if the workflow `?1` has a job that the user may retry, now or later.
 
-A failed job can be retried while its message is stored as a *dead letter*, a message that its queue
-has given up on. `dead_lettered_at` stays set when a dead letter is put back in its queue. So the
-query also finds a job that is being retried. This is intended, because the job may fail again.
+`dead_lettered_at` is set on a job's message when the job fails. The job can be retried for as long
+as that message exists. The column stays set during a retry, which is intended: it may fail too.
 """
 SELECT_ORPHANS: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_finished AS f
@@ -116,7 +112,8 @@ def keep_messages_for_retry(seqs: Sequence[int]) -> OperationSteps[None]:
         dependents_by_predecessor[predecessor_seq].append(seq)
         if caused_by_failure:
             to_visit.append(seq)
-    # `to_visit` starts with the jobs that a failure canceled. Follow their dependents too.
+    # Suppose that A failed, and B and C of the chain A -> B -> C were canceled together. The query
+    # flags only B, because B's message is not kept yet. Following the dependents finds C.
     to_keep = set()
     while to_visit:
         seq = to_visit.pop()

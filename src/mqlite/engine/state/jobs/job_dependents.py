@@ -12,9 +12,11 @@ These columns of `mqlite_jobs` matter here:
   count is above 0.
 - `if_failed` is 1 for a *failure handler*: a dependent that runs only if a predecessor failed.
 
-The generators here yield SQL for the store to run; see `engine/steps.py`. In the SQL, `+ 0` and
-`|| ''` leave a value unchanged. They keep the database from choosing a slow index on that
-column.
+To lock a job, a transaction locks the row of the job's message.
+
+The generators here yield SQL for the store to run; see `engine/steps.py`. In the SQL, `j` is a job,
+`a` is a predecessor, and `d` is the row that links them. `+ 0` and `|| ''` leave a value unchanged,
+but keep the database from choosing a slow index on that column.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ from mqlite.engine.steps import (
 )
 
 IfFailedRange = tuple[int, int]
-"""Selects dependents by kind: the lowest and highest value of their `if_failed` column."""
+"""Selects dependents by kind, as the two parameters of `if_failed BETWEEN ? AND ?`."""
 ORDINARY_DEPENDENTS: Final[IfFailedRange] = (0, 0)
 FAILURE_HANDLERS: Final[IfFailedRange] = (1, 1)
 ALL_DEPENDENTS: Final[IfFailedRange] = (0, 1)
@@ -92,12 +94,13 @@ SELECT_PREDECESSOR_STATES: Final = Sql.no_lock(f"""
                  ORDER BY d.place LIMIT 1) END
       FROM mqlite_jobs WHERE {_SEQ_IN_LIST} AND waiting_for > 0
 """)
-"""Selects three columns for each waiting job:
+"""Compares waiting jobs with the current state of their predecessors. The columns are:
 
-1. Its sequence number.
-2. How many predecessors have ended but are still counted in `waiting_for`.
-3. "<phase> <id>" of the first predecessor that failed or was canceled. This is NULL if there is
-   none, and for a failure handler.
+1. The job's sequence number.
+2. The amount to subtract from `waiting_for` to bring it up to date. For example, this is 2 if
+   `waiting_for` is 3, but only one predecessor is unfinished.
+3. The first predecessor that failed or was canceled, as "failed <id>" or "canceled <id>", or NULL.
+   It is always NULL for a failure handler, which such a predecessor does not keep from running.
 """
 SELECT_WAITING: Final = Sql.no_lock(
     f"SELECT seq FROM mqlite_jobs WHERE {_SEQ_IN_LIST} AND waiting_for > 0"
@@ -157,8 +160,8 @@ def lock_messages(seqs: Sequence[int]) -> OperationSteps[dict[int, tuple[int, Me
 
 
 def subtract_from_waiting_for(amount_by_seq: Mapping[int, int]) -> OperationSteps[list[Row]]:
-    """Subtracts an amount, possibly negative, from each job's `waiting_for`. Returns each job's
-    `seq`, new `waiting_for`, `phase` and `if_failed`."""
+    """Subtracts an amount from each job's `waiting_for`. The amount is negative if an ended
+    predecessor is retried. Returns each job's `seq`, new `waiting_for`, `phase` and `if_failed`."""
     seqs_by_amount: dict[int, list[int]] = defaultdict(list)
     for seq, amount in amount_by_seq.items():
         seqs_by_amount[amount].append(seq)
@@ -169,7 +172,8 @@ def subtract_from_waiting_for(amount_by_seq: Mapping[int, int]) -> OperationStep
 
 
 def extend_to_all_dependents(error_by_job_id: Mapping[str, str]) -> OperationSteps[dict[str, str]]:
-    """Spreads the errors of jobs to the jobs that wait for them, directly or indirectly.
+    """Returns a copy of the mapping that also has all direct and indirect dependents of its jobs.
+    Each dependent gets the error of a job that it waits for. Nothing is written.
 
     For example, if B waits for A and C waits for B, then `{A: error}` gives `{A: error, B: error,
     C: error}`. Failure handlers are not added.

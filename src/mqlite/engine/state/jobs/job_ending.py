@@ -7,8 +7,8 @@ ends, its row gets the outcome and `forget_at`, the time at which the row may be
 `forget_at = 0` means that a job is unfinished.
 
 A running job can pause until the jobs that it has enqueued have ended. The paused job is their
-*parent*, and this module resumes the parent. Other kinds of dependency between jobs are handled by
-`job_propagation`, so end jobs through that module.
+*parent*, and this module resumes the parent. It does not update the jobs that are set to run after
+an ended job. Its caller, `job_propagation`, does that.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
@@ -40,6 +40,11 @@ _LOW_SPACE_BYTES: Final = 16 * 1024 * 1024
 """A job can be configured to keep a copy of its arguments after it ends. If less disk space than
 this is free, no copy is made, so that ending a job frees space."""
 
+_KEEP_ARGUMENTS_IF_REQUESTED: Final = 1
+_KEEP_NO_ARGUMENTS: Final = -1
+"""The SQL copies a job's arguments if its column `keep_arguments`, which is 0 or 1, equals a
+parameter. So the parameter 1 selects the jobs that want a copy, and -1 selects no job."""
+
 Ending = Literal["completed", "failed", "canceled"]
 FINAL_PHASES: Final = get_args(Ending)
 
@@ -47,9 +52,9 @@ _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 JOB_ARGUMENTS_SQL: Final = f"""(
     SELECT substr({content.BODY_SQL}, 1, {MAX_ARGUMENT_BYTES + 1})
       FROM mqlite_messages AS b WHERE b.seq = {{}}.seq)"""
-"""SQL that reads a job's arguments from its message. It reads at most `MAX_ARGUMENT_BYTES + 1`
-bytes: the extra byte shows that the arguments are over the limit. Replace `{}` with the name or
-alias of the table `mqlite_jobs`."""
+"""SQL that reads the start of a job's arguments from its message. It reads one byte more than a
+listing shows, so that the listing can detect truncation. Call `.format` with the name or alias of
+the table `mqlite_jobs`."""
 _JSON_ENTRY_OF_JOB: Final = """json_extract(?, '$."' || seq || '"')"""
 """SQL that looks up the job's `seq` in a JSON parameter, such as `{"7": ..., "8": ...}`."""
 
@@ -65,26 +70,25 @@ def end_job_set_clause(
     now: str,
     canceled: str,
     not_completed: str,
-    keep_flag: str,
+    keep_arguments: str,
     result: str,
-    timing: str,
+    attempt_summary: str,
 ) -> str:
     """Returns the SET clause that ends a job. Each argument is an SQL expression:
 
     - `phase`: the outcome, which is an `Ending`.
-    - `canceled`: 1 if the job is canceled. A worker may still be running the job, and may check for
-      cancellation until its lease ends. So the lease's end is saved in `lease_until`.
+    - `canceled`: 1 if the job is canceled. If a worker is running the job, the end of its lease
+      (its lock on the message) is saved in `lease_until`. Until then, the worker can find out that
+      it must stop the job.
     - `not_completed`: 1 if the job failed or is canceled. An ended job gives up its `unique_key`,
       which prevents duplicate jobs. A job that did not complete may be retried, so its key is saved
       in `former_key`.
-    - `keep_flag`: 1 to save the arguments of the jobs that have `keep_arguments = 1`, or -1 to save
-      no arguments. The SQL compares this value with `keep_arguments`, which is never -1.
-    - `timing`: a JSON summary of the last attempt, such as its worker and running time.
+    - `keep_arguments`: the result of `keep_arguments_parameter`.
+    - `attempt_summary`: JSON that describes the last attempt, such as its worker and running time.
     """
-    # The column `awaited` is above 0 if a parent waits for this job. When such a job ends, a
-    # PostgreSQL trigger asks background maintenance to resume the parent. The trigger exists for
-    # mqlite 0.2, which does not know about parents. This version handles the parent itself, so it
-    # adds 1 to suppress the trigger, which fires only if `awaited` is unchanged. A 0 stays 0.
+    # `awaited` is above 0 if a parent waits for this job. Adding 1 to such a value means "this
+    # transaction resumes the parent". mqlite 0.2, which may share the database, neither resumes
+    # parents nor adds 1. A PostgreSQL trigger notices that, and has maintenance resume the parent.
     increment_if_awaited = "awaited = awaited + min(awaited, 1)"
     return f"""phase = {phase}, error = {error}, finished_at = {now}, forget_at = {now} + retain_ms,
            unique_key = '', {increment_if_awaited}, waiting_for = 0,
@@ -92,9 +96,9 @@ def end_job_set_clause(
            lease_until = CASE WHEN {canceled} = 1
                               THEN coalesce({_message_column_sql("locked_until")}, 0) ELSE 0 END,
            former_key = CASE WHEN {not_completed} = 1 THEN unique_key ELSE '' END,
-           arguments = CASE WHEN keep_arguments = {keep_flag}
+           arguments = CASE WHEN keep_arguments = {keep_arguments}
                             THEN coalesce({JOB_ARGUMENTS_SQL.format("mqlite_jobs")}, arguments) END,
-           result = coalesce({result}, result), last_attempt = {timing}"""
+           result = coalesce({result}, result), last_attempt = {attempt_summary}"""
 
 
 _END_JOBS_SET_CLAUSE: Final = end_job_set_clause(
@@ -103,9 +107,9 @@ _END_JOBS_SET_CLAUSE: Final = end_job_set_clause(
     now="?",  # used twice
     canceled="?",
     not_completed="?",
-    keep_flag="?",
+    keep_arguments="?",
     result=f"CAST({_JSON_ENTRY_OF_JOB} AS BLOB)",
-    timing=_JSON_ENTRY_OF_JOB,
+    attempt_summary=_JSON_ENTRY_OF_JOB,
 )
 END_JOBS: Final = Sql.write(
     f"""
@@ -115,8 +119,8 @@ END_JOBS: Final = Sql.write(
     """,
     stores_error_text=True,
 )
-"""Ends unfinished jobs, and returns the fields of `EndedJob`. The parameters are those of
-`_END_JOBS_SET_CLAUSE` in the order of its arguments, and then the sequence numbers."""
+"""Ends unfinished jobs, and returns the fields of `EndedJob`. `mark_ended` lists the parameters.
+The last three are JSON: the results and the attempt summaries by `seq`, and the list of `seq`s."""
 COPY_ATTEMPTS: Final = Sql.write("UPDATE mqlite_jobs SET attempts = ?, arguments = ? WHERE seq = ?")
 """Saves the delivery count and arguments of a job whose message is deleted before the job ends."""
 SET_ERROR: Final = Sql.write(
@@ -152,14 +156,15 @@ def job_ended_signal(job_id: str) -> WakeWaiters:
 
 
 def running_job_canceled_signal(queue_name: str) -> WakeWaiters:
-    """Returns the notification that tells a queue's workers that a running job was canceled."""
+    """Returns the notification for a queue's workers that a running job was canceled."""
     return WakeWaiters.for_name(f"queue {queue_name}", rare=True)
 
 
-def keep_arguments_match_value(job_count: int) -> OperationSteps[int]:
-    """Returns the `keep_flag` for `end_job_set_clause`: 1 if the disk has space for the arguments
-    of `job_count` jobs, and otherwise -1."""
-    return 1 if (yield HasDiskSpace(_LOW_SPACE_BYTES + job_count * MAX_ARGUMENT_BYTES)) else -1
+def keep_arguments_parameter(job_count: int) -> OperationSteps[int]:
+    """Returns the SQL parameter that decides whether ending jobs keep their arguments. They keep
+    none if the disk lacks the space for `job_count` copies."""
+    has_space = yield HasDiskSpace(_LOW_SPACE_BYTES + job_count * MAX_ARGUMENT_BYTES)
+    return _KEEP_ARGUMENTS_IF_REQUESTED if has_space else _KEEP_NO_ARGUMENTS
 
 
 def mark_ended(
@@ -179,8 +184,8 @@ def mark_ended(
     now: int = yield GET_TIME
     canceled = int(ending == "canceled")
     not_completed = int(ending != "completed")
-    keep_flag = yield from keep_arguments_match_value(len(seqs))
-    shared_parameters = (ending, error, now, now, canceled, not_completed, keep_flag)
+    keep_arguments = yield from keep_arguments_parameter(len(seqs))
+    shared_parameters = (ending, error, now, now, canceled, not_completed, keep_arguments)
     report_by_seq = report_by_seq or {}
     result_by_seq = result_by_seq or {}
     batch_size = _MAX_JOBS_PER_JSON if report_by_seq or result_by_seq else len(seqs)
@@ -205,7 +210,7 @@ def mark_ended(
 
     for job in ended:
         yield job_ended_signal(job.job_id)
-        if job.lease_until:
+        if job.lease_until:  # the job was canceled while running
             yield running_job_canceled_signal(job.queue_name)
             # Workers poll for canceled jobs, and each poll can wait for up to `MAX_WAIT_MS`. Keep
             # the job's row until the last poll has ended. Otherwise a new job could reuse the id,

@@ -4,16 +4,21 @@ A job is stored in two rows with the same sequence number (`seq`): a message in 
 which workers receive, and a row in `mqlite_jobs`. The second row has the job's `phase`, which says
 whether anything holds the job back:
 
-- "open": nothing holds the job back. The job runs when a worker receives its message.
+- "open": the job runs as soon as its message is delivered to a worker.
 - "blocked": the job cannot run until other jobs end, or until the application sends it a signal.
 - "limited": the job waits for a *slot*: permission to run under a concurrency or rate limit. A
   concurrency limit of 2, for example, has two slots.
 
-The message of a blocked or limited job normally has the state "deferred", which hides it from
-workers. The message becomes "active" when the job may run. For an exception, see `standbys`.
+The message has a `state` of its own, and workers see only "active" messages. A job that is held
+back in every way normally goes through these combinations:
 
-A job is blocked or limited only once it is *due*, which means that its scheduled time has come.
-Until then the job is "open", even if it depends on other jobs, and its message is "scheduled".
+    the job waits for       phase      state of its message
+    its scheduled time      open       scheduled
+    other jobs              blocked    deferred
+    a slot                  limited    deferred
+    a worker                open       active
+
+So a job becomes blocked or limited only once it is *due*: once its scheduled time has come.
 
 A transaction must lock a job's message before it changes the phase. The generators here yield SQL
 for the store to run; see `engine/steps.py`.
@@ -35,13 +40,8 @@ from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 
 JOB_PHASE_SQL: Final = """(
     SELECT j.phase FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq AND j.forget_at = 0)"""
-"""SQL for the phase of a message's job, or NULL if the message has no unfinished job.
-
-`forget_at` is the time at which a finished job will be deleted. It is 0 for an unfinished job.
-
-A message can outlive the end of its job, for example when a receive-and-delete is undone. It then
-counts as a plain message.
-"""
+"""SQL for the phase of a message's job, or NULL if the message has no job or has outlived it.
+`forget_at`, the time at which to delete an ended job, is 0 until the job ends."""
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 SET_PHASE_WHEN_DUE: Final = Sql.write(f"""
     UPDATE mqlite_jobs
@@ -77,8 +77,8 @@ REOPEN: Final = Sql.write("""
            debounce_key = CASE WHEN queue_id = ?2 THEN debounce_key ELSE '' END
      WHERE job_id = ?4
 """)
-"""Makes a failed job unfinished again. Parameters: its message's sequence number, queue id and
-queue name, and the job's id."""
+"""Makes the failed job `?4` unfinished again. Its message, `?1`, may have moved to another queue.
+The job then loses its `debounce_key`, which identifies its duplicates only within one queue."""
 RESTART_AGE: Final = Sql.write(f"""
     UPDATE mqlite_messages
        SET enqueued_at = ?, sort_at = max(sort_at, ?),
@@ -124,8 +124,8 @@ def reset_for_retry(is_due_now_by_seq: Mapping[int, bool], error: str) -> Operat
 def reset_after_release(seqs: Sequence[int]) -> OperationSteps[None]:
     """Clears the progress of jobs that a worker has released (handed back to their queue).
 
-    A released job keeps its slot for now. But the job is no longer running, so a waiting job of
-    higher priority may take that slot. This function therefore assigns the slots again.
+    A released job keeps its slot, unless a waiting job of higher priority takes it. That is
+    possible now that the job is not running, so this function assigns the slots again.
     """
     rows = yield Statement(CLEAR_PROGRESS, (json.dumps(seqs),))
     yield from admission.assign_slots(limit_key for (limit_key,) in rows if limit_key)
@@ -153,7 +153,7 @@ def reopen_failed_jobs(queue: Queue, seq_by_job_id: Mapping[str, int]) -> Operat
     handlers = yield from job_dependents.lock_dependents(
         seq_by_job_id.keys(), job_dependents.FAILURE_HANDLERS
     )
-    # Each handler now waits for more jobs. The numbers are negative, so `waiting_for` increases.
+    # Add the reopened jobs to each handler's `waiting_for`, by subtracting a negative number.
     yield from job_dependents.subtract_from_waiting_for(
         {handler.ref.seq: -len(handler.predecessor_ids) for handler in handlers}
     )
@@ -166,18 +166,18 @@ def resume_parked_jobs(job_ids: Collection[str]) -> OperationSteps[bool]:
     """
     seqs = yield from waits.prepare_to_resume(job_ids)
     if seqs:
-        yield from make_unblocked_jobs_claimable(dict.fromkeys(seqs, "blocked"))
+        # `prepare_to_resume` has made their messages due and "deferred", as for a blocked job.
+        yield from unblock_jobs(dict.fromkeys(seqs, "blocked"))
     return bool(seqs)
 
 
-def make_unblocked_jobs_claimable(phase_by_seq: Mapping[int, str]) -> OperationSteps[None]:
-    """Unblocks jobs that no longer wait for other jobs or for a signal. `phase_by_seq` has each
-    job's current phase.
+def unblock_jobs(phase_by_seq: Mapping[int, str]) -> OperationSteps[None]:
+    """Updates jobs that no longer wait for other jobs or for a signal.
 
-    Every job's message is treated as newly enqueued. What else happens depends on the phase:
+    Every job's message is treated as newly enqueued. The rest depends on the job's current phase:
 
-    - A "blocked" job is already due. Its message becomes active, unless the job needs a slot.
-    - Any other job was not blocked, because it is not due yet. Its message stays scheduled.
+    - "blocked": the job is due. Its message becomes active, unless the job must wait for a slot.
+    - "open": the job is not due yet, so its message stays scheduled.
     """
     now: int = yield GET_TIME
     rows = yield Statement(RESTART_AGE, (now, now, now, json.dumps([*phase_by_seq])))

@@ -40,12 +40,11 @@ from mqlite.engine.steps import IN_APP_TRANSACTION, OperationSteps, Row, Stateme
 from mqlite.types.activity import AttemptReport
 from mqlite.types.jobs import HANDLER_NOT_NEEDED_ERROR
 
-_MAX_DEPTH: Final = 16
-"""Canceling proceeds one level at a time: first a job's dependents, then their dependents, and so
-on. This is the maximum number of such levels. Any deeper dependents are then canceled all together.
-
-The same maximum applies to generations of child jobs. Deeper generations are left to a follow-up.
-"""
+_MAX_LEVELS_CANCELED_SINGLY: Final = 16
+"""Dependents are canceled one level at a time: first a job's dependents, then theirs, and so on.
+After this many levels, all deeper dependents are canceled together."""
+_MAX_CHILD_DEPTH: Final = 16
+"""How many generations of child jobs one transaction cancels. A follow-up cancels the rest."""
 
 CanceledMessagesByQueue = dict[int, list[MessageRef]]
 """The messages of canceled dependents and children, by queue id. The functions here do not delete
@@ -62,8 +61,8 @@ def end_jobs_and_update_dependents(
 ) -> OperationSteps[CanceledMessagesByQueue]:
     """Ends the given jobs, and unblocks or cancels their dependents.
 
-    Jobs that have already ended are skipped. `depth` is 0 for the jobs that end first, 1 for their
-    children, and so on.
+    Jobs that have already ended are skipped. Only `cancel_children` passes `depth`: 1 if these jobs
+    are the children of a canceled job, 2 for its grandchildren, and so on.
     """
     ended = yield from job_ending.mark_ended(seqs, ending, error, report_by_seq, result_by_seq)
     predecessor_ids = [job.job_id for job in ended if job.has_dependents]
@@ -71,7 +70,7 @@ def end_jobs_and_update_dependents(
     if predecessor_ids and (yield IN_APP_TRANSACTION):
         yield from follow_ups.record(follow_ups.UPDATE_DEPENDENTS, predecessor_ids)
     elif ending == "completed":
-        canceled = yield from _unblock_dependents(predecessor_ids, ALL_DEPENDENTS)
+        canceled = yield from _count_down_dependents(predecessor_ids, ALL_DEPENDENTS)
     else:
         canceled = yield from _cancel_dependents(
             {job_id: _dependent_error(ending, job_id) for job_id in predecessor_ids}
@@ -98,17 +97,16 @@ def cancel_children(
 ) -> OperationSteps[CanceledMessagesByQueue]:
     """Cancels the children of these jobs, then the grandchildren, and so on. A job in `job_ids`
     that has not been canceled is ignored."""
-    if depth == _MAX_DEPTH or (yield IN_APP_TRANSACTION):
-        # Leave the children to a follow-up. After the commit, the `CHECK_WAITS` follow-up cancels
-        # the children of each of these jobs that has been canceled.
+    if depth == _MAX_CHILD_DEPTH or (yield IN_APP_TRANSACTION):
+        # The `CHECK_WAITS` follow-up calls this function again after the commit.
         yield from follow_ups.record(follow_ups.CHECK_WAITS, job_ids)
         return {}
     children = yield from waits.lock_children_of_canceled(job_ids)
     child_seqs = [ref.seq for refs in children.values() for ref in refs]
-    canceled_with_children = yield from end_jobs_and_update_dependents(
+    canceled_descendants = yield from end_jobs_and_update_dependents(
         child_seqs, "canceled", "its parent was canceled", depth=depth + 1
     )
-    return _merge_into(children, canceled_with_children)
+    return _merge_into(children, canceled_descendants)
 
 
 def update_dependents(job_ids: Collection[str]) -> OperationSteps[CanceledMessagesByQueue]:
@@ -144,6 +142,9 @@ def recount_predecessors(
     state_rows = yield Statement(
         job_dependents.SELECT_PREDECESSOR_STATES, (json.dumps([*locked_messages]),)
     )
+
+    # A job with a failed or canceled predecessor must be canceled. For any other job, subtract the
+    # predecessors that have ended from its stored count of unfinished predecessors (`waiting_for`).
     cancel_error_by_seq: dict[int, str] = {}
     newly_ended_counts: dict[int, int] = {}
     for seq, newly_ended_count, unsuccessful_predecessor in state_rows:
@@ -166,7 +167,7 @@ def recount_predecessors(
         yield from follow_ups.record(follow_ups.UPDATE_DEPENDENTS, error_by_predecessor_id.keys())
     else:
         _merge_into(canceled, (yield from _cancel_dependents(error_by_predecessor_id)))
-    _merge_into(canceled, (yield from _activate_if_unblocked(recounted_rows)))
+    _merge_into(canceled, (yield from _unblock_if_done_waiting(recounted_rows)))
     skipped_seqs = {*waiting_seqs} - locked_messages.keys()
     return canceled, skipped_seqs
 
@@ -200,7 +201,7 @@ def _cancel_dependents(
     """Cancels all direct and indirect dependents of jobs that have just failed or were canceled.
 
     `error_by_predecessor_id` maps each of those jobs to the error that its dependents will get.
-    Failure handlers follow their own rule: they are unblocked if a predecessor has failed.
+    Failure handlers are updated last, because a failure is what lets them run.
     """
     canceled: CanceledMessagesByQueue = defaultdict(list)
     ended_ids = [*error_by_predecessor_id]
@@ -219,23 +220,23 @@ def _cancel_dependents(
         error_by_predecessor_id = yield from _cancel_one_level(error_by_seq)
         ended_ids += error_by_predecessor_id.keys()
         levels_canceled += 1
-        if error_by_predecessor_id and levels_canceled == _MAX_DEPTH:
-            # The chain is long, and one round for each level would be slow. So treat all indirect
-            # dependents as predecessors now. The next round then cancels all remaining levels.
+        if error_by_predecessor_id and levels_canceled == _MAX_LEVELS_CANCELED_SINGLY:
+            # One round for each level would be slow for a long chain. If A -> B -> C -> D remains,
+            # extend {A} to {A, B, C, D}. The next round cancels their dependents: B, C and D.
             error_by_predecessor_id = yield from job_dependents.extend_to_all_dependents(
                 error_by_predecessor_id
             )
-    return _merge_into(canceled, (yield from _unblock_dependents(ended_ids, FAILURE_HANDLERS)))
+    return _merge_into(canceled, (yield from _count_down_dependents(ended_ids, FAILURE_HANDLERS)))
 
 
 def _cancel_one_level(error_by_seq: Mapping[int, str]) -> OperationSteps[dict[str, str]]:
-    """Cancels these jobs but not their dependents. Returns the errors to pass on to the dependents.
-    The result maps the id of each canceled job that has dependents to that job's error."""
+    """Cancels these jobs but not their dependents. Returns `{job id: error}` for the canceled jobs
+    that have dependents, so that the caller can pass the errors on."""
     ended = yield from job_ending.mark_canceled(error_by_seq)
     return {job.job_id: error_by_seq[job.seq] for job in ended if job.has_dependents}
 
 
-def _unblock_dependents(
+def _count_down_dependents(
     ended_ids: Sequence[str], kinds: IfFailedRange
 ) -> OperationSteps[CanceledMessagesByQueue]:
     """Subtracts these ended jobs from each dependent's count of unfinished predecessors, and
@@ -245,14 +246,17 @@ def _unblock_dependents(
     recounted_rows = yield from job_dependents.subtract_from_waiting_for(
         {dependent.ref.seq: len(dependent.predecessor_ids) for dependent in dependents}
     )
-    return (yield from _activate_if_unblocked(recounted_rows))
+    return (yield from _unblock_if_done_waiting(recounted_rows))
 
 
-def _activate_if_unblocked(
+def _unblock_if_done_waiting(
     recounted_rows: Sequence[Row],
 ) -> OperationSteps[CanceledMessagesByQueue]:
     """Unblocks each job whose number of unfinished predecessors (`waiting_for`) has reached 0. A
-    failure handler is canceled instead if none of its predecessors has failed."""
+    failure handler is canceled instead if none of its predecessors has failed.
+
+    `recounted_rows` is a result of `subtract_from_waiting_for`.
+    """
     phase_by_seq: dict[int, str] = {}
     handler_seqs = []
     for seq, waiting_for, phase, is_failure_handler in recounted_rows:
@@ -265,7 +269,7 @@ def _activate_if_unblocked(
         for ref in refs:
             phase_by_seq.pop(ref.seq, None)
     if phase_by_seq:
-        yield from job_phases.make_unblocked_jobs_claimable(phase_by_seq)
+        yield from job_phases.unblock_jobs(phase_by_seq)
     return canceled
 
 

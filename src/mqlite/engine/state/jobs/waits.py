@@ -1,23 +1,18 @@
 """Finds the paused jobs that can resume, and the child jobs to cancel with a canceled parent.
 
 A running job can *park* (pause) to wait for one of three things: a time, a signal from the
-application, or the end of the child jobs that it has enqueued. Three tables record such a wait:
+application, or the end of the child jobs that it has enqueued. A parked job is stored like this:
 
-- `mqlite_checkpoints` stores what a job needs in order to resume. Its rows are called
-  *checkpoints*. Each is a wait, a signal that was sent to the job, or progress that the job saved.
-- `mqlite_jobs` has the id of the wait's checkpoint, in the column `parked_in`.
-- `mqlite_dependencies` links the waiting parent (`job_id`) to each child (`after_id`). The table
-  also holds other kinds of dependency. A link to a child has a negative number in the column
-  `place`, which tells it apart from those other kinds. The link keeps the child from being deleted
-  while its parent can still run. A child that fails does not cancel its parent.
+- The wait is a row of `mqlite_checkpoints`, and the job's column `parked_in` has that row's id. The
+  table's other rows (*checkpoints*) hold the job's saved progress, and the signals sent to it.
+- If the wait has a deadline, the job's message is scheduled for that time. Otherwise the job's
+  `phase` is "blocked". There is no phase "parked", which mqlite 0.2 would not understand.
+- Each child has a row in `mqlite_dependencies`, with the parent in `job_id`, the child in
+  `after_id`, and a negative number in `place`. Rows with `place >= 0` do not concern children.
 
-A parked job has no state of its own. If its wait has a deadline, its message is scheduled for that
-time. Otherwise the job is "blocked". Version 0.2, which may share the database, understands both.
-
-Each job has a message, which delivers the job to a worker. The job and its message have the same
-sequence number, `seq`. To resume or cancel a job, a transaction must lock the job's message. If the
-transaction cannot take that lock, it records a *follow-up*: a row that asks background maintenance
-to check the job again after the commit.
+A job and its message have the same sequence number, `seq`. To resume or cancel a job, a transaction
+must lock the message. If it cannot, it records a *follow-up*: a row that asks background
+maintenance to check the job again after the commit.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
@@ -44,8 +39,11 @@ _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 _ID_IN_LIST: Final = "job_id IN (SELECT value FROM json_each(?))"
 
 _FIRST_CHILD_PLACE: Final = f"c.id * -{MAX_JOBS_PER_ENQUEUE}"
-"""SQL for the `place` of the first child of the wait whose checkpoint row is `c`. The function
-`first_child_place` below explains the formula."""
+"""SQL for the `place` of the first child of the wait `c`. Its other children follow consecutively.
+
+A job can wait for children several times, so each wait has its own range of places. If
+`MAX_JOBS_PER_ENQUEUE` were 10, wait 1 would use -10 to -1, and wait 2 would use -20 to -11.
+"""
 _CHILDREN_OF_WAIT: Final = f"""
     mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
     WHERE d.job_id = c.job_id
@@ -64,7 +62,7 @@ WAIT_IS_OVER_SQL: Final = f"""CASE c.kind
 - 'wait' waits for a signal. It is over once the job has a signal of the same name.
 - 'gather' waits for children. It is over once all children have finished. The query looks for an
   unfinished child, and starts with the last child, which usually finishes last.
-- Any other kind waits only for a time, and the condition is false.
+- 'sleep' gives false. Its job resumes when the scheduled message becomes due, without this check.
 """
 HAS_CHECKPOINTS_SQL: Final = """(
     SELECT c.id FROM mqlite_checkpoints AS c
@@ -97,9 +95,10 @@ The query checks for one of these instead:
 DEFER_RESUMED_MESSAGES: Final = Sql.write(
     f"UPDATE mqlite_messages SET state = 'deferred', visible_at = ?, sort_at = 0 WHERE {_SEQ_IN_LIST}"
 )
-"""Puts the messages of resuming jobs into the state "deferred", which receivers do not see. It also
-resets their positions in their queues (`sort_at`). Parameters: the current time and the sequence
-numbers."""
+"""Makes the messages of resuming jobs look like those of blocked jobs: due now, but "deferred"
+(hidden from workers). The usual code for unblocking jobs can then take over. That code can only
+raise `sort_at`, the position in the queue, so it is reset here. Parameters: the current time and
+the sequence numbers."""
 CLEAR_TTL: Final = Sql.write(f"""
     UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE {_SEQ_IN_LIST} AND {HAS_CHECKPOINTS_SQL}
 """)
@@ -143,9 +142,7 @@ class _LockedJobMessage(NamedTuple):
 
 
 def first_child_place(wait_id: int) -> int:
-    """Returns the `place` of a wait's first child in `mqlite_dependencies`; its other children
-    follow consecutively. Each wait has its own range, so that a job can wait several times. If
-    `MAX_JOBS_PER_ENQUEUE` were 10, wait 1 would begin at -10, and wait 2 at -20."""
+    """Returns the `place` of a wait's first child, as `_FIRST_CHILD_PLACE` does in SQL."""
     return -wait_id * MAX_JOBS_PER_ENQUEUE
 
 
@@ -157,8 +154,7 @@ def select_parent_ids(child_ids: Collection[str]) -> OperationSteps[set[str]]:
 def prepare_to_resume(job_ids: Collection[str]) -> OperationSteps[list[int]]:
     """Returns the sequence numbers of the given jobs that are parked in a wait that is over.
 
-    Their messages are left locked, and hidden from receivers in the state "deferred". The caller,
-    `job_phases.resume_parked_jobs`, then makes them available.
+    It locks and defers their messages. The caller must then unblock the jobs.
     """
     if not job_ids:
         return []
@@ -175,9 +171,8 @@ def prepare_to_resume(job_ids: Collection[str]) -> OperationSteps[list[int]]:
     if not messages:
         return []
     if seqs_with_ttl := [message.ref.seq for message in messages if message.expires_at]:
-        # A job with a checkpoint must not expire. Its time to live is normally cleared when the
-        # checkpoint is saved. But the application's own transaction must not lock the message, so
-        # it leaves the clearing to a follow-up. That follow-up runs this function.
+        # Saving a checkpoint normally clears the job's time to live. An application's transaction
+        # must not lock the message, so it leaves that to a follow-up, which runs this function.
         yield ExecuteMany(CLEAR_TTL, [(json.dumps(seqs_with_ttl),)])
     locked_seqs = [message.ref.seq for message in messages]
     rows = yield Statement(SELECT_WITH_ENDED_WAIT, (json.dumps(locked_seqs),))
@@ -214,8 +209,8 @@ def _lock_messages_or_retry_later(
 ) -> OperationSteps[list[_LockedJobMessage]]:
     """Locks and returns the messages whose sequence numbers are the keys of `job_id_by_seq`.
 
-    If another transaction has locked a message, this function skips the message. It records a
-    follow-up for the job id that the mapping gives for that message.
+    A message that another transaction has locked is skipped. Its value in the mapping names the job
+    that a follow-up must then check: the message's own job, or that job's canceled parent.
     """
     if not job_id_by_seq:
         return []

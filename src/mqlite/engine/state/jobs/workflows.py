@@ -81,7 +81,7 @@ class WorkflowUnion:
         while workflow in self._merged_into:
             path.append(workflow)
             workflow = self._merged_into[workflow]
-        self._merged_into.update(dict.fromkeys(path, workflow))
+        self._merged_into.update(dict.fromkeys(path, workflow))  # shortens later searches
         return workflow
 
     def merge(self, *workflows: int) -> None:
@@ -113,14 +113,15 @@ class WorkflowUnion:
 def link_to_predecessors(
     job_ids: Collection[str],
 ) -> OperationSteps[job_propagation.CanceledMessagesByQueue]:
-    """Marks the predecessors of these new jobs as `followed`, and merges the connected workflows.
+    """Finishes an enqueue that could not lock the predecessors or workflows of these new jobs.
 
-    An enqueue normally does this work itself. It leaves the work to this function if it cannot lock
-    the jobs involved, or if it runs in an application's transaction on PostgreSQL. The function
-    then runs after the enqueue has committed.
+    The enqueue has stored the dependencies, and has committed. This function does the rest:
 
-    A predecessor that ended before it was marked has not updated the jobs that run after it. So
-    this function also checks the predecessors' states, and unblocks or cancels the new jobs.
+    1. It sets `followed` on each predecessor. Only a job with that flag updates the jobs that run
+       after it when it ends.
+    2. It merges the connected workflows.
+    3. It unblocks or cancels the new jobs whose predecessors ended before they had the flag.
+
     Returns the messages of the canceled jobs, which the caller must delete.
     """
     if not job_ids:

@@ -4,18 +4,16 @@ A job with a limit names a *limit key*, such as a customer's id. Jobs with the s
 number of *slots*, and a job needs a slot to run. A concurrency limit of 2, for example, means two
 slots.
 
-A worker starts a job by *claiming* (receiving) the job's message from a queue. Until then, a job
-that is due is in one of these states:
+A worker starts a job by *claiming* (receiving) the job's message from a queue. Slots are given out
+before that, so an ordinary claim need not check any limit:
 
-- A *waiting* job has no slot, so its message is normally hidden from workers. Free slots go to the
-  waiting jobs by priority and then by age.
-- An *unstarted holder* has a slot, and workers can claim it. Until a worker does so, the job can
-  still lose its slot to another job.
+1. A *waiting* job has no slot, and its message is normally hidden from workers.
+2. Free slots go to the waiting jobs by priority and then by age. A job that gets one is a *holder*,
+   and workers can see its message.
+3. A worker claims the holder. Until then, the holder is unstarted, and can still lose its slot.
 
-Because jobs get their slots in advance, an ordinary claim does no work for limits.
-
-Another transaction may have locked a job's message. This module does not wait for such a lock. It
-*skips* the job, and adds the job's `seq` (its sequence number) to the key's `skipped_seqs`.
+If another transaction has locked a job's message, the job is skipped: `slot_changes` leaves it as
+it is, and adds its sequence number (`seq`) to the key's `skipped_seqs`.
 
 The generators here yield SQL for the store to run, and get the resulting rows back.
 """
@@ -40,16 +38,11 @@ def assign_slots(
 ) -> OperationSteps[None]:
     """Gives the slots of these limit keys to the jobs that should have them.
 
-    1. Free slots go to the waiting jobs.
-    2. Unstarted holders lose their slots to waiting jobs of higher priority.
-    3. If a key has jobs in several queues, those queues compete for the slots; see `_add_standbys`.
-
     A job that had to wait for its slot gets a new position in its queue, so that one key's backlog
     does not delay all other jobs. `newly_due_seqs` are the jobs that have only just become due.
     They have not waited, so they keep their positions.
 
-    `claiming_queue_id` is normally 0. If a worker's claim calls this function, it passes the id of
-    the queue that the worker claims from. Step 2 is then left out.
+    During a claim, `claiming_queue_id` is the queue that the worker claims from. Otherwise it is 0.
     """
     if not (key_names := sorted({*limit_keys})):
         return
@@ -61,11 +54,16 @@ def assign_slots(
         return
     keys = yield from slot_queries.lock_limit_keys(key_names)
     yield from _fill_free_slots(keys, newly_due_seqs)
+
+    # Move slots from unstarted holders to waiting jobs of higher priority. A claim omits this step,
+    # which could take the slots from the very jobs that its worker is about to start.
     if not claiming_queue_id:
         while keys_with_freed_slots := (yield from _revoke_for_higher_priority(keys)):
             yield from _fill_free_slots(keys_with_freed_slots, newly_due_seqs)
+
     multi_queue_keys = [key for key in keys if key.next_waiting_job and key.spans_queues]
-    yield from _add_standbys(multi_queue_keys, newly_due_seqs, claiming_queue_id)
+    yield from _offer_slots_to_other_queues(multi_queue_keys, newly_due_seqs, claiming_queue_id)
+
     # If a job was skipped, record a follow-up that calls this function again for its key shortly.
     yield from follow_ups.record_retry(
         follow_ups.ASSIGN_SLOTS, [key.name for key in keys if key.skipped_seqs]
@@ -97,13 +95,13 @@ def _fill_free_slots(
         chosen: list[tuple[LimitKeyState, WaitingJob]] = []
         for key, rows in zip(rows_to_read, row_lists, strict=True):
             jobs = [job for job in starmap(WaitingJob, rows) if job.seq not in key.skipped_seqs]
-            # If the query returned as many rows as we asked for, more jobs may be waiting, and the
-            # loop must continue. It continues only if `next_waiting_job` is set. So leave the last
-            # job for the next round, even if that job would fit.
+            # If the query filled its row limit, more jobs may be waiting. Keep the last job back in
+            # that case. Otherwise `next_waiting_job` could become None, which means "no job waits".
             more_may_wait = len(rows) == rows_to_read[key]
             admitted = key.jobs_that_fit(jobs[:-1] if more_may_wait else jobs)
             chosen += [(key, job) for job in admitted]
-            key.next_waiting_job = jobs[len(admitted)] if len(admitted) < len(jobs) else None
+            still_waiting = jobs[len(admitted) :]
+            key.next_waiting_job = still_waiting[0] if still_waiting else None
         yield from slot_changes.give_slots(chosen, keep_position_seqs=newly_due_seqs)
 
 
@@ -132,7 +130,8 @@ def _revoke_for_higher_priority(
     outranked = []
     for (key, holders), rows in zip(holders_by_key.items(), row_lists, strict=True):
         challengers = (job for job in starmap(WaitingJob, rows) if job.seq not in key.skipped_seqs)
-        # Pair the holder of the lowest priority with the waiting job of the highest, and so on.
+        # `holders` starts at the lowest priority, and `challengers` at the highest. So the weakest
+        # holder is compared with the strongest waiting job, and so on.
         outranked += [
             (key, holder)
             for holder, challenger in zip(holders, challengers, strict=False)
@@ -141,18 +140,17 @@ def _revoke_for_higher_priority(
     return (yield from slot_changes.revoke_slots(outranked, make_standbys=False))
 
 
-def _add_standbys(
+def _offer_slots_to_other_queues(
     keys: Sequence[LimitKeyState], newly_due_seqs: Collection[int], claiming_queue_id: int
 ) -> OperationSteps[None]:
-    """Lets the queues that share a limit key compete for the slots of unstarted holders.
+    """Lets the workers of other queues take over the slots of unstarted holders.
 
     Suppose that the only slot belongs to a job in queue A, whose worker is busy. The worker of
-    queue B is idle, but B's jobs have no slot. The slot would sit unused.
+    queue B is idle, but B's jobs have no slot. The slot would sit unused. So this function:
 
-    So this function makes B's first waiting job a *standby*: a job that workers can see although it
-    has no slot. The job's message gets the `standby` flag. When a worker tries to claim a flagged
-    message, the claim first calls `standbys.reassign_slots`. That function can move the slot from
-    A's job to B's job.
+    1. Makes B's first waiting job a *standby*: workers can see it although it has no slot.
+    2. Sets the `standby` flag on the messages of both jobs. The flag means "this job's slot is
+       contested". A claim that finds the flag first decides which of the jobs gets the slot.
     """
     unstarted_lists = yield from slot_queries.select_unstarted_jobs(keys)
     holders_by_key = {key: jobs for key, jobs in zip(keys, unstarted_lists, strict=True) if jobs}
@@ -163,16 +161,14 @@ def _add_standbys(
     standbys = []
     for key, job in first_waiting:
         slots_in_other_queues = len(holders_by_key[key]) - holder_counts[key, job.queue_id]
-        # Make the job a standby only if the slots from the other queues would let it run. Jobs with
-        # the same key can have different limits. Suppose that this job's limit is 1, and 3 slots
-        # are taken. Then `free_slot_count` is -2, and the job can run only if all 3 are freed.
+        # Taking those slots may not be enough, because each job has its own value for the limit.
+        # If this job's limit is 1 and 3 slots are taken, `free_slot_count` is -2: it needs all 3.
         if slots_in_other_queues and key.free_slot_count(job) + slots_in_other_queues > 0:
             standbys.append((key, job))
     yield from slot_changes.activate_messages(standbys, newly_due_seqs, as_standbys=True)
 
-    # Flag the holders' messages too. A worker that serves both queues may be configured to prefer B
-    # over A. If that worker tries to claim A's job, the flag makes the claim call `reassign_slots`,
-    # which moves the slot to the preferred job in B.
+    # `activate_messages` has flagged the standbys. Now flag the holders, for a worker that serves
+    # both queues and prefers B. Without the flag, it could claim A's job while B's job waits.
     #
     # Holders in `claiming_queue_id` need no flag, because the current claim is about to take them.
     keys_with_standby = {key for key, _ in standbys}

@@ -13,9 +13,10 @@ have no limit). In this example, `A` to `D` are unlimited jobs, and `X` enters:
     before: A B C D
     after:  A B X C D
 
-Each job is stored as a message, whose column `sort_at` holds the position as a time in
-milliseconds. Among messages of equal priority, workers receive the lowest `sort_at` first. If two
-messages have the same `sort_at`, the lower sequence number (`seq`) comes first.
+Each job is stored as a message. Among messages of equal priority, workers receive the one with the
+lowest `sort_at` (a time in milliseconds) first. The lower sequence number (`seq`) breaks a tie.
+
+So `X` enters by taking the `sort_at` of `C`. If `X` is older than `C`, it wins the tie.
 """
 
 from __future__ import annotations
@@ -48,8 +49,8 @@ SELECT_QUEUE_FRONT: Final = Sql.no_lock(f"""
 """Selects the first messages of the queue `?1` that have the priority `?2`. The third column names
 the job's limit, if the job has a limit.
 
-The messages of a FIFO group are delivered one at a time, and `head = 1` excludes those that still
-wait for their turn. `sort_at > 0` excludes messages that are ordered only by `seq`.
+`head = 1` excludes messages that must wait for an earlier message of their FIFO group.
+`sort_at > 0` excludes messages that have no time as their position, and so always come first.
 """
 MOVE_AHEAD: Final = Sql.write(
     "UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE seq IN (SELECT value FROM json_each(?))"
@@ -63,14 +64,15 @@ SortAtBySeq = dict[int, int]
 def choose_entry_positions(
     entering_jobs: Mapping[QueueIdAndPriority, SortAtBySeq],
 ) -> OperationSteps[defaultdict[int, list[int]]]:
-    """Chooses where jobs enter their queues. This generator yields SQL statements, and its caller
-    sends back the resulting rows.
+    """Returns `{position: [seq, ...]}`: where each of the jobs enters its queue.
 
     `entering_jobs` has the current `sort_at` of each job, grouped by queue and priority.
 
-    The result maps a minimum `sort_at` to the sequence numbers of the jobs that get this minimum.
-    For example, `{100: [7, 8]}` tells the caller to raise the `sort_at` of jobs 7 and 8 to at least
-    100. If job 8 already has a `sort_at` of 120, the caller leaves that value unchanged.
+    The caller moves the entering jobs, but only toward the end of the queue. For the result
+    `{100: [7, 8]}`, it moves job 7 from 40 to 100, but leaves job 8 at 120.
+
+    This generator yields SQL statements, and gets their rows back. It may itself move the messages
+    that must stay ahead of the entering jobs.
     """
     now: int = yield GET_TIME
     seqs_by_min_sort_at: defaultdict[int, list[int]] = defaultdict(list)
@@ -84,12 +86,11 @@ def choose_entry_positions(
         if len(unlimited_indexes) > _UNLIMITED_JOBS_AHEAD:
             # Enter at the position of the third unlimited job (`C` in the module's example).
             entry_index = unlimited_indexes[_UNLIMITED_JOBS_AHEAD]
-            _, overtaken_sort_at, _ = front[entry_index]
-            entry_sort_at = min(overtaken_sort_at, now)
-            # Jobs that were enqueued together have the same `sort_at`. Suppose that `A` to `D` are
-            # all at position 100, so that `X` enters at 100 too. If `X` has the lowest `seq`, it
-            # wins the tie and overtakes all four jobs. To keep `A` and `B` ahead of `X`, move them
-            # to position 99.
+            _, third_unlimited_sort_at, _ = front[entry_index]
+            entry_sort_at = min(third_unlimited_sort_at, now)
+            # `A` and `B` may have the same `sort_at` as `C`, say 100, if they were enqueued
+            # together. `X` would then win the tie against them too. So move them ahead, to 99.
+            # There is no tie if every entering job is already beyond 100.
             tie_is_possible = min(sort_at_by_seq.values()) <= entry_sort_at
             if tie_is_possible:
                 seqs_to_move_ahead += [

@@ -1,26 +1,26 @@
-"""Lets waiting jobs run when other jobs stop counting against a concurrency or rate limit.
+"""Takes back the slots of a concurrency or rate limit from jobs that have stopped running.
 
 A job with a limit names a *limit key*, such as a customer's id. Jobs with the same key share a
-number of *slots*, and a job needs a slot for each attempt to run. `admission.py` gives free slots
-to jobs, and this module takes the slots back.
-
-After an attempt, the slot stays unavailable for the limit's *period*, which is stored in the column
-`per_ms`. For example:
+number of *slots*, and a job needs a slot for each attempt to run. After an attempt, the slot stays
+unavailable for the limit's *period* (the column `per_ms`):
 
 - The concurrency limit "2 at a time" has 2 slots and a period of 0.
 - The rate limit "5 per minute" has 5 slots and a period of one minute.
 
-A slot that is not free is a row of `mqlite_slots`. Its column `seq` is the sequence number of the
-job that has the slot. Its column `free_at` is the time at which the slot *expires*, and can be
-given to another job. The row is in one of three states:
+A slot normally goes through these stages:
 
-- In use: a job is running, or may start. Only `seq` is set.
-- Vacated: the attempt has ended, and the slot waits for its period to pass. Only `free_at` is set.
-- On hold: the job was canceled, but its worker has not stopped it yet. Both columns are set, so the
-  slot expires even if the worker dies.
+1. A job gets the slot. The slot is now a row of `mqlite_slots`, with the job's sequence number in
+   `seq`, and NULL in `free_at`.
+2. The attempt ends, and the job *vacates* the slot: `seq` becomes NULL, and `free_at` is set to one
+   period later.
+3. At `free_at`, the slot *expires*. `admission.assign_slots` deletes the row, and lets a waiting
+   job run.
+
+A job that is canceled while it runs must keep its slot until its worker has stopped it. The slot is
+then put *on hold*: it keeps its `seq`, but also gets a `free_at`, in case the worker dies.
 
 The generators here yield steps for the store (the database layer) to run. A `Statement` runs SQL,
-and a `WorkDue` tells background maintenance when the next slot expires.
+and a `WorkDue` sets the timer that runs `free_slots`.
 """
 
 from __future__ import annotations
@@ -50,16 +50,15 @@ VACATE_SLOTS: Final = Sql.write("""
 """)
 """Vacates the slots of jobs. Parameters: the current time and the sequence numbers.
 
-The period starts when the attempt ends, not when the job gets its slot. Otherwise, while all
-workers were down, "5 per minute" would admit 5 more jobs every minute. Workers that came back an
-hour later could then start 300 jobs at once.
+The CASE adds no period if the job never started, because the job has then used none of the rate.
+`attempts` is a copy of the message's `delivery_count` from when the job got the slot. Starting the
+job increments `delivery_count`, so equal values mean that the job never started.
 
-The CASE handles a job that got a slot but never started. Such a job does not count against the
-limit, so its slot expires immediately. To detect such a job, the statement compares two counts of
-how often workers have received the job: `attempts` is the count when the job got the slot, and
-`delivery_count` is the count now.
+The period starts now, and not when the job got its slot. Otherwise, while all workers were down,
+"5 per minute" would admit 5 more jobs every minute, and 300 could start together an hour later.
 """
 _SLOT_OF_LISTED_JOB: Final = "seq IN (SELECT value FROM json_each(?)) AND seq IS NOT NULL"
+"""`seq IS NOT NULL` repeats the condition of the partial index on `seq`, so that it can be used."""
 PUT_SLOTS_ON_HOLD: Final = Sql.write(f"""
     UPDATE mqlite_slots SET free_at = per_ms + (
             SELECT m.locked_until FROM mqlite_messages AS m WHERE m.seq = mqlite_slots.seq)
@@ -68,20 +67,19 @@ PUT_SLOTS_ON_HOLD: Final = Sql.write(f"""
              WHERE m.seq = mqlite_slots.seq AND {held_by_worker_sql("m.")}) IS NOT NULL
     RETURNING seq, free_at
 """)
-"""Puts the slots of canceled jobs on hold, if a worker is still running those jobs.
-
-A worker's *lease* is its right to run a job until the time `locked_until`. The slot expires one
-period after that time. Parameter: the sequence numbers.
-"""
-# The next two statements use `free_at + 0 > 0` to test that `free_at` is set. The `+ 0` keeps the
-# query planner from using the index on `free_at`, so that it looks the rows up by `seq`.
+"""Puts the slot of each given job on hold, if a worker is running that job. The hold ends when the
+worker's lock on the job's message would have ended (`locked_until`). The slot expires one period
+later."""
+_IS_ON_HOLD: Final = "free_at + 0 > 0"
+"""A slot that has a job is on hold if its `free_at` is set. The `+ 0` keeps the query planner from
+using the index on `free_at`, so that it looks the rows up by `seq`."""
 EXTEND_HOLD: Final = Sql.write(
-    f"UPDATE mqlite_slots SET free_at = ? + per_ms WHERE {_SLOT_OF_LISTED_JOB} AND free_at + 0 > 0"
+    f"UPDATE mqlite_slots SET free_at = ? + per_ms WHERE {_SLOT_OF_LISTED_JOB} AND {_IS_ON_HOLD}"
 )
 """Moves the expiry of slots that are on hold. Parameters: the hold's new end and the sequence
 numbers."""
 SELECT_ON_HOLD: Final = Sql.no_lock(
-    f"SELECT seq, limit_key FROM mqlite_slots WHERE {_SLOT_OF_LISTED_JOB} AND free_at + 0 > 0"
+    f"SELECT seq, limit_key FROM mqlite_slots WHERE {_SLOT_OF_LISTED_JOB} AND {_IS_ON_HOLD}"
 )
 SELECT_NEXT_TO_EXPIRE: Final = Sql.no_lock("""
     SELECT limit_key, free_at FROM mqlite_slots WHERE free_at IS NOT NULL ORDER BY free_at LIMIT ?
@@ -111,10 +109,9 @@ def vacate_slots(limit_key_by_seq: Mapping[int, str]) -> OperationSteps[None]:
 def hold_running_and_return_rest(
     limit_key_by_seq: Mapping[int, str],
 ) -> OperationSteps[dict[int, str]]:
-    """Handles jobs that have just been canceled. Puts the slots of the running jobs on hold.
+    """Takes jobs that have just been canceled, and puts the slots of the running ones on hold.
 
-    Returns the limit keys of the jobs that are not running, by sequence number. The caller must
-    pass this result to `vacate_slots`.
+    Returns the other jobs that have a limit, which the caller must pass to `vacate_slots`.
     """
     if not (seqs := [seq for seq, key in limit_key_by_seq.items() if key]):
         return {}
@@ -125,8 +122,8 @@ def hold_running_and_return_rest(
 
 
 def extend_slots_on_hold(seqs: Sequence[int], until: int) -> OperationSteps[None]:
-    """Extends the hold on these jobs' slots, because their worker is still running them. Slots that
-    are not on hold are unchanged."""
+    """Extends the hold on the slots of canceled jobs, because their worker has not stopped them
+    yet. Slots that are not on hold are unchanged."""
     if seqs:
         yield ExecuteMany(EXTEND_HOLD, [(until, json.dumps(seqs))])
 
@@ -147,7 +144,7 @@ def free_slots(max_slots: int = CHUNK_ROWS) -> OperationSteps[int]:
     expired_slot_keys = [limit_key for limit_key, free_at in rows if free_at <= now]
     if expired_slot_keys and not (yield from follow_ups.try_lock_maintenance_pass()):
         return 0  # another process is doing this maintenance work
-    yield from admission.assign_slots(expired_slot_keys)
+    yield from admission.assign_slots(expired_slot_keys)  # also deletes the expired slots' rows
     if future_expiries := [free_at for _, free_at in rows if free_at > now]:
         yield WorkDue(LIMIT_SLOT_DUE, min(future_expiries))
     return len(expired_slot_keys)

@@ -40,17 +40,17 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 
 SLOT_RESERVATION_MS: Final = 1000
-"""How long a job's new slot is reserved. During this time, a claim can move the slot only if the
-worker also serves the job's queue. A waiting job of higher priority can still take the slot.
+"""How long a job's new slot is reserved, if a worker has already failed to claim the job.
 
 Reservations keep one queue from starving another. Suppose that queues A and B share one slot:
 
 1. A's worker is using the slot, so B's worker fails to claim B's job.
 2. A's worker finishes, and B's job gets the slot.
-3. A's worker immediately tries to claim A's next job. Without a reservation, the slot would move
+3. A's worker immediately tries to claim A's next job, which is a standby. That would move the slot
    back to A before B's worker could try again.
 
-So a slot is reserved if a worker has already failed to claim the job, as in step 1.
+The reservation prevents step 3: a worker that does not serve B cannot move the slot. A waiting job
+of higher priority can still take it.
 """
 
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
@@ -71,8 +71,12 @@ INSERT_SLOT: Final = Sql.write("""
     INSERT INTO mqlite_slots (limit_key, seq, per_ms, attempts, queue_id, priority, kept_until)
     VALUES (?, ?, ?, ?, ?, ?, ?)
 """)
-"""Records that a job has a slot. `kept_until` is the end of the slot's reservation (see
-`SLOT_RESERVATION_MS`), or 0 for none."""
+"""Records that a job has a slot.
+
+- `per_ms` is the period of the job's rate limit, or 0 for none.
+- `attempts` is the message's current delivery count. A higher count later shows that it started.
+- `kept_until` is the end of the slot's reservation, or 0 for none.
+"""
 DELETE_SLOTS: Final = Sql.write(
     f"DELETE FROM mqlite_slots WHERE {_SEQ_IN_LIST} AND seq IS NOT NULL"
 )
@@ -86,23 +90,26 @@ def give_slots(
     A job gets no slot if another transaction has locked its message. The jobs in
     `keep_position_seqs` keep their positions in their queues.
     """
-    delivery_counts = yield from activate_messages(chosen, keep_position_seqs, as_standbys=False)
+    delivery_count_by_seq = yield from activate_messages(
+        chosen, keep_position_seqs, as_standbys=False
+    )
     now: int = yield GET_TIME
     slot_rows = []
     for key, job in chosen:
-        if job.seq not in delivery_counts:
-            continue
+        if job.seq not in delivery_count_by_seq:
+            continue  # another transaction has locked the message
         key.add_occupied(1)
         if key.lowest_holder_priority is None or job.priority < key.lowest_holder_priority:
             key.lowest_holder_priority = job.priority
-        attempts = delivery_counts[job.seq]
+        attempts = delivery_count_by_seq[job.seq]
         reserved_until = now + SLOT_RESERVATION_MS if job.missed_claim else 0
         slot_rows.append(
             (key.name, job.seq, job.per_ms, attempts, job.queue_id, job.priority, reserved_until)
         )
     if slot_rows:
         missed_claim = 0
-        yield ExecuteMany(SET_PHASE, [("open", missed_claim, json.dumps([*delivery_counts]))])
+        seqs_json = json.dumps([*delivery_count_by_seq])
+        yield ExecuteMany(SET_PHASE, [("open", missed_claim, seqs_json)])
         yield ExecuteMany(INSERT_SLOT, slot_rows)
 
 
@@ -112,11 +119,13 @@ def activate_messages(
     *,
     as_standbys: bool,
 ) -> OperationSteps[dict[int, int]]:
-    """Makes the messages of these jobs active, except those that another transaction has locked.
+    """Lets workers see these waiting jobs, either as standbys or because they are getting slots.
+    Returns each message's delivery count, by sequence number.
+
     A deferred message gets a new position in its queue, unless it is in `keep_position_seqs`.
 
-    Returns each message's delivery count, by sequence number. The result omits the messages that
-    another transaction has locked.
+    A message that another transaction has locked is left out of the result, and is added to its
+    key's `skipped_seqs`.
     """
     if not chosen:
         return {}
@@ -130,16 +139,19 @@ def activate_messages(
             key.skipped_seqs.add(job.seq)  # another transaction has locked the message
             continue
         state, sort_at = state_and_sort_at_by_seq[job.seq]
-        if state == "active" and as_standbys:
-            continue  # the job is a standby already
+        is_standby_already = state == "active"  # any other waiting job is "deferred"
+        if is_standby_already and as_standbys:
+            continue
         ready_by_queue[job.queue_id] += 1
-        if state == "active" or job.seq in keep_position_seqs:
+        if is_standby_already or job.seq in keep_position_seqs:
             unmoved_seqs.append(job.seq)
         else:
             to_reposition[job.queue_id, job.priority][job.seq] = sort_at
+
+    # `ACTIVATE` raises each message's `sort_at` to a minimum. A minimum of 0 keeps its position.
     seqs_by_min_sort_at = yield from choose_entry_positions(to_reposition)
     if unmoved_seqs:
-        seqs_by_min_sort_at[0] += unmoved_seqs  # a minimum of 0 changes nothing
+        seqs_by_min_sort_at[0] += unmoved_seqs
     if seqs_by_min_sort_at:
         yield ExecuteMany(
             ACTIVATE,
@@ -185,8 +197,11 @@ def revoke_slots(
 
 
 def set_standby_flag_if_active(seqs: Sequence[int]) -> OperationSteps[None]:
-    """Sets the `standby` flag of these messages. Skips a message that is not active, or that
-    another transaction has locked."""
+    """Sets the `standby` flag for jobs that do have slots, but compete for them with a standby. A
+    claim of such a job then first decides which of the two gets the slot.
+
+    Skips a message that is not active, or that another transaction has locked.
+    """
     rows = yield Statement(LOCK_DEFERRED_OR_ACTIVE, (json.dumps(seqs),))
     active_seqs = [seq for seq, state, _, _ in rows if state == "active"]
     standby = 1

@@ -11,8 +11,10 @@ limit's *key*. Jobs in different queues can share a key. Each job goes through t
 2. The job gets a slot, which is a new row in `mqlite_slots`. The job is still *unstarted*, so it
    can lose the slot to another job.
 3. A worker *claims* (receives) the job's message, and runs the job.
-4. The attempt ends, and the `seq` in the slot's row becomes NULL. The row stays for as long as the
-   attempt counts toward a rate limit. After that, the row has *expired*.
+4. The attempt ends, and the `seq` in the slot's row becomes NULL. The row still counts toward a
+   rate limit until the time `free_at`. After that, the row has *expired*.
+
+The size of a limit is stored with each job, so jobs with the same key can have different limits.
 
 The generators here yield SQL to the store (the database layer), which runs the SQL and sends back
 the rows; see `engine/steps.py`.
@@ -70,10 +72,10 @@ SELECT_USAGE: Final = Sql.no_lock(f"""
 """)
 """Selects these values for the key `?1`:
 
-- The number of slots that jobs hold.
+- The number of slots that jobs hold. `count(seq)` skips the rows whose `seq` is NULL.
 - The number of slot rows, including the rows of attempts that have ended.
 - The lowest priority among the holders.
-- The lowest and the highest queue id among the holders.
+- The lowest and the highest queue id among the holders. If they differ, there are several queues.
 """
 SELECT_NEXT_WAITING_JOB: Final = Sql.no_lock(f"""
     SELECT {_WAITING_COLUMNS}, (SELECT queue_id {_FROM_WAITING} ORDER BY queue_id LIMIT 1),
@@ -102,9 +104,9 @@ SELECT_FIRST_WAITING_IN_LATER_QUEUES: Final = Sql.no_lock(
 )
 """Selects a key's first waiting job in each queue whose id is above `?2`.
 
-PostgreSQL returns all these jobs at once. The SQLite version returns only one job, so the caller
-must repeat the query. The SQLite version avoids recursion, because it must also run on Turso, a
-SQLite-compatible database that has no recursive queries.
+On PostgreSQL, the recursion steps from one queue to the next. The SQLite version returns only the
+job of the next queue, so the caller must repeat the query. It cannot recurse, because it also runs
+on Turso, a SQLite-compatible database without recursive queries.
 """
 SELECT_UNSTARTED: Final = Sql.no_lock("""
     SELECT j.priority, -j.seq, j.queue_id, j.queue_name, s.kept_until,
@@ -147,18 +149,20 @@ class WaitingJob(NamedTuple):
 
 
 class UnstartedJob(NamedTuple):
-    """A job that has a slot but has not started. The slot can still move to another job."""
+    """A job that has a slot but has not started. The slot can still move to another job.
+
+    These tuples sort in the order in which jobs lose their slots: lowest priority, then newest.
+    """
 
     priority: int
     negative_seq: int
-    """The job's `seq`, negated so that the newest job sorts first among jobs of equal priority."""
+    """The job's `seq`, negated so that the newest job sorts first."""
     queue_id: int
     queue_name: str
     reserved_until_ms: int
-    """Until this time, the slot is reserved for the workers of the job's queue."""
+    """Until this time, a worker can move the slot to another queue only if it serves this one."""
     has_standby_flag: int
-    """1 if the job's message has the `standby` flag. A claim that finds a flagged message first
-    calls `standbys.reassign_slots`, which may move the slot to a job in another queue."""
+    """1 if the job's message is flagged to show that a job in another queue wants the slot."""
 
     @property
     def seq(self) -> int:
@@ -172,7 +176,7 @@ class LimitKeyState:
         """Takes a row of `SELECT_USAGE` and a row of `SELECT_NEXT_WAITING_JOB`."""
         occupied_slots, all_slots, lowest_priority, *holder_queue_ids = usage_row
         *job_columns, min_waiting_queue_id, max_waiting_queue_id = next_waiting_row
-        # The lowest and highest ids are enough to tell whether more than one queue is involved.
+        # The lowest and highest ids are enough to show whether more than one queue is involved.
         queue_ids = {*holder_queue_ids, min_waiting_queue_id, max_waiting_queue_id} - {None}
         self.name = name
         self.occupied_slots: int = occupied_slots
@@ -193,16 +197,17 @@ class LimitKeyState:
     def free_slot_count(self, job: WaitingJob) -> int:
         """Returns how many slots are free under the limit that this job was enqueued with. The
         result is negative if more slots are in use than that limit allows."""
-        by_rate = job.rate - self.slots_in_rate_period if job.rate else MAX_CONCURRENCY_OR_RATE
-        return min((job.concurrency or MAX_CONCURRENCY_OR_RATE) - self.occupied_slots, by_rate)
+        unlimited = MAX_CONCURRENCY_OR_RATE
+        free_by_rate = job.rate - self.slots_in_rate_period if job.rate else unlimited
+        free_by_concurrency = (job.concurrency or unlimited) - self.occupied_slots
+        return min(free_by_concurrency, free_by_rate)
 
     def jobs_that_fit(self, jobs: Sequence[WaitingJob]) -> Sequence[WaitingJob]:
         """Returns the longest prefix of `jobs` for which there are free slots."""
-        # The job at `index` fits if a slot is left after each earlier job has taken one.
-        indexes_without_slot = (
-            index for index, job in enumerate(jobs) if self.free_slot_count(job) <= index
-        )
-        return jobs[: next(indexes_without_slot, len(jobs))]
+        for index, job in enumerate(jobs):
+            if self.free_slot_count(job) <= index:  # the `index` earlier jobs take all free slots
+                return jobs[:index]
+        return jobs[:]
 
     def add_occupied(self, slots: int) -> None:
         """Updates the counts after slots were given out or, if `slots` is negative, taken away."""
@@ -258,5 +263,6 @@ def select_first_waiting_per_queue(
             for row in rows
         ]
         first_jobs += next_jobs
+        # The jobs are in order of queue id, so each key keeps its highest id.
         last_queue_ids = {key: job.queue_id for key, job in next_jobs}
     return first_jobs

@@ -1,22 +1,21 @@
 """Moves the slots of a concurrency or rate limit to a queue whose worker is ready to use them.
 
 A limit applies to all jobs with the same *limit key*, even in different queues. These jobs share a
-number of *slots*, and a job needs a slot to run. A worker starts a job by *claiming* (receiving)
-its message. The message of a job without a slot is normally *deferred*: hidden from workers.
+number of *slots*. A job needs a slot before a worker can *claim* (receive) its message and run it.
 
 A slot is wasted on a job whose workers are all busy, so a slot can move until its job starts.
 Suppose that there is only one slot:
 
-1. A job in queue A has the slot, but has not started. A job in queue B waits for the slot, although
-   B has an idle worker.
-2. The `admission` module makes B's job a *standby*: workers can see its message although it has no
-   slot. The messages of both jobs get the `standby` flag.
+1. A job in queue A has the slot, but has not started. A job in queue B waits for the slot. Like any
+   waiting job, it is hidden from workers, in the state "deferred".
+2. The `admission` module makes B's job a *standby*: workers can see it although it has no slot. The
+   messages of both jobs get the `standby` flag, which means "this job's slot is contested".
 3. B's worker claims first. The claim finds the flag and calls `reassign_slots`, which moves the
-   slot from A's job to B's job. Had A's worker claimed first, A's job would have kept the slot.
+   slot from A's job to B's job.
 
-A's workers could win that race every time, and B's job would never run. So mqlite records that B's
-worker tried to claim the job and failed. When B's job later gets a slot, the slot is *reserved* for
-a short time. During that time, a claim can move the slot only if the worker also serves queue B.
+A's worker could win that race every time, and B's job would never run. So if B's worker fails to
+claim the job, the next slot that the job gets is *reserved*: for a short time, workers that do not
+serve queue B cannot take it away.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
 sequence number of its message.
@@ -74,15 +73,14 @@ def reassign_slots(
     key_names = sorted({limit_key for _, limit_key, _ in rows})
     keys = yield from slot_queries.lock_limit_keys(key_names)
 
-    # For each key, choose the *target queue*, whose jobs should get the slots. The *candidates* are
-    # the first jobs in that queue that wait for a slot. Also find the *unstarted* jobs, which have
-    # a slot but are not running yet.
+    # For each key, choose the queue whose jobs should get the slots. The first waiting jobs of that
+    # queue are the *candidates*.
     target_queues = yield from _choose_target_queues(keys, queue, claimant)
     candidates_by_key = yield from _select_candidates(target_queues, max_messages)
+
+    # If too few slots are free for the candidates, take slots from jobs that have not started.
     unstarted_lists = yield from slot_queries.select_unstarted_jobs(keys)
     unstarted_by_key = dict(zip(keys, unstarted_lists, strict=True))
-
-    # If a key has too few free slots for its candidates, unstarted jobs give up theirs.
     to_revoke: list[tuple[LimitKeyState, UnstartedJob]] = []
     for key, unstarted_jobs in unstarted_by_key.items():
         if target_queues[key] is queue:
@@ -91,9 +89,9 @@ def reassign_slots(
             # The claimant prefers another queue, so take the slots from the jobs in `queue`.
             revocable = [job for job in unstarted_jobs if job.queue_id == queue.id]
         if candidates := candidates_by_key[key]:
+            # Each job has its own value for the limit, so this count can be negative. If the
+            # candidate's limit is 1 and 3 slots are taken, it is -2, and revoking 2 is useless.
             free_slots = key.free_slot_count(candidates[0])
-            # `free_slots` is negative if the limit is exceeded. If it is -2, for example, revoking
-            # two slots still leaves none for a candidate.
             revoking_can_help = free_slots + len(revocable) > 0
             if revoking_can_help:
                 shortage = max(len(candidates) - free_slots, 0)
@@ -112,23 +110,22 @@ def reassign_slots(
     # Give out any slots that are still free, and choose new standbys.
     changed_key_names = {key.name for key, _ in (*to_revoke, *to_admit)}
     yield from admission.assign_slots(changed_key_names, claiming_queue_id=queue.id)
-    key_names_without_slot = yield from _clear_flags_and_defer_waiting(flagged_seqs, claimant)
 
-    # The steps above skip any job whose message another transaction has locked. So record a
-    # *follow-up*, which asks background maintenance to assign the slots of that job's key again
-    # later.
+    key_names_still_waiting = yield from _clear_flags_and_defer_waiting(flagged_seqs, claimant)
+
+    # In two cases, background maintenance must assign a key's slots again later. First, the steps
+    # above skipped a job, because another transaction has locked its message.
     yield from follow_ups.record_retry(
         follow_ups.ASSIGN_SLOTS, [key.name for key in keys if key.skipped_seqs]
     )
-    # A job may still lack a slot because the slot is reserved for an unstarted job in another
-    # queue. The unstarted job might never start, so assign the slots again when the reservation
-    # ends.
+    # Second, a job got no slot although an unstarted job has one. That slot may be reserved, and
+    # its job might never start, so try again once any reservation has ended.
     key_names_with_unstarted = {
         key.name for key, unstarted_jobs in unstarted_by_key.items() if unstarted_jobs
     }
     yield from follow_ups.record(
         follow_ups.ASSIGN_SLOTS,
-        key_names_without_slot & key_names_with_unstarted,
+        key_names_still_waiting & key_names_with_unstarted,
         due_at_ms=now + slot_changes.SLOT_RESERVATION_MS,
     )
 
@@ -174,8 +171,10 @@ def _revocable_in_other_queues(
     """
     revocable = []
     for job in unstarted_jobs:
-        is_reserved = job.reserved_until_ms > now and job.queue_name not in claimant.queues
-        if job.queue_id == own_queue.id or is_reserved:
+        is_reserved_for_others = (
+            job.reserved_until_ms > now and job.queue_name not in claimant.queues
+        )
+        if job.queue_id == own_queue.id or is_reserved_for_others:
             continue
         other_queue = (yield GetQueueById(job.queue_id)) if claimant.strict_order else None
         if not claimant.prefers(other_queue, own_queue):
@@ -197,8 +196,8 @@ def _clear_flags_and_defer_waiting(
         seqs_json = json.dumps([*key_by_waiting_seq])
         yield ExecuteMany(slot_changes.DEFER, [(seqs_json,)])
         if claimant.is_worker:
-            # Set `missed_claim`, to record that a worker tried to claim these jobs and failed. When
-            # such a job gets a slot, the slot will be reserved.
+            # Record that a worker failed to claim these jobs, to have their next slots reserved.
+            # `SET_PHASE` writes both columns; the phase itself stays the same.
             missed_claim = 1
             yield ExecuteMany(slot_changes.SET_PHASE, [("limited", missed_claim, seqs_json)])
     return {*key_by_waiting_seq.values()}
