@@ -5,7 +5,9 @@ from __future__ import annotations
 import gzip
 import json
 import re
+import sqlite3
 from collections.abc import Iterator
+from contextlib import closing
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -16,6 +18,7 @@ import pytest
 import mqlite
 import postgres
 from mqlite import testing
+from mqlite.cli import main
 from released import filling
 
 _databases = count()
@@ -210,3 +213,18 @@ def test_flows_go_on(mq: mqlite.Embedded, notes: dict[str, Any]) -> None:
         assert mq.get_job(notes["flows"]["canceled"]).state == "canceled"
         app.get_job(notes["flows"]["failed"]).retry()
         assert app.get_job(notes["flows"]["canceled"]).result() == 10
+
+
+def test_doctor_checks_the_database_without_upgrading_it(database: str, capsys) -> None:
+    def execute(sql: str):
+        if database.startswith("postgresql"):
+            return postgres.rows(database, sql)
+        with closing(sqlite3.connect(database, isolation_level=None)) as connection:
+            return connection.execute(sql).fetchall()
+
+    migrations = execute("SELECT count(*) FROM mqlite_ledger")
+    assert main(["doctor", "--db", database]) == 0
+    execute("UPDATE mqlite_messages SET head = 0 WHERE line IS NOT NULL")
+    assert main(["doctor", "--db", database]) == 1
+    assert "a FIFO group has no head" in capsys.readouterr().err
+    assert execute("SELECT count(*) FROM mqlite_ledger") == migrations

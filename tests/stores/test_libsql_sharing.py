@@ -16,6 +16,7 @@ import pytest
 import libsql
 import mqlite
 from libsql import HranaServer
+from mqlite.cli import main
 from mqlite.clock import ManualClock
 from mqlite.engine.effects import WakeWaiters
 from mqlite.engine.migrations import load_migrations
@@ -294,6 +295,27 @@ def test_a_running_worker_of_an_older_version_prevents_the_upgrade(
         process()
     applied = libsql.rows(server.url, "SELECT count(*) FROM mqlite_ledger")
     assert applied == [(12 if alive else len(load_migrations()),)]
+
+
+def test_doctor_neither_creates_nor_upgrades_the_schema(
+    server: HranaServer, process: Open, monkeypatch: pytest.MonkeyPatch, capsys
+):
+    doctor = ["doctor", "--db", server.url]
+    assert main(doctor) == 1
+    assert "holds no queue" in capsys.readouterr().err
+    with monkeypatch.context() as older:
+        older.setattr(
+            schema, "pending_migrations", lambda applied, _: load_migrations()[len(applied) : 12]
+        )
+        process(visit=True).close()
+    assert main(doctor) == 0
+    assert libsql.rows(server.url, "SELECT count(*) FROM mqlite_ledger") == [(12,)]
+    mq = process()
+    mq.create_queue("q")
+    mq.send("q", "x", group_id="g")
+    libsql.rows(server.url, "UPDATE mqlite_messages SET head = 0")
+    assert main(doctor) == 1
+    assert "a FIFO group has no head" in capsys.readouterr().err
 
 
 TASKS = """

@@ -22,6 +22,7 @@ The generators here yield SQL to the store, which runs it and sends back the row
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
 from typing import Final
 
 from mqlite.engine import content
@@ -32,7 +33,7 @@ from mqlite.engine.state import failure_history, fifo
 from mqlite.engine.state.jobs import waits
 from mqlite.engine.state.limits import admission
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import OperationSteps, Statement, operation
+from mqlite.engine.steps import OperationSteps, Row, Statement, operation
 
 _MAX_ROWS_SHOWN: Final = 5
 
@@ -235,25 +236,33 @@ SELECT_QUEUE_IDS: Final = Sql.no_lock("SELECT id FROM mqlite_queues WHERE delete
 @operation(read_only=True)
 def examine() -> OperationSteps[list[str]]:
     """Returns one line of text for each problem, or an empty list for a consistent database."""
-    queries = CHECKS
-    if (yield from _table_exists("mqlite_follow_ups")):
-        queries = CHECKS | CHECKS_UNLESS_FOLLOW_UPS_PENDING
-    problems: list[str] = []
-    for table, group in _CHECKS_BY_REQUIRED_TABLE.items():
-        # Every schema has the table of messages.
-        if group is not _MESSAGE_CHECKS and not (yield from _table_exists(table)):
-            continue
-        for description in group:
-            rows = yield Statement(queries[description])
-            if rows:
-                shown = ", ".join(map(str, rows[:_MAX_ROWS_SHOWN]))
-                suffix = ", and more" if len(rows) > _MAX_ROWS_SHOWN else ""
-                problems.append(f"{description}: {shown}{suffix}")
+    tables = []
+    for table in (*_CHECKS_BY_REQUIRED_TABLE, "mqlite_follow_ups"):
+        if (yield Statement(SELECT_TABLE_EXISTS, (table,))):
+            tables.append(table)
+    problems = []
+    for description, query in checks_for(tables).items():
+        if rows := (yield Statement(query)):
+            problems.append(format_problem(description, rows))
     return problems
 
 
-def _table_exists(table: str) -> OperationSteps[bool]:
-    return bool((yield Statement(SELECT_TABLE_EXISTS, (table,))))
+def checks_for(tables: Collection[str]) -> dict[str, Sql]:
+    """Returns the query for each problem that a database with these tables can have."""
+    queries = CHECKS | CHECKS_UNLESS_FOLLOW_UPS_PENDING if "mqlite_follow_ups" in tables else CHECKS
+    return {
+        description: queries[description]
+        for table, group in _CHECKS_BY_REQUIRED_TABLE.items()
+        # Every version has the table of messages. If it is missing, its checks must fail.
+        if table in tables or group is _MESSAGE_CHECKS
+        for description in group
+    }
+
+
+def format_problem(description: str, rows: Sequence[Row]) -> str:
+    shown = ", ".join(map(str, rows[:_MAX_ROWS_SHOWN]))
+    suffix = ", and more" if len(rows) > _MAX_ROWS_SHOWN else ""
+    return f"{description}: {shown}{suffix}"
 
 
 @operation()

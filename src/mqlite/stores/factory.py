@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from mqlite.errors import InvalidArgument
@@ -66,18 +66,34 @@ def explain_missing_postgres_extra() -> Iterator[None]:
 
 
 def find_integrity_problems(database: str) -> list[str]:
-    """Returns the problems found in a database, which may be in use. Repairs nothing.
+    """Returns the problems found in a database, which may be in use.
 
-    A SQLite file is only read. A database on a server is opened with `open_store`, which also
-    brings its schema up to date. Raises InvalidArgument, SchemaMismatch, Unavailable.
+    This only reads. It does not call `open_store`, which would upgrade the schema and so keep
+    programs of an earlier release from starting. Raises InvalidArgument, SchemaMismatch,
+    Unavailable.
     """
     if is_server_url(database):
-        with closing(open_store(database)) as store:
-            return store.find_problems()
+        return _find_problems_on_server(normalize_server_url(database))
     from mqlite.stores.sqlite.admin import integrity_check
     from mqlite.stores.sqlite.location import parse_location
 
     return integrity_check.find_problems(parse_location(database))
+
+
+def _find_problems_on_server(url: str) -> list[str]:
+    from mqlite.engine import doctor
+
+    if is_libsql_url(url):
+        from mqlite.stores.libsql.copying import open_for_reading
+    else:
+        with explain_missing_postgres_extra():
+            from mqlite.stores.postgres.copying import open_for_reading
+    with open_for_reading(url) as database:
+        return [
+            doctor.format_problem(description, rows)
+            for description, query in doctor.checks_for(database.table_names()).items()
+            if (rows := database.execute(query.text))
+        ]
 
 
 def copy_database(source: str, target: str, progress: ProgressCallback) -> CopyResult:

@@ -109,6 +109,16 @@ def test_a_job_can_be_read_in_any_transaction():
         assert joined.run(job_tracking.get_job(job.id)).state == job.state
 
 
+def test_doctor_creates_no_tables_and_refuses_a_newer_schema(cli):
+    url = postgres.fresh_schema()
+    for _ in range(2):
+        assert "holds no queue" in cli("doctor", "--db", url).err
+    mqlite.open(url).close()
+    assert cli("doctor", "--db", url).code == 0
+    postgres.rows(url, "INSERT INTO mqlite_ledger VALUES (999, 'future', '', 0)")
+    assert "is newer than this version" in cli("doctor", "--db", url).err
+
+
 def test_doctor_repairs_stuck_groups_and_limits_while_the_queue_is_open(cli, monkeypatch):
     url = postgres.fresh_schema()
     with mqlite.open(url) as mq:

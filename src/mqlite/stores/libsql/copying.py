@@ -1,4 +1,5 @@
-"""A remote libSQL database as the source or target of `mqlite copy`."""
+"""A remote libSQL database as the source or target of `mqlite copy`. `mqlite doctor` also reads
+through this module."""
 
 from __future__ import annotations
 
@@ -11,6 +12,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from mqlite.clock import SystemClock
+from mqlite.engine.migrations import pending_migrations
 from mqlite.engine.sizes import byte_length_sql
 from mqlite.engine.steps import Row
 from mqlite.errors import DatabaseLocked, InvalidArgument, SchemaMismatch, Unavailable
@@ -29,7 +31,7 @@ from mqlite.types.activity import WORKER_DEAD_AFTER_MS
 
 if TYPE_CHECKING:
     from mqlite.stores.copied_tables import CopiedTable
-    from mqlite.stores.copying import Rows
+    from mqlite.stores.copying import CopyDatabase, Rows
 
 _TIMEOUT_S: Final = 30.0
 _MAX_PARAMETERS: Final = 30_000
@@ -127,11 +129,7 @@ def open_source(database: str) -> Iterator[LibsqlCopyDatabase]:
     with _connected(database) as (location, server):
         source = LibsqlCopyDatabase(location, server)
         deadline = monotonic() + _TIMEOUT_S
-        applied_migrations = open_with_retries(
-            lambda: schema.read_applied_migrations(server, location, deadline), deadline
-        )
-        if not applied_migrations:
-            raise SchemaMismatch(f"{location} holds no queue")
+        applied_migrations = _require_migrations(server, location, deadline)
         if schema.read_recent_heartbeats(server, len(applied_migrations), deadline):
             raise DatabaseLocked(
                 f"a worker is running on {location}: stop it, or wait {WORKER_DEAD_AFTER_MS // 1000} s "
@@ -148,6 +146,27 @@ def open_target(database: str) -> Iterator[LibsqlCopyDatabase]:
         migrate = partial(schema.migrate, server, location, SystemClock().now(), deadline)
         open_with_retries(lambda: migrate(allow_unfinished_copy=True), deadline)
         yield LibsqlCopyDatabase(location, server)
+
+
+@contextmanager
+def open_for_reading(database: str) -> Iterator[CopyDatabase]:
+    """Opens a database of this or an earlier release. The database may be in use."""
+    with _connected(database) as (location, server):
+        applied_migrations = _require_migrations(server, location, monotonic() + _TIMEOUT_S)
+        pending_migrations(applied_migrations, location)  # raises if the schema is too new
+        yield LibsqlCopyDatabase(location, server)
+
+
+def _require_migrations(
+    server: HranaClient, location: LibsqlLocation, deadline: float
+) -> list[Row]:
+    """Returns a row for each applied migration. Raises SchemaMismatch if there is none."""
+    applied_migrations = open_with_retries(
+        lambda: schema.read_applied_migrations(server, location, deadline), deadline
+    )
+    if not applied_migrations:
+        raise SchemaMismatch(f"{location} holds no queue")
+    return applied_migrations
 
 
 @contextmanager

@@ -1,7 +1,8 @@
 """A PostgreSQL schema as the source or target of `mqlite copy`.
 
 `stores/copying.py` drives the copy. This module reads and writes the rows, and first makes sure
-that no other mqlite program is using the schema.
+that no other mqlite program is using the schema. `mqlite doctor` also reads through this module,
+but lets other programs run.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from mqlite.stores.postgres.translation import translate_statement
 
 if TYPE_CHECKING:
     from mqlite.stores.copied_tables import CopiedTable
-    from mqlite.stores.copying import Rows
+    from mqlite.stores.copying import CopyDatabase, Rows
 
 _POSTGRES_TYPES: Final = {"INTEGER": "int8", "TEXT": "text", "BLOB": "bytea", "REAL": "float8"}
 _MAX_ROWS_PER_FETCH: Final = 2_000
@@ -140,11 +141,7 @@ def open_source(database: str) -> Iterator[PostgresCopyDatabase]:
     """Opens a schema as the source, once no other mqlite program has it open. Its tables are locked
     too, in case a writer was not recognized as such a program."""
     with _exclusive_connection(database) as (location, connection):
-        tables = migrating.list_tables(connection, location)
-        if not tables:
-            raise SchemaMismatch(f"{location} holds no queue")
-        if UNFINISHED_COPY_TABLE in tables:
-            raise unfinished_copy_error(location)
+        tables = _require_queue_tables(connection, location)
         connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
         # The timeout is long enough for autovacuum, which yields its locks after a second.
         connection.execute(f"SET LOCAL lock_timeout = '{_TABLE_LOCK_TIMEOUT_S}s'")
@@ -166,23 +163,50 @@ def open_target(database: str) -> Iterator[PostgresCopyDatabase]:
 
 
 @contextmanager
+def open_for_reading(database: str) -> Iterator[CopyDatabase]:
+    """Opens a snapshot of a schema of this or an earlier release. The schema may be in use."""
+    with _connected(database) as (location, connection):
+        connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
+        _require_queue_tables(connection, location)
+        migrating.missing_migrations(connection, location)  # raises if the schema is too new
+        yield PostgresCopyDatabase(location, connection)
+
+
+def _require_queue_tables(connection: Connection, location: PostgresLocation) -> list[str]:
+    """Returns mqlite's tables. Raises SchemaMismatch for an empty schema or an unfinished copy."""
+    tables = migrating.list_tables(connection, location)
+    if not tables:
+        raise SchemaMismatch(f"{location} holds no queue")
+    if UNFINISHED_COPY_TABLE in tables:
+        raise unfinished_copy_error(location)
+    return tables
+
+
+@contextmanager
 def _exclusive_connection(database: str) -> Iterator[tuple[PostgresLocation, Connection]]:
     """Connects, and waits until no other mqlite program has the same schema open. Those programs
     are recognized by their `application_name`. Raises DatabaseLocked if one remains."""
+    with _connected(database) as (location, connection):
+        deadline = time.monotonic() + _DISCONNECT_WAIT_S
+        while other_programs := connection.execute(
+            _SELECT_OTHER_PROGRAMS, (location.application_name_prefix,)
+        ).fetchall():
+            if time.monotonic() > deadline:
+                raise DatabaseLocked(
+                    f"{location} is in use: stop the brokers and programs that have it open"
+                    f" ({', '.join(name for (name,) in other_programs)})"
+                )
+            time.sleep(_DISCONNECT_POLL_S)
+        yield location, connection
+
+
+@contextmanager
+def _connected(database: str) -> Iterator[tuple[PostgresLocation, Connection]]:
+    """Provides a connection for the block, and translates psycopg's errors into mqlite's."""
     # The URL may lead to a pooler that does not support prepared statements.
     location = replace(parse_location(database), supports_prepared_statements=False)
     try:
         with connect(location) as connection:
-            deadline = time.monotonic() + _DISCONNECT_WAIT_S
-            while other_programs := connection.execute(
-                _SELECT_OTHER_PROGRAMS, (location.application_name_prefix,)
-            ).fetchall():
-                if time.monotonic() > deadline:
-                    raise DatabaseLocked(
-                        f"{location} is in use: stop the brokers and programs that have it open"
-                        f" ({', '.join(name for (name,) in other_programs)})"
-                    )
-                time.sleep(_DISCONNECT_POLL_S)
             yield location, connection
     except psycopg.Error as error:
         raise_translated(error)

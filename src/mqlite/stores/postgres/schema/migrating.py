@@ -110,7 +110,7 @@ def migrate(
     # schema or its ledger has yet to be created.
     tables_and_trigger_are_current = False
     with suppress(UndefinedTable, InvalidSchemaName):
-        if not _missing_migrations(connection, location):
+        if not missing_migrations(connection, location):
             tables_and_trigger_are_current = _has_old_version_trigger(connection, location)
         if tables_and_trigger_are_current and functions.are_up_to_date(connection, location.schema):
             return ()
@@ -145,9 +145,7 @@ def _has_old_version_trigger(connection: Connection, location: PostgresLocation)
     return bool(count)
 
 
-def _missing_migrations(
-    connection: Connection, location: PostgresLocation
-) -> tuple[Migration, ...]:
+def missing_migrations(connection: Connection, location: PostgresLocation) -> tuple[Migration, ...]:
     select = qualify_tables(location.schema, _SELECT_APPLIED)
     return pending_migrations(connection.execute(select).fetchall(), location)
 
@@ -162,7 +160,7 @@ def _apply_missing(
     connection.execute(f'SET LOCAL search_path TO "{location.schema}"')
     connection.execute(_CREATE_LEDGER_AND_CATALOG)
     # Read the ledger again, because another process may have migrated while we waited for the lock.
-    missing = _missing_migrations(connection, location)
+    missing = missing_migrations(connection, location)
     if missing:
         # Take the catalog lock first. Other transactions lock the tables in any order, so without
         # the catalog lock the migration could deadlock with those transactions.
