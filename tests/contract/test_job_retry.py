@@ -245,3 +245,21 @@ def test_a_bulk_retry_restores_a_step_after_failures_in_two_queues(mq: MQ) -> No
     assert run(mq) == "ac"
     with pytest.raises(mqlite.InvalidArgument, match="restore"):
         mq.cancel_matching(queue="q", restore=True)
+
+
+@pytest.mark.parametrize(
+    ("state", "deleted"),
+    [("completed", "z"), ("canceled", "c"), (["completed", "canceled"], "bcz")],
+)
+def test_a_dry_run_does_not_count_jobs_that_a_delete_keeps(mq: MQ, state, deleted: str) -> None:
+    mq.enqueue_batch(chain([step("a"), step("b")], step("c")))  # A retry of a needs b's result.
+    mq.enqueue_batch(chain(step("x"), step("y", delay="1h")))  # y still needs x's result.
+    mq.enqueue_batch([step("z")])
+    run(mq, failing="a")
+    mq.enqueue_batch([step("r")])
+    mq.cancel_job(one(mq, "q").job_id)  # Its worker has yet to learn of this.
+    before = mq.list_jobs()
+    assert mq.delete_matching(state=state, dry_run=True) == len(deleted)
+    assert mq.list_jobs() == before
+    assert mq.delete_matching(state=state) == len(deleted)
+    assert {job.id for job in before} - {job.id for job in mq.list_jobs()} == set(deleted)

@@ -270,7 +270,7 @@ HOT: Final[dict[str, list[str]]] = {
     "job_dependents.SUBTRACT_FROM_WAITING_FOR": [ROWID],
     "job_phases.RESTART_AGE": [ROWID],
     "job_retention.SELECT_EXPIRED": ["mqlite_jobs_forgotten (forget_at>? AND forget_at<?)"],
-    "job_retention.EXTEND_IF_NEEDED": [_JOB, ROWID, "mqlite_dependencies_after (after_id=?)"],
+    "job_retention.SELECT_NEEDED": [_JOB, ROWID, "mqlite_dependencies_after (after_id=?)"],
     "job_retention.DELETE_JOB_ROWS[0]": [_JOB],
     "job_retention.DELETE_JOB_ROWS[1]": ["key (job_id=?)"],
     "job_enqueueing.SELECT_CALL_IDS": [_JOB],

@@ -1425,15 +1425,6 @@ DELETE FROM mqlite_dependencies WHERE job_id = ANY (ARRAY(SELECT jsonb_array_ele
 -- job_retention.DELETE_JOB_ROWS[2] (write, may_wait_for_row_lock)
 DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
 
--- job_retention.EXTEND_IF_NEEDED (write, may_wait_for_row_lock, uses_jobs_table)
-    UPDATE mqlite_jobs SET forget_at = $1
-     WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb))) AND ((SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq) IS NOT NULL OR (
-        SELECT m.seq FROM mqlite_dependencies AS d
-         JOIN mqlite_jobs AS j ON j.job_id = d.job_id
-         JOIN mqlite_messages AS m ON m.seq = j.seq
-         WHERE d.after_id = mqlite_jobs.job_id LIMIT 1) IS NOT NULL)
-    RETURNING job_id;
-
 -- job_retention.LOCK_FINISHED (skip_locked, uses_jobs_table)
     SELECT job_id FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND forget_at + 0 > 0 AND lease_until <= $2
  FOR UPDATE SKIP LOCKED;
@@ -1442,6 +1433,14 @@ DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elem
     SELECT seq, job_id FROM mqlite_jobs
      WHERE forget_at > 0 AND forget_at <= $1 ORDER BY forget_at LIMIT nullif($2::bigint, -1)
  FOR UPDATE SKIP LOCKED;
+
+-- job_retention.SELECT_NEEDED (no_lock, uses_jobs_table)
+    SELECT job_id FROM mqlite_jobs
+     WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND ((SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq) IS NOT NULL OR (
+        SELECT m.seq FROM mqlite_dependencies AS d
+         JOIN mqlite_jobs AS j ON j.job_id = d.job_id
+         JOIN mqlite_messages AS m ON m.seq = j.seq
+         WHERE d.after_id = mqlite_jobs.job_id LIMIT 1) IS NOT NULL);
 
 -- job_retention.SET_FORGET_AT (write, may_wait_for_row_lock, uses_jobs_table)
 UPDATE mqlite_jobs SET forget_at = $1 WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)));

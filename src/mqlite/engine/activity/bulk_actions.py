@@ -216,11 +216,9 @@ def _delete_jobs_without_message(
     rows = yield Statement(SELECT_EXISTING_MESSAGES, (json.dumps(seqs),))
     seqs_with_message = {seq for (seq,) in rows}
     job_ids = [job_id_by_seq[seq] for seq in seqs if seq not in seqs_with_message]
-    if dry_run:
-        return len(job_ids)
     return (
         yield from job_retention.delete_finished(
-            job_ids, keep_if_needed_for_retry=keep_if_needed_for_retry
+            job_ids, keep_if_needed_for_retry=keep_if_needed_for_retry, dry_run=dry_run
         )
     )
 

@@ -39,13 +39,10 @@ _HAS_DEPENDENT_WITH_MESSAGE: Final = """(
          CROSS JOIN mqlite_messages AS m ON m.seq = j.seq
          WHERE d.after_id = mqlite_jobs.job_id LIMIT 1) IS NOT NULL"""
 """True for a job with a dependent that can still run: it is unfinished, or has a dead letter."""
-EXTEND_IF_NEEDED: Final = Sql.write(f"""
-    UPDATE mqlite_jobs SET forget_at = ?
+SELECT_NEEDED: Final = Sql.no_lock(f"""
+    SELECT job_id FROM mqlite_jobs
      WHERE {_ID_IN_LIST} AND ({_HAS_MESSAGE} OR {_HAS_DEPENDENT_WITH_MESSAGE})
-    RETURNING job_id
 """)
-"""Sets a later `forget_at` on each given job that has a dead letter, or a dependent that can still
-run. Returns the ids of those jobs."""
 SET_FORGET_AT: Final = Sql.write(f"UPDATE mqlite_jobs SET forget_at = ? WHERE {_ID_IN_LIST}")
 LOCK_FINISHED: Final = Sql.skip_locked(f"""
     SELECT job_id FROM mqlite_jobs WHERE {_ID_IN_LIST} AND forget_at + 0 > 0 AND lease_until <= ?
@@ -73,7 +70,9 @@ def forget_jobs(limit: int = JOBS_PER_TRANSACTION) -> OperationSteps[int]:
     expired = yield Statement(SELECT_EXPIRED, (now, limit))
     count = yield from chunks.count_fitting_in_chunk([seq for seq, _ in expired])
     job_ids = {job_id for _, job_id in expired[:count]}
-    yield from _delete_unless_needed(job_ids, now, keep_if_needed_for_retry=True)
+    needed_ids = yield from _find_needed(job_ids, keep_if_needed_for_retry=True)
+    yield from _extend_retention(needed_ids, now)
+    yield from _delete_jobs(job_ids - needed_ids)
     if count < len(expired):
         # Only some of the jobs fitted into this transaction. Return `limit`, because the caller
         # takes a full batch to mean that more jobs remain.
@@ -82,45 +81,50 @@ def forget_jobs(limit: int = JOBS_PER_TRANSACTION) -> OperationSteps[int]:
 
 
 def delete_finished(
-    job_ids: Sequence[str], *, keep_if_needed_for_retry: bool = False
+    job_ids: Sequence[str], *, keep_if_needed_for_retry: bool = False, dry_run: bool = False
 ) -> OperationSteps[int]:
     """Deletes finished jobs before their retention has expired, and returns how many.
 
-    A job that is still needed is kept; see `_delete_unless_needed`. A canceled job is also kept
-    while its worker may not know of the cancellation.
+    A job that is still needed is kept; see `_find_needed`. A canceled job is also kept while its
+    worker may not know of the cancellation. With `dry_run`, this only counts.
     """
     now: int = yield GET_TIME
     rows = (yield Statement(LOCK_FINISHED, (json.dumps(job_ids), now))) if job_ids else []
     finished_ids = {job_id for (job_id,) in rows}
-    return (
-        yield from _delete_unless_needed(
-            finished_ids, now, keep_if_needed_for_retry=keep_if_needed_for_retry
-        )
-    )
+    needed_ids = yield from _find_needed(finished_ids, keep_if_needed_for_retry)
+    if dry_run:
+        return len(finished_ids - needed_ids)
+    yield from _extend_retention(needed_ids, now)
+    return (yield from _delete_jobs(finished_ids - needed_ids))
 
 
-def _delete_unless_needed(
-    job_ids: set[str], now: int, *, keep_if_needed_for_retry: bool
-) -> OperationSteps[int]:
-    """Deletes these jobs with their related rows, and returns how many. A job that is still needed
-    gets a later `forget_at` instead. That is the case if:
+def _find_needed(job_ids: set[str], keep_if_needed_for_retry: bool) -> OperationSteps[set[str]]:
+    """Returns those of the finished jobs that must not be deleted yet. A job is needed if:
 
     - the job has a dead letter;
     - one of its dependents can still run; or
     - `keep_if_needed_for_retry` is set, and the retry of a failed job would need this job. For
       example, B was canceled because it depends on A, and A failed. Retrying A would restore B.
     """
-    new_forget_at = now + _RETENTION_EXTENSION_MS
+    if not job_ids:
+        return set()
+    needed_ids: set[str] = set()
     if keep_if_needed_for_retry:
-        ids_needed_for_retry = yield from canceled_dependents.find_jobs_needed_for_retry(job_ids)
-        if ids_needed_for_retry:
-            yield ExecuteMany(SET_FORGET_AT, [(new_forget_at, json.dumps([*ids_needed_for_retry]))])
-            job_ids = job_ids - ids_needed_for_retry
+        needed_ids = yield from canceled_dependents.find_jobs_needed_for_retry(job_ids)
+    rows = yield Statement(SELECT_NEEDED, (json.dumps([*job_ids]),))
+    return needed_ids | {job_id for (job_id,) in rows}
+
+
+def _extend_retention(job_ids: set[str], now: int) -> OperationSteps[None]:
+    if job_ids:
+        yield ExecuteMany(SET_FORGET_AT, [(now + _RETENTION_EXTENSION_MS, json.dumps([*job_ids]))])
+
+
+def _delete_jobs(job_ids: set[str]) -> OperationSteps[int]:
+    """Deletes these jobs with their related rows, and returns how many."""
     if not job_ids:
         return 0
-    extended_rows = yield Statement(EXTEND_IF_NEEDED, (new_forget_at, json.dumps([*job_ids])))
-    unneeded_ids = job_ids - {job_id for (job_id,) in extended_rows}
-    ids_json = json.dumps([*unneeded_ids])
+    ids_json = json.dumps([*job_ids])
     # Yielding a tuple of statements returns one list of rows for each.
     deleted_jobs, _, _ = yield tuple(Statement(sql, (ids_json,)) for sql in DELETE_JOB_ROWS)
     dependent_seqs = [seq for seq, depth in deleted_jobs if depth]
