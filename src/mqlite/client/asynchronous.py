@@ -2,8 +2,10 @@
 
 `AsyncClient` inherits the queue's operations from `AsyncMQ`, and supplies the method that runs
 their requests. With retries, one call of the application may take several HTTP requests, which are
-called attempts. If a receive is canceled, the client undoes it in the background, so that its
-messages do not stay leased.
+called *attempts*. A *long poll* is an attempt that waits at the broker, for example for a message.
+
+The broker *leases* received messages: it reserves them for the receiver for a while. If a receive
+is canceled, the client *undoes* it in the background, so that its messages do not stay leased.
 """
 
 from __future__ import annotations
@@ -206,7 +208,7 @@ class AsyncConnectionPool:
             await asyncio.sleep(0)
             await asyncio.sleep(0)
         try:
-            if attempt.aborted_on_close:
+            if attempt.aborted_on_close:  # a long poll or a lease renewal
                 return await self._post_abortable(attempt)
             async with self._concurrency_limit:
                 return await self._post(attempt)

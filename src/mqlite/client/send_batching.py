@@ -69,16 +69,17 @@ class DestinationBacklog:
     def __init__(self) -> None:
         self.waiting: deque[QueuedSend] = deque()
         self.active_request_count = 0
-        self.is_request_pending = False
-        """Whether a request is about to start. No other request is scheduled meanwhile."""
+        self.is_collecting_sends = False
+        """Whether a request will start in the event loop's next iteration. Until then, new sends
+        only join `waiting`, and schedule no request of their own."""
 
-    async def wait_one_iteration(self) -> None:
-        """Lets the event loop run for one iteration, during which new sends only join `waiting`."""
-        self.is_request_pending = True
+    async def collect_for_one_iteration(self) -> None:
+        """Lets the event loop run for one iteration, so that other tasks can add their sends."""
+        self.is_collecting_sends = True
         try:
             await asyncio.sleep(0)
         finally:
-            self.is_request_pending = False
+            self.is_collecting_sends = False
 
     async def count_while_running(self, request: Awaitable[list[int]]) -> list[int]:
         """Awaits a request, and includes it in `active_request_count` meanwhile."""
@@ -121,7 +122,7 @@ class RequestBatcher:
         # none come, the calling task sends the request itself, which saves creating a task.
         backlog = self._backlogs[destination] = DestinationBacklog()
         try:
-            await backlog.wait_one_iteration()
+            await backlog.collect_for_one_iteration()
             if not backlog.waiting:
                 return await backlog.count_while_running(self._send_request(request))
             queued = _new_queued_send(message, loop)
@@ -145,10 +146,10 @@ class RequestBatcher:
         """Schedules a request for the end of the current loop iteration, so that it includes all
         sends of that iteration. Removes the backlog if it is idle."""
         is_at_limit = backlog.active_request_count >= MAX_REQUESTS_PER_DESTINATION
-        if backlog.is_request_pending or is_at_limit:
+        if backlog.is_collecting_sends or is_at_limit:
             return
         if backlog.waiting:
-            backlog.is_request_pending = True
+            backlog.is_collecting_sends = True
             # Use an empty context, because the first sender's context must not apply to the others.
             loop.call_soon(self._start_batch, loop, destination, backlog, context=Context())
         elif not backlog.active_request_count:
@@ -161,7 +162,7 @@ class RequestBatcher:
         backlog: DestinationBacklog,
     ) -> None:
         """Starts a task that sends the backlog's next batch."""
-        backlog.is_request_pending = False
+        backlog.is_collecting_sends = False
         batch = self._take_batch(backlog)
         if not batch:
             self._schedule_next_batch(loop, destination, backlog)
@@ -176,6 +177,7 @@ class RequestBatcher:
             self._schedule_next_batch(loop, destination, backlog)
 
         task.add_done_callback(on_done)
+        # Some sends may not have fit into this batch.
         self._schedule_next_batch(loop, destination, backlog)
 
     def _take_batch(self, backlog: DestinationBacklog) -> list[QueuedSend]:
@@ -202,8 +204,9 @@ class RequestBatcher:
         """Whether a message needs a request of its own, because it has an id and the broker is too
         old to report per-message results.
 
-        Such a broker returns 0 both for an id conflict and for a message that no subscription
-        accepted, so within a batch the client could not tell the two apart.
+        In a batch, such a broker returns the sequence number 0 for a message whose id conflicts
+        with an earlier one. But 0 also stands for a message that no subscription accepted, which is
+        no error. The client could not distinguish the two.
         """
         return self._broker_lacks_per_message_results and queued.message.message_id != ""
 

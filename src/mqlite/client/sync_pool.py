@@ -77,6 +77,7 @@ class BrokerConnectionPool:
             self._running_attempts.discard(running)
             self._return_connection(running.connection, usable=isinstance(outcome, Response))
         if attempt.aborted_on_close and self._closed.is_set() and not isinstance(outcome, Response):
+            # `close` shuts down the socket of such an attempt, so this is no network failure.
             raise AbortedByClose("this client is closed")
         return outcome
 

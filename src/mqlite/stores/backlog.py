@@ -1,8 +1,8 @@
 """The bounded queue in which requests wait for a store's thread.
 
 Each request is a `Ticket`. It asks the thread either to run a database operation, or to hand over
-the writer lock. The SQLite store uses `Backlog`. The stores on a server have their own queues, and
-use only `BacklogLimits`.
+the *writer lock*, so that the caller can use the store's connection itself. The SQLite store uses
+`Backlog`. The stores on a server have their own queues, and use only `BacklogLimits`.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from mqlite.stores.tickets import Ticket
 MAX_PENDING: Final = 16_384
 MAX_PENDING_BYTES: Final = 64 * 1024 * 1024
 _ORDINARY_SHARE: Final = 0.75
-"""The share of the backlog that ordinary operations, such as sends, can fill. The rest is a
-reserve, mainly for renewing leases and completing messages. Refusing those would make finished work
-run again."""
+"""The share of the backlog that ordinary operations, such as sends, can fill. The rest is
+reserved for urgent tickets, which mainly complete messages or extend the time for processing them.
+Refusing those would cause the messages to be processed again."""
 
 
 class BacklogLimits:
@@ -35,9 +35,7 @@ class BacklogLimits:
 
     def check(self, ticket: Ticket, waiting_count: int, waiting_bytes: int) -> None:
         """Raises Unavailable if the ticket does not fit into a backlog of this length and size."""
-        max_count, max_bytes = (
-            self._full_limits if ticket.may_use_reserve else self._ordinary_limits
-        )
+        max_count, max_bytes = self._full_limits if ticket.is_urgent else self._ordinary_limits
         # An empty backlog accepts any size, or an oversized operation could never run.
         exceeds_max_bytes = waiting_count > 0 and waiting_bytes + ticket.size_bytes > max_bytes
         if waiting_count >= max_count or exceeds_max_bytes:
@@ -148,8 +146,8 @@ class Backlog:
 
     def _append(self, ticket: Ticket) -> None:
         now = monotonic()
-        # Make no call between adding the ticket and waking the store's thread: a signal handler
-        # could raise there, which would leave that thread asleep.
+        # Python can run a signal handler at any call. If the handler raised after the ticket was
+        # added but before `release`, the store's thread would stay asleep. So make no call between.
         self._tickets[ticket] = now
         self._total_bytes += ticket.size_bytes
         if self._thread_is_asleep:

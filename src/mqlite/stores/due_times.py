@@ -39,9 +39,9 @@ class MaintenanceDueTimes:
         self._due_times: dict[str, int] = {}
         """The known due times. A kind has no entry before its first pass, during a pass, and after
         a failed pass."""
-        self._earliest_recorded: dict[str, int] = {}
-        """For each kind, the earliest time that `record_due_time` has received since the start of
-        the latest pass. This dict collects the times while `_due_times` has no entry."""
+        self._earliest_since_pass_began: dict[str, int] = {}
+        """For each kind, the earliest time that `record_due_time` has received since the latest
+        pass began. At the end of the pass, it becomes the kind's entry in `_due_times`."""
 
     def earliest(self, kind: str) -> int:
         """Returns when work of `kind` is next due, `NEVER`, or `UNKNOWN_DUE_TIME`."""
@@ -50,14 +50,14 @@ class MaintenanceDueTimes:
     def record_due_time(self, kind: str, at: int) -> None:
         """Records that work of `kind` becomes due at the time `at`. Call this only after the work
         has been committed, so that a pass can find the work."""
-        if at >= self._earliest_recorded.get(kind, NEVER):
-            # An equal or earlier time is already recorded, so there is nothing to do. The check
-            # needs no lock. A pass might start right now and clear the recorded time, but the pass
-            # then finds the caller's work in the database.
+        if at >= self._earliest_since_pass_began.get(kind, NEVER):
+            # An equal or earlier time is already recorded. Without the lock, a pass may begin right
+            # now and erase that time. That is harmless: the caller's work is committed, so the pass
+            # finds it in the database.
             return
         with self._lock:
-            if at < self._earliest_recorded.get(kind, NEVER):
-                self._earliest_recorded[kind] = at
+            if at < self._earliest_since_pass_began.get(kind, NEVER):
+                self._earliest_since_pass_began[kind] = at
             due_time = self._due_times.get(kind)
             moved_earlier = due_time is not None and at < due_time
             if moved_earlier:
@@ -77,7 +77,7 @@ class MaintenanceDueTimes:
         remaining work to `record_due_time`. If the block raises, the due time stays unknown."""
         with self._lock:
             self._due_times.pop(kind, None)
-            self._earliest_recorded.pop(kind, None)
+            self._earliest_since_pass_began.pop(kind, None)
         yield
         with self._lock:
-            self._due_times[kind] = self._earliest_recorded.get(kind, NEVER)
+            self._due_times[kind] = self._earliest_since_pass_began.get(kind, NEVER)

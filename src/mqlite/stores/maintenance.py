@@ -46,20 +46,19 @@ would run in a tight loop."""
 _EARLY_FRACTION: Final = 0.95
 """A pass may run slightly early, after this fraction of its interval. The thread can then run
 passes with equal intervals together, instead of waking up for each."""
-_CALLER_LIMIT_S: Final = 1.0
+_RUN_DUE_TIME_LIMIT_S: Final = 1.0
 """The time limit of `Maintenance.run_due`, which blocks an application's thread. After this many
 seconds, that method starts no further operation."""
-_LONG_PASS_S: Final = 0.05
+_SLOW_PASS_S: Final = 0.05
 """Once a pass has run for this long, it lets urgent passes run between its operations."""
-_RETRY_MS: Final = 1000
+_RETRY_PAUSE_MS: Final = 1000
 """The pause before a failed timed pass runs again."""
 _LOW_PRIORITY_DELAY_MS: Final = 100
 """A process with low priority starts due work this much later."""
 _LOW_PRIORITY_INTERVAL_FACTOR: Final = 5
-"""A process with low priority multiplies a pass's interval by this factor, if the interval exceeds
-`_URGENT_INTERVAL_MS`."""
-_URGENT_INTERVAL_MS: Final = 1000
-"""A pass is urgent if it runs at least this often, or is timed."""
+"""A process with low priority multiplies each interval by this factor, except short intervals."""
+_MAX_SHORT_INTERVAL_MS: Final = 1000
+"""An interval up to this length counts as short."""
 
 
 class Maintenance:
@@ -86,6 +85,7 @@ class Maintenance:
         """Wakes the maintenance thread, for new work or to stop it."""
         self._stop = StopRequest(self._wakeup)
         self._run_lock = new_rlock()
+        """Held during a pass. It is reentrant, because an urgent pass can run inside a slow one."""
         self._thread: threading.Thread | None = None
         self._last_ended_at = {
             pass_.name: -inf if pass_.due_kind else monotonic() for pass_ in passes
@@ -120,9 +120,9 @@ class Maintenance:
         """Runs the timed passes whose work may be due, on the calling thread.
 
         This is for a process without the maintenance thread. Work that remains after
-        `_CALLER_LIMIT_S` is left for the next call. `runner` replaces the store's default runner.
+        `_RUN_DUE_TIME_LIMIT_S` is left for the next call. `runner` replaces the default runner.
         """
-        give_up_at = monotonic() + _CALLER_LIMIT_S
+        give_up_at = monotonic() + _RUN_DUE_TIME_LIMIT_S
 
         def run_within_limit(operation: Operation[Any]) -> Any:
             if monotonic() >= give_up_at:
@@ -149,7 +149,7 @@ class Maintenance:
         urgent = [
             pass_
             for pass_ in self._passes
-            if pass_.due_kind or pass_.interval_ms <= _URGENT_INTERVAL_MS
+            if pass_.due_kind or pass_.interval_ms <= _MAX_SHORT_INTERVAL_MS
         ]
         while not self._stop.requested:
             for pass_ in self._passes:
@@ -180,7 +180,7 @@ class Maintenance:
         """Returns how often the pass runs when no work is known to be due."""
         if not self.runs_at_intervals:
             return NEVER
-        if has_low_priority and pass_.interval_ms > _URGENT_INTERVAL_MS:
+        if has_low_priority and pass_.interval_ms > _MAX_SHORT_INTERVAL_MS:
             return pass_.interval_ms * _LOW_PRIORITY_INTERVAL_FACTOR
         return pass_.interval_ms
 
@@ -189,8 +189,8 @@ class Maintenance:
     ) -> int:
         """Returns the milliseconds until the timed pass for this kind of work should run."""
         due_at = self._due_times.earliest(kind)
-        if due_at == UNKNOWN_DUE_TIME:  # the pass has failed, so its work may be overdue
-            return int(_RETRY_MS - since_last_run_s * 1000)
+        if due_at == UNKNOWN_DUE_TIME:  # the last run failed, and so recorded no due time
+            return int(_RETRY_PAUSE_MS - since_last_run_s * 1000)
         if has_low_priority:
             due_at += _LOW_PRIORITY_DELAY_MS
         gap_left_ms = int((_MIN_GAP_S - since_last_run_s) * 1000)
@@ -202,20 +202,20 @@ class Maintenance:
         urgent: Sequence[MaintenancePass] = (),
         runner: OperationRunner | None = None,
     ) -> None:
-        """Runs one pass. Once it has taken `_LONG_PASS_S`, any `urgent` pass that becomes due runs
+        """Runs one pass. Once it has taken `_SLOW_PASS_S`, any `urgent` pass that becomes due runs
         between its operations. `runner` replaces the store's default runner."""
         self._requested_passes.discard(pass_.name)
         other_urgent = [other for other in urgent if other is not pass_]
-        becomes_long_at = monotonic() + _LONG_PASS_S
+        becomes_slow_at = monotonic() + _SLOW_PASS_S
 
         def run_after_urgent_passes(operation: Operation[Any]) -> Any:
-            if monotonic() >= becomes_long_at:
+            if monotonic() >= becomes_slow_at:
                 for other in other_urgent:
                     if self._ms_until_next_run(other) <= 0 and not self._stop.requested:
                         self._run_pass(other, other_urgent)
             return (runner or self._default_runner)(operation)
 
-        # A timed pass also finds out when its work is next due.
+        # `refreshing` forgets a timed pass's due time. If the pass succeeds, it stores the new one.
         refreshing_due_time = (
             nullcontext() if pass_.due_kind is None else self._due_times.refreshing(pass_.due_kind)
         )

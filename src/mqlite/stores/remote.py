@@ -123,9 +123,8 @@ class RemoteStore(Store):
             ticket = AsyncTicket(operation, monotonic() + timeout, on_abandoned)
             self._pool_for(ticket).enqueue(ticket)
             result: T | LockContended = await self._deadline_watchers.wait(ticket)
-        # An operation can combine the requests of several callers. If such an operation needs a
-        # locked row, the pool returns a LockContended exception as the result. Raising the
-        # exception makes the code that combined the requests retry them separately.
+        # The pool returns LockContended as the result if the operation combines several requests,
+        # and one of them needs a held lock. Raise it, so that our caller retries them separately.
         if isinstance(result, LockContended):
             raise result
         return result
@@ -173,7 +172,7 @@ class RemoteStore(Store):
         """Carries out the *effects* of a committed transaction in this process. An effect is an
         action that had to wait for the commit, such as waking the receivers of a queue."""
         if effects:
-            with self._publish_lock:  # several threads commit
+            with self._publish_lock:  # several threads can commit at the same time
                 try:
                     self._effect_publisher.publish(effects)
                 except BaseException:

@@ -37,9 +37,10 @@ def call_with_retries(
     `get_retry_delay_s` returns how long to wait after an error, or None if the error is permanent.
     `on_retry` is called before each retry.
 
-    Normally this raises the last attempt's error. But if an earlier attempt might have committed,
-    that error would wrongly imply that nothing was written, so this raises CommitUnacknowledged
-    instead. A refusal by the operation itself, such as NotFound, is always raised unchanged.
+    When this function gives up, it normally raises the last attempt's error. But suppose that one
+    attempt's commit was not acknowledged, and the next found the server down. Unavailable would
+    wrongly imply that nothing was written, so the function raises CommitUnacknowledged instead. A
+    refusal by the operation itself, such as NotFound, is always raised unchanged.
     """
     unacknowledged: CommitUnacknowledged | None = None
     while True:

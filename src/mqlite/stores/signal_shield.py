@@ -59,11 +59,11 @@ class ShieldedTransaction(HeldTransaction):
         self._was_interrupted = False
         """Whether a signal handler has raised during the wait for a call."""
         self._thread_ended = InterruptibleEvent()
-        release_generator = self._release_when_closed()
-        # `release_resources` must work even during an interrupt, so it is built from a generator
-        # (see `_release_when_closed`). Run the generator up to its `yield`, so that `close` will
-        # run the `finally` block.
-        next(release_generator)
+        # `release_resources` cannot be an ordinary method. An interrupt can stop a Python function
+        # before its first line, and the transaction would then stay open. So it is the `close`
+        # method of a paused generator: C code that jumps straight to the generator's `finally`.
+        release_generator = self._release_in_finally()
+        next(release_generator)  # pauses inside the `try`
         self.release_resources = release_generator.close
 
     def begin(self, open_backend_transaction: Callable[[], BackendTransaction]) -> None:
@@ -78,7 +78,7 @@ class ShieldedTransaction(HeldTransaction):
         try:
             thread_main.start()
             self._call(open_transaction)
-            self.attach_to_context()
+            self.attach_to_context()  # records that the caller is now in this transaction
         except BaseException:
             self.release_resources()
             raise
@@ -103,7 +103,7 @@ class ShieldedTransaction(HeldTransaction):
 
     def rollback(self) -> None:
         was_open = self.is_open
-        self.release_resources()
+        self.release_resources()  # makes the transaction's thread roll back
         if was_open and not sys.is_finalizing():  # other threads do not run during finalization
             # Wait for the rollback. After an interrupt such as Ctrl-C, wait only briefly.
             self._thread_ended.wait(
@@ -112,7 +112,7 @@ class ShieldedTransaction(HeldTransaction):
 
     def _call(self, work: Callable[[], T]) -> T:
         """Runs `work` on the transaction's thread, and returns its result."""
-        call = ThreadCall(work)
+        call = ThreadCall(work)  # a future: the other thread calls it, and this one waits for it
         if self._is_released:
             raise TransactionClosed(TRANSACTION_ENDED_MESSAGE)
         try:
@@ -123,13 +123,8 @@ class ShieldedTransaction(HeldTransaction):
             self._was_interrupted |= not call.failed
             raise
 
-    def _release_when_closed(self) -> Generator[None]:
-        """A generator whose `finally` block releases the transaction when the generator is closed.
-
-        An ordinary method would not be safe, because an interrupt can stop a Python function before
-        its first line. The transaction would then stay open. A generator's `close` method is a C
-        function, which enters the `finally` block directly.
-        """
+    def _release_in_finally(self) -> Generator[None]:
+        """The generator whose `finally` block is the body of `release_resources`."""
         try:
             yield
         finally:
@@ -137,10 +132,7 @@ class ShieldedTransaction(HeldTransaction):
             self._calls.put(None)
             if self._was_interrupted and self._has_begun:
                 # The interrupted statement may still be running, so cancel it from a new thread.
-                # `Thread.start` is Python code, which a second interrupt could stop halfway. So
-                # first start a helper thread with `_thread.start_new_thread`, which is a single C
-                # call. Interrupts do not reach the helper thread, so it can safely start a normal
-                # `Thread`.
+                # A second interrupt could stop `Thread.start` halfway, but not this single C call.
                 _thread.start_new_thread(
                     run_in_new_thread, (self._cancel_statement_until_thread_ends,)
                 )

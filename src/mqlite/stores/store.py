@@ -191,8 +191,8 @@ class Store(ABC):
         self, operation: Operation[Any], waiter: ResultSink, *, is_only_request: bool = False
     ) -> None:
         """Like `run_async`, but needs no asyncio task. The store passes the result or error to
-        `waiter`, on the running event loop. The store passes LockContended as if it were a
-        result, because the caller is expected to retry.
+        `waiter`, on the running event loop. LockContended arrives through `set_result`, not
+        `set_exception`, because it is not final: the caller must retry its requests separately.
 
         The store normally waits for other requests that could share the commit. Set
         `is_only_request` if no other request is expected in this iteration of the event loop. The
@@ -347,6 +347,7 @@ class HealthProbe(NamedTuple):
     wal_bytes: int | None
     """The size of the write-ahead log."""
     is_at_original_location: bool
+    """False if a SQLite file is no longer where it was opened, or if a server did not respond."""
     sends_refused: bool
     """Whether sends are refused, because the remaining disk space is reserved for consumers."""
 

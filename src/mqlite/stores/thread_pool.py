@@ -1,16 +1,16 @@
 """The thread pool that runs database operations on a PostgreSQL or libSQL server.
 
-Concurrent operations of one kind are merged, so that they share round trips and a commit:
+A caller enqueues a *ticket*: its operation, and a future for the result. The ticket waits in one of
+several FIFO queues, called *lanes*. A pool thread takes a batch of tickets from one lane, and runs
+the batch as one transaction. There are three kinds of lane:
 
-1. A caller enqueues a *ticket*: its operation, and a future for the result.
-2. The ticket waits in a FIFO queue, called a *lane*. Operations that can be merged with each other
-   have the same *merge key*, and share a lane. Other operations go to a lane for unmerged work.
-3. A pool thread takes a batch of tickets from one lane, and runs it as one transaction. In a
-   lane for unmerged work, a batch is a single ticket.
-4. If a merged batch fails, the cause may be a single ticket. So each ticket runs again on its own.
-   A failure that affects every ticket, such as an outage, is reported to all the callers instead.
-5. A batch gives up quickly if it needs a database lock that is held. A merged batch is then split,
-   as in step 4. A single ticket moves to a separate lane, where operations do wait for locks.
+- A *merge lane* holds operations that can be merged into one, so that they share round trips and a
+  commit. Such operations have the same `merge_spec.key`, and each key has its own lane.
+- The *unmerged lane* holds operations that run alone, so each of its batches is a single ticket. If
+  a merged batch fails, and one ticket may be the cause, the batch's tickets move to this lane.
+- The *lock-wait lane* also runs single tickets. In the other lanes, an operation gives up quickly
+  if it needs a database lock that is held. Its ticket ends up in this lane, where it may wait for
+  the lock. Only some of the threads can serve this lane at a time, so other work can continue.
 
 The pool never runs an operation on a caller's thread. There, an exception such as KeyboardInterrupt
 could stop a merged batch halfway, which would also affect the other callers in that batch.
@@ -49,7 +49,7 @@ LockContended instead of waiting long for a lock."""
 
 
 class _Lane:
-    """A FIFO queue of tickets of one kind, with its own limit on concurrent batches."""
+    """A FIFO queue of tickets. At most `max_batches` of its batches run at the same time."""
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class _Lane:
     ) -> None:
         self.priority = priority
         self.startable_batch_count = max_batches
-        """How many more of the lane's batches can start now."""
+        """`max_batches`, minus the number of the lane's batches that are running."""
         self.merge_key = merge_key
         """The `MergeSpec.key` that the operations share, or None if they are not merged."""
         self.max_batch_size = max_batch_size
@@ -76,25 +76,22 @@ class _Lane:
 
 
 class _PriorityLevel:
-    """The lanes and running batches of one priority level. The pool has two: high and normal."""
+    """One of the pool's two priorities, high and normal. Each has its own lanes."""
 
     def __init__(self, max_threads: int, max_lock_waits: int) -> None:
         self.unmerged_lane = _Lane(self, max_threads)
-        """The lane for operations that run one to a batch."""
         self.lock_wait_lane = _Lane(self, max_lock_waits, waits_for_locks=True)
-        """The lane for operations that met a held lock, and now run again to wait for it."""
         self.ready_lanes: deque[_Lane] = deque()
-        """The lanes that can start a batch, in the order in which they became ready."""
+        """The lanes that wait for a thread to take their next batch. They are served in turn."""
         self.running_batch_count = 0
 
 
 class OperationPool:
-    """Runs the operations of tickets on up to `max_connections` threads.
+    """Runs the operations of tickets on up to `base_threads + extra_settlement_threads` threads.
 
-    A *settlement* is an operation that ends a message's delivery, for example by completing it.
-    Settlements have high priority, so that finished work does not wait behind sends. They start
-    first, and get `extra_settlement_threads` more threads. A few other urgent operations, such as
-    renewing a lease, count as settlements too.
+    Urgent tickets have high priority. Most of them *settle* a received message, for example by
+    completing it, and such finished work should not wait behind sends. So urgent tickets start
+    first, and can use every thread. All other tickets together use at most `base_threads`.
 
     `get_batch_wait_s` returns how long a thread may delay a small batch, so that more tickets can
     join the batch.
@@ -103,33 +100,32 @@ class OperationPool:
     def __init__(
         self,
         run: RunOperation,
-        max_connections: int,
+        base_threads: int,
         extra_settlement_threads: int,
         get_batch_wait_s: Callable[[], float] = lambda: 0,
     ) -> None:
         self._run = run
         self._get_batch_wait_s = get_batch_wait_s
-        self._max_connections = max_connections
-        self._max_threads = max_connections + extra_settlement_threads
+        self._max_normal_batches = base_threads
+        self._max_threads = base_threads + extra_settlement_threads
         self._limits = BacklogLimits()
         self._lock = new_lock()
         self._queued: dict[Ticket, _Lane] = {}
         """Every ticket that has not started, with its lane."""
         self._queued_bytes = 0
-        # An operation occupies a connection while it waits for a lock, so each priority can use
-        # only half of the connections for that.
-        max_lock_waits = max(max_connections // 2, 1)
+        # An operation occupies a thread and a connection while it waits for a database lock. So
+        # limit each lock-wait lane to half of the base threads.
+        max_lock_waits = max(base_threads // 2, 1)
         self._high_priority = _PriorityLevel(self._max_threads, max_lock_waits)
-        """The priority level of settlements. Their tickets have `may_use_reserve` set."""
         self._normal_priority = _PriorityLevel(self._max_threads, max_lock_waits)
         self._merge_lanes: dict[Hashable, _Lane] = {}
-        """The lanes for operations that can be merged, by merge key."""
+        """The merge lanes of both priorities, by merge key."""
         self._wakeup: queue.SimpleQueue[None] = queue.SimpleQueue()
         """Each item that is put here wakes one idle thread."""
         self._idle_thread_count = 0
         self._closed = False
         self._threads: list[threading.Thread] = []
-        self._start_worker()
+        self._start_thread()
 
     def __len__(self) -> int:
         return len(self._queued)
@@ -149,7 +145,7 @@ class OperationPool:
         with self._lock:
             if self._closed and not self.is_busy:
                 raise Closed
-            priority = self._high_priority if ticket.may_use_reserve else self._normal_priority
+            priority = self._high_priority if ticket.is_urgent else self._normal_priority
             self._append(ticket, priority.unmerged_lane)
 
     def withdraw(self, ticket: Ticket) -> bool:
@@ -183,14 +179,14 @@ class OperationPool:
         )
 
     def _wake_if_drained(self) -> None:
-        """Wakes all threads once no work is left, so that they exit."""
+        """Called while the pool closes. If no work is left, wakes all threads so that they exit."""
         if not self.is_busy:
             for _ in self._threads:
                 self._wakeup.put(None)
 
     def _lane_of(self, ticket: Ticket) -> _Lane:
         """Returns the lane for a new ticket, and creates the lane of its merge key if needed."""
-        priority = self._high_priority if ticket.may_use_reserve else self._normal_priority
+        priority = self._high_priority if ticket.is_urgent else self._normal_priority
         merge_spec = ticket.operation.merge_spec if ticket.operation else None
         if merge_spec is None:
             return priority.unmerged_lane
@@ -215,10 +211,11 @@ class OperationPool:
         self._queued[ticket] = lane
         self._queued_bytes += ticket.size_bytes
         lane.waiting[ticket] = None
-        self._mark_ready(lane)
+        self._schedule_lane(lane)
 
-    def _mark_ready(self, lane: _Lane) -> None:
-        """Marks the lane as ready if it can start a batch, and wakes an idle thread."""
+    def _schedule_lane(self, lane: _Lane) -> None:
+        """Appends the lane to `ready_lanes`, and wakes an idle thread. Does nothing if the lane is
+        already there, or already runs its maximum number of batches."""
         if lane.startable_batch_count and not lane.is_ready:
             lane.priority.ready_lanes.append(lane)
             if self._idle_thread_count:
@@ -226,13 +223,13 @@ class OperationPool:
                 self._idle_thread_count -= 1
             lane.is_ready = True
 
-    def _start_worker(self) -> None:
+    def _start_thread(self) -> None:
         number = len(self._threads) + 1
-        thread = new_daemon_thread(self._worker_loop, f"mqlite-store-{number}")
+        thread = new_daemon_thread(self._run_batches_until_closed, f"mqlite-store-{number}")
         self._threads.append(thread)
         thread.start()
 
-    def _worker_loop(self) -> None:
+    def _run_batches_until_closed(self) -> None:
         """Runs one batch after another, until the pool is closed and has no work left."""
         while True:
             with self._lock:
@@ -258,7 +255,7 @@ class OperationPool:
         for priority in (self._high_priority, self._normal_priority):
             may_use_all_threads = priority is self._high_priority
             while priority.ready_lanes and (
-                may_use_all_threads or priority.running_batch_count < self._max_connections
+                may_use_all_threads or priority.running_batch_count < self._max_normal_batches
             ):
                 lane = priority.ready_lanes.popleft()
                 lane.is_ready = False
@@ -267,11 +264,12 @@ class OperationPool:
                     lane.startable_batch_count -= 1
                     priority.running_batch_count += 1
                     if lane.waiting:
-                        self._mark_ready(lane)
+                        self._schedule_lane(lane)
                     # Start a thread now, so that one is idle when the next batch is ready.
                     if not self._idle_thread_count and len(self._threads) < self._max_threads:
-                        self._start_worker()
+                        self._start_thread()
                     return lane, batch
+                # The lane has become empty, for example because its tickets were withdrawn.
                 self._discard_lane_if_unused(lane)
         return None
 
@@ -284,7 +282,7 @@ class OperationPool:
             lane.priority.running_batch_count -= 1
             lane.startable_batch_count += 1
             if lane.waiting:
-                self._mark_ready(lane)
+                self._schedule_lane(lane)
             else:
                 self._discard_lane_if_unused(lane)
             if self._closed:
@@ -293,11 +291,13 @@ class OperationPool:
     def _discard_lane_if_unused(self, lane: _Lane) -> None:
         """Forgets the lane of a merge key if none of its batches is running. Call this only for a
         lane without waiting tickets."""
-        if lane.merge_key is not None and lane.startable_batch_count == _BATCHES_IN_FLIGHT:
+        is_merge_lane = lane.merge_key is not None
+        if is_merge_lane and lane.startable_batch_count == _BATCHES_IN_FLIGHT:
             self._merge_lanes.pop(lane.merge_key, None)
 
     def _wait_for_more_tickets(self, lane: _Lane, batch: list[Ticket]) -> None:
-        """Waits briefly for more tickets if the batch is smaller than the previous one.
+        """If `batch` is smaller than the lane's previous one, sleeps briefly, and then adds the
+        tickets that have arrived meanwhile.
 
         Callers that got their results together tend to send their next requests at almost the same
         time, so the missing tickets are probably about to arrive.
@@ -328,6 +328,7 @@ class OperationPool:
         """Runs the tickets and delivers their outcomes. Returns the tickets that must run again
         instead, each with its new lane."""
         to_retry: Sequence[Ticket] = ()
+        finished = tickets
         if len(tickets) == 1:
             [ticket] = tickets
             try:
@@ -335,10 +336,10 @@ class OperationPool:
             except LockContended:
                 return [(ticket, lane.priority.lock_wait_lane)]
         elif not self._try_run_merged(tickets):
-            # Retry only the tickets whose callers still wait for them.
+            # Retry each ticket separately, unless its caller has stopped waiting.
             to_retry = [ticket for ticket in tickets if ticket.is_wanted]
-            tickets = [ticket for ticket in tickets if ticket not in to_retry]
-        deliver_outcomes(tickets)
+            finished = [ticket for ticket in tickets if ticket not in to_retry]
+        deliver_outcomes(finished)
         return [(ticket, lane.priority.unmerged_lane) for ticket in to_retry]
 
     def _run_single(self, ticket: Ticket, *, waits_for_locks: bool) -> None:
@@ -350,13 +351,13 @@ class OperationPool:
             ticket.result = self._run(operation, ticket.deadline, waits_for_locks)
         except LockContended as error:
             if operation.combines_requests:
-                # The caller had already combined several requests into this operation, so only the
-                # caller can split them. Pass the error as the result, which tells the caller to
-                # retry each request separately.
+                # The caller has itself combined several sends into this operation. They should not
+                # all wait for a lock that perhaps only one needs, but the pool cannot split them.
+                # A LockContended result makes the caller retry each send separately.
                 ticket.result = error
-            elif ticket.is_wanted:  # its caller still waits for it
+            elif ticket.is_wanted:
                 raise
-            else:
+            else:  # the caller has stopped waiting, so do not run the ticket again
                 ticket.error = error
         except BaseException as error:
             ticket.error = error

@@ -41,9 +41,8 @@ class TicketDeadlineWatcher:
         self._on_timeout = on_timeout
         self._tickets: dict[AsyncTicket, None] = {}
         """The watched tickets, as an ordered set. A ticket removes itself when it is delivered."""
-        # The timer's handle is not stored, because it refers to the loop, and would keep a closed
-        # loop from being freed.
         self._timer_is_set = False
+        """A flag instead of the timer's handle, which would keep a closed loop from being freed."""
         self.tickets_this_iteration: list[AsyncTicket] = []
         """The tickets that arrived in the current iteration of the event loop. The SQLite store
         collects them here, so that they can share a transaction. This class does not use the
@@ -68,7 +67,8 @@ class TicketDeadlineWatcher:
             self._tickets.pop(ticket, None)
             self._withdraw(ticket)
             if not future.cancelled() and future.exception() is None:
-                # The task was canceled after its result was set, but before it could resume.
+                # The task was canceled after its result was set, so it will never see that result.
+                # Let the ticket undo the work, for example by putting received messages back.
                 ticket.report_abandoned()
             raise
 

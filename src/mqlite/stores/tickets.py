@@ -6,6 +6,10 @@ ticket, runs the ticket's operation, and delivers the *outcome*: a result or an 
 
 A thread waits with a `SyncTicket`, and a coroutine waits with an `AsyncTicket`. If no caller waits
 for the outcome, a plain `Ticket` is enough.
+
+A caller can stop waiting, because of Ctrl-C or because its task is canceled. If the operation
+succeeds anyway, its result is *abandoned*, and may have to be undone. For example, messages that
+were received for that caller must go back to their queue.
 """
 
 from __future__ import annotations
@@ -49,8 +53,8 @@ class Ticket:
     __slots__ = (
         "deadline",
         "error",
+        "is_urgent",
         "lock_handle",
-        "may_use_reserve",
         "on_abandoned",
         "operation",
         "result",
@@ -71,16 +75,14 @@ class Ticket:
         self.on_abandoned = (
             on_abandoned if lock_handle is None else lambda _: lock_handle.release_if_held()
         )
-        """Undoes the work if the request succeeds after the caller has stopped waiting. This
-        function gets the result as its argument, and may be called on any thread. For a lock
-        request, the function releases the lock."""
+        """Called with an abandoned result, on any thread, to undo the work. For a lock request, it
+        releases the lock."""
         self.lock_handle = lock_handle
         self.started = False
         self.size_bytes = 0 if operation is None else operation.estimated_bytes
-        self.may_use_reserve = operation is None or operation.is_settlement
-        """Whether this ticket may use the capacity that the backlog keeps in reserve. The reserve
-        is for lock requests and urgent operations, such as completing a message or renewing a
-        lease."""
+        self.is_urgent = operation is None or operation.is_settlement
+        """True for a lock request, and for an operation such as completing a message. The store
+        reserves part of its capacity for urgent tickets."""
         self.result: Any = None
         self.error: BaseException | None = None
         self._init_subclass_fields()
@@ -90,11 +92,11 @@ class Ticket:
 
     @property
     def is_wanted(self) -> bool:
-        """Whether the operation should still run."""
+        """False once the caller has stopped waiting. A plain `Ticket` is always wanted."""
         return True
 
     def notify_caller(self, tickets_by_loop: _TicketsByLoop) -> None:
-        """Tells the caller that the outcome is set.
+        """Wakes the caller, after `result` or `error` has been set.
 
         An `AsyncTicket` instead adds itself to `tickets_by_loop`, so that `deliver_outcomes` can
         wake each event loop once for all its tickets.
@@ -112,8 +114,7 @@ class SyncTicket(Ticket):
     """The ticket of a waiting thread.
 
     A signal handler, such as the handler for Ctrl-C, can raise an exception at almost any point in
-    that thread. The statements in this class are ordered so that no result is lost when that
-    happens; see `runtime/interrupts.py`.
+    that thread. `wait` then withdraws the ticket, or reports its result as abandoned.
     """
 
     __slots__ = ("_caller_left", "_pending_lock")
@@ -160,15 +161,17 @@ class SyncTicket(Ticket):
             if error is None:
                 return self.result
         except BaseException:
-            # Set `_caller_left` first. If the cleanup below is interrupted too, the store's thread
-            # sees `_caller_left` and calls `report_abandoned` itself.
+            # Either a signal handler has raised, or `enqueue` has refused the ticket. Set the flag
+            # first: if a second signal stops the lines below, `notify_caller` sees the flag, and
+            # reports the abandoned result instead.
             self._caller_left = True
-            # If the operation has started, wait for it, and pass its result to `on_abandoned`.
+            # `withdraw` also fails for a ticket that was never enqueued. Such a ticket gets no
+            # outcome, so wait only if the operation has started.
             if not withdraw(self) and self.started:
                 with self._pending_lock:
                     self.report_abandoned()
             raise
-        raise error
+        raise error  # outside the `try`, because an ordinary failure needs no cleanup
 
 
 class AsyncTicket(Ticket):
@@ -189,9 +192,8 @@ class AsyncTicket(Ticket):
         self.result_sink: Any = result_sink or self.loop.create_future()
         """Receives the outcome."""
         self.deadline_watch_set: dict[AsyncTicket, None] = {}
-        """The tickets that a `TicketDeadlineWatcher` is checking for timeouts, in a dict that
-        serves as a set. The watcher replaces this empty dict with its own dict, so that `deliver`
-        can remove the ticket from the watcher."""
+        """All tickets that this event loop checks for timeouts, as dict keys. `deliver` removes
+        this ticket from them. The dict is a placeholder until `TicketDeadlineWatcher` sets it."""
 
     @property
     def is_wanted(self) -> bool:
@@ -205,7 +207,7 @@ class AsyncTicket(Ticket):
             tickets.append(self)
 
     def deliver(self) -> None:
-        """Delivers the outcome to the waiter. Must run on the loop's thread."""
+        """Passes the outcome to `result_sink`. Must run on the loop's thread."""
         self.deadline_watch_set.pop(self, None)
         if self.result_sink.done():
             self.report_abandoned()

@@ -8,8 +8,15 @@ kinds of waiter:
   message wakes one receiver, in FIFO order.
 - A watcher claims nothing, so every event on its channels wakes it.
 
-A receiver registers, and then alternates between trying to claim and calling `wait`. It unregisters
-when it has a message or gives up.
+A receiver works like this:
+
+    with waiters.register_task(queue_id) as waiter:
+        while not await try_to_claim():
+            await waiter.wait(deadline)
+
+It registers before it tries to claim, and counts as *sleeping* from then on. So if a message
+arrives between an empty claim and `wait`, the receiver is still woken, and `wait` returns
+immediately. Before `wait` returns, it lists the receiver as sleeping again, for the next claim.
 """
 
 from __future__ import annotations
@@ -33,11 +40,7 @@ _POLL_MS: Final = 50
 
 
 class Waiters:
-    """The receivers and watchers of one store. Safe to share between threads and event loops.
-
-    A message can arrive after a receiver has found the queue empty, but before the receiver sleeps.
-    To be woken by that message too, a receiver registers before it tries to claim.
-    """
+    """The receivers and watchers of one store. Safe to share between threads and event loops."""
 
     def __init__(self, clock: Clock) -> None:
         self.closed = False
@@ -46,14 +49,14 @@ class Waiters:
         self.on_wait: Callable[[int], None] | None = None
         """Called with a channel each time a receiver or watcher begins to wait on it."""
         self.poll_other_processes: Callable[[], None] | None = None
-        """Runs the store's overdue maintenance, which on SQLite includes checking for other
-        processes' commits. It is set only while the store has no background thread to do that."""
+        """Set only while the store has no background thread. Waiting threads then call it to do
+        that thread's work, which on SQLite includes checking for other processes' commits."""
         self._clock = clock
         self._lock = new_lock()
         self._positions = count()
         """Numbers the receivers in the order in which they register."""
         self._sleeping: dict[int, list[_BaseWaiter]] = {}
-        """The receivers that have not been woken, by queue, sorted by position."""
+        """The sleeping receivers by queue id, sorted by position. Waking a receiver removes it."""
         self._watchers: dict[int, set[_BaseWaiter]] = {}
         """The watchers, by channel."""
 
@@ -83,25 +86,25 @@ class Waiters:
         woken_count = 0
         if queue_id in self._sleeping or queue_id in self._watchers:
             with self._lock:
-                woken_count = self._wake_locked(queue_id, message_count)
+                woken_count = self._wake_under_lock(queue_id, message_count)
         if woken_count < message_count and self.notify_other_processes is not None:
             self.notify_other_processes(queue_id)
 
     def wake_one_receiver(self, queue_id: int) -> None:
         """Wakes one receiver, because another process may have added a message."""
         with self._lock:
-            self._wake_locked(queue_id, max_receivers=1)
+            self._wake_under_lock(queue_id, max_receivers=1)
 
     def wake_channel(self, channel: int) -> None:
         """Wakes all waiters on the channel, for example because its queue was deleted."""
         with self._lock:
-            self._wake_locked(channel, max_receivers=None)
+            self._wake_under_lock(channel, max_receivers=None)
 
     def wake_all_channels(self) -> None:
         """Wakes all waiters, so that they check again."""
         with self._lock:
             for channel in self.active_channels():
-                self._wake_locked(channel, max_receivers=None)
+                self._wake_under_lock(channel, max_receivers=None)
 
     def close(self) -> None:
         """Wakes all waiters, and refuses new ones."""
@@ -131,24 +134,25 @@ class Waiters:
     def rearm(self, waiter: _BaseWaiter) -> None:
         """Lets a woken waiter be woken again. A receiver keeps its place in the FIFO order."""
         with self._lock:
-            if waiter.watched_channels:
-                # A watcher stays registered, so only its flag is reset. After `close` the flag
-                # stays set, so that the watcher does not sleep again.
+            # After `close`, leave `woken` set in both cases, so that the waiter cannot sleep again.
+            if waiter.watched_channels:  # a watcher, which stays listed when it is woken
                 waiter.woken = self.closed
             elif waiter.woken and not self.closed:
+                # Avoid a duplicate: Ctrl-C during the wake-up can leave the receiver listed.
                 self._remove_sleeping(waiter)
                 self._insert_sleeping(waiter)
                 waiter.woken = False
-                waiter.used_wakeup = True
+                waiter.has_resumed_from_wakeup = True
 
     def unregister(self, waiter: _BaseWaiter, *, failed: bool = False) -> None:
         """Removes the waiter. It is safe to call this more than once.
 
-        A new message wakes only one receiver. If that receiver leaves without trying to claim, the
-        message would go unnoticed, so this method wakes the next receiver.
+        A new message wakes only one receiver, and would go unnoticed if that receiver left without
+        claiming it. So this method passes the wake-up on to the next receiver in two cases:
 
-        `failed` means that the receiver raised an error or was canceled. Its last claim may not
-        have finished, so the next receiver is woken in that case too.
+        - The receiver was woken, but has not returned from `wait` since.
+        - The receiver has resumed from a wake-up, but then `failed`: it raised an error or was
+          canceled, perhaps before its claim had finished.
         """
         with self._lock:
             for channel in waiter.watched_channels:
@@ -159,8 +163,8 @@ class Waiters:
             if waiter.watched_channels:  # a watcher has no wake-up to pass on
                 return
             self._remove_sleeping(waiter)
-            must_pass_on_wakeup = waiter.woken or (failed and waiter.used_wakeup)
-            waiter.woken = waiter.used_wakeup = False
+            must_pass_on_wakeup = waiter.woken or (failed and waiter.has_resumed_from_wakeup)
+            waiter.woken = waiter.has_resumed_from_wakeup = False
         if must_pass_on_wakeup:
             self.wake_for_new_messages(waiter.queue_id, message_count=1)
 
@@ -174,8 +178,7 @@ class Waiters:
             self.on_wait(waiter.queue_id)
 
     def _remove_sleeping(self, waiter: _BaseWaiter) -> None:
-        """Removes the receiver from `_sleeping`, if it is there. Even a woken receiver can be
-        there, if an exception such as KeyboardInterrupt has ended `_wake_locked` early."""
+        """Removes the receiver from `_sleeping`, if it is there."""
         receivers = self._sleeping.get(waiter.queue_id, [])
         index = bisect_left(receivers, waiter.position, key=_position_of)
         if receivers[index : index + 1] == [waiter]:  # a slice, as `index` can be past the end
@@ -183,7 +186,7 @@ class Waiters:
             if not receivers:
                 del self._sleeping[waiter.queue_id]
 
-    def _wake_locked(self, channel: int, max_receivers: int | None) -> int:
+    def _wake_under_lock(self, channel: int, max_receivers: int | None) -> int:
         """Wakes the channel's watchers and its first `max_receivers` receivers, or all for None.
         Returns how many receivers it woke. The caller holds the lock."""
         receivers = self._sleeping.get(channel, [])
@@ -211,8 +214,8 @@ class _BaseWaiter:
     """A receiver or a watcher. As a context manager, it unregisters itself on exit."""
 
     event: threading.Event | asyncio.Event
-    """The event that ends the waiter's sleep. Other code can set the event without setting
-    `woken`."""
+    """Setting this ends the sleep. `Waiters` also sets `woken`, but code that only wants to stop
+    the wait sets the event alone."""
     loop: asyncio.AbstractEventLoop | None
     """The event loop of a waiting task, or None for a thread."""
     watched_channels: Collection[int] = ()
@@ -224,10 +227,9 @@ class _BaseWaiter:
         self.position = 0
         """The waiter's rank in the FIFO order, which `Waiters.add_receiver` assigns."""
         self.woken = False
-        """Whether the waiter has a wake-up that it has not yet acted on."""
-        self.used_wakeup = False
-        """Whether the receiver has ever resumed from a wake-up to try a claim. If the receiver then
-        fails, `Waiters.unregister` wakes another one in its place."""
+        """True from a wake-up until `wait` returns."""
+        self.has_resumed_from_wakeup = False
+        """Whether `wait` has ever returned after a wake-up. See `Waiters.unregister`."""
         self._waiters = waiters
         self._clock = clock
 
@@ -243,8 +245,7 @@ class _BaseWaiter:
         self._waiters.unregister(self, failed=error_type is not None)
 
     def _resume(self) -> None:
-        """Re-registers the waiter before its next claim, so that a message that arrives during that
-        claim wakes it again."""
+        """Ends a `wait`, and makes the waiter ready for the next wake-up. Raises Closed."""
         self.event.clear()
         self._waiters.rearm(self)
         if self._waiters.closed:

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 ROUTES_KEY: Final = "kombu/routing"
+"""The key of `CeleryRoutes` in mqlite's key-value store, which also holds the keys below."""
 QUEUE_IN_USE_KEY_PREFIX: Final = "kombu/in-use/"
 """Begins the key of a stored value that marks a temporary queue as in use. The rest of the key is a
 digest of the queue's name."""

@@ -1,8 +1,10 @@
 """Computes, on the client's own clock, until when a lease is certain to last.
 
-The broker's wall clock may differ from ours by hours. So we take the lease's remaining time when
-the response was built (`lease_ms`), and count it from before the request was sent. A long poll also
-reports how long it waited (`waited_ms`). That is added, because the lease began after the wait.
+A *lease* reserves a received message until a deadline. The broker's clock may differ from ours by
+hours, so we use the lease's remaining time (`lease_ms`) instead of the broker's deadline.
+
+For example, we send a request at second 100 of our clock. The broker reports that it waited 5 s for
+a message (`waited_ms`), and that 30 s of the lease remain. So the lease lasts at least until 135.
 """
 
 from __future__ import annotations

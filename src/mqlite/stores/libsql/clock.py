@@ -50,7 +50,8 @@ class LibsqlClock(SystemClock):
         [(server_time,)] = time_result.rows()
         # The server read its clock at some point between the request and the response.
         min_ahead_ms, max_ahead_ms = server_time - super().now(), server_time - sent_at
-        # A slow response must not replace a better estimate that agrees with it.
+        # Change the estimate only if it lies outside this range. A slow response gives a wide
+        # range, whose middle would be less accurate than the current estimate.
         if not min_ahead_ms - _ROUNDING_MS <= self._ahead_ms <= max_ahead_ms + _ROUNDING_MS:
             self._ahead_ms = (min_ahead_ms + max_ahead_ms) // 2
         self._wall_offset_s = wall_offset_s

@@ -3,13 +3,13 @@
 Any process may change the catalog, and the caches of the other processes are then outdated. To
 detect that, the database holds a *catalog version*: a random string that every change replaces.
 
-Asking the server for the version would cost an extra round trip. So a transaction adds a *version
-query* to a request that it sends anyway. There are two version queries:
+Reading the version separately would cost a round trip. So a transaction puts a *version query* at
+the start of a request that it sends anyway. There are two cases:
 
-- `SELECT_VERSIONS` reads the current version. A write transaction sends this query if it has not
-  used the cache yet but may do so later. It then switches to the cache of that version.
-- `_CHECK_VERSIONS` stops the rest of the request if the cache is outdated. A transaction sends this
-  query if it has already used the cache.
+- The transaction has already used the cache, so the request's statements may be wrong. It sends
+  `_CHECK_VERSIONS`, which makes the server skip those statements if the cache is outdated.
+- A write transaction has not used the cache yet. It sends `SELECT_VERSIONS`, which only reads the
+  current version. From then on, it uses the cache of that version.
 
 Both queries also cover the number of the last schema migration, to detect that a newer mqlite has
 changed the tables.
@@ -140,9 +140,8 @@ class TransactionCatalogCache:
         return entry
 
     def remember(self, entry: Queue | Topic) -> None:
-        # Do not cache what a read-only operation has read. Such an operation keeps no transaction
-        # open on the server, so the catalog can change between two of its requests. The entry could
-        # then be newer than the cache's version.
+        # Only a writer adds entries, because its open transaction keeps the catalog from changing.
+        # A reader may have no transaction, so its entry could be newer than the cache's version.
         if not self._read_only:
             self._cache.remember(entry)
             self._relies_on_cache = True
@@ -165,15 +164,13 @@ class TransactionCatalogCache:
         server has not confirmed the version yet."""
         return self._relies_on_cache and not self._version_query_succeeded
 
-    def version_check_queries(
+    def version_query_for_request(
         self, *, begins_transaction: bool, ends_transaction: bool
     ) -> list[Query]:
-        """Returns a list with the version query for the start of the next request. The list is
-        empty if no query is needed. The caller must pass the query's result row to
-        `record_version_check`.
+        """Returns the version query for the next request in a list, or [] if none is needed. Pass
+        the query's result row to `record_version_result`.
 
-        The arguments say whether the next request begins the transaction, and whether it ends the
-        transaction.
+        The arguments say whether that request begins the transaction, and whether it ends it.
         """
         # This object is reused if an operation commits and then begins a second transaction. The
         # catalog can change in between, so the second transaction needs its own version query.
@@ -189,12 +186,11 @@ class TransactionCatalogCache:
         is_continuing_write = not self._read_only and not ends_transaction
         return [SELECT_VERSIONS] if is_continuing_write else []
 
-    def record_version_check(self, row: Row) -> None:
+    def record_version_result(self, row: Row) -> None:
         """Records that the version query has succeeded. Raises SchemaMismatch if a newer mqlite has
         migrated the database."""
-        # If the transaction has not used the cache, the query was `SELECT_VERSIONS`: switch to the
-        # cache of the version in `row`. The other query, `_CHECK_VERSIONS`, returns nothing useful.
-        if not self._relies_on_cache:
+        was_select_versions = not self._relies_on_cache  # `_CHECK_VERSIONS` has no useful result
+        if was_select_versions:
             catalog_version, last_migration = row
             self._cache = self._shared.advance_to(catalog_version, last_migration)
         self._version_query_succeeded = True

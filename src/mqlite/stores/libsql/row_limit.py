@@ -39,8 +39,8 @@ def can_be_paged(sql: Sql) -> bool:
 class RowLimiter:
     """Applies the row limit to one attempt of an operation, and chooses the limit for the next.
 
-    Each claim and query proposes a row limit for the next attempt, usually half of what it may
-    return now. If this attempt fails, the next attempt uses the largest of those proposals.
+    For example, if an attempt asks to claim 100 messages and fails, the next limit is 50. If the
+    attempt has several claims or queries, each proposes a next limit, and the largest is used.
     """
 
     def __init__(self, limit: int) -> None:
@@ -77,8 +77,8 @@ class RowLimiter:
         """Returns the row limit for another attempt, or 0 if fewer rows cannot avoid the error."""
         if not is_response_or_row_too_large(error):
             return 0
-        # A lower row limit does not normally make a single row smaller. The exception is the row in
-        # which a receive-and-delete saves its messages, and only a claim leads to such a row.
+        # Fewer rows do not make one oversized row smaller, so give up. After a claim, however, that
+        # row may be the copy of the deleted messages, which a smaller claim does shrink.
         if is_row_too_large(error) and not self._has_attempted_claim:
             return 0
         return self._next_limit

@@ -1,15 +1,12 @@
 """Runs the engine's operations on a libSQL server, in as few round trips as possible.
 
-An operation, such as a send, is a generator that yields steps, such as SQL statements. A *runner*
-executes those steps: its base class `Driver` passes each step to a method here. `Driver` also
-collects the operation's *effects*, which are things that must happen after the commit.
+An operation, such as a send, is a generator that yields steps, such as SQL statements. The store
+creates a runner for each attempt of an operation. The runner's base class, `Driver`, passes each
+step to a method here.
 
-One kind of effect wakes the callers that wait for an event, such as the end of a job. To reach
-callers in other processes, the runner writes a *signal* to the database, which those processes
-poll.
-
-The *store* is the object that creates a runner for each operation, and retries the operation if
-necessary.
+`Driver` also collects the operation's *effects*: things that must happen after the commit, such as
+waking the callers that wait for a job to end. To wake callers in other processes, the runner writes
+a *signal* to the database, which those processes poll.
 
 To save round trips, each process keeps the settings of queues and topics in a *catalog cache*. The
 cache becomes outdated when another process changes a queue. So the runner adds a *version check* to
@@ -85,10 +82,9 @@ class LibsqlRunner(Driver):
 
         With `use_catalog_cache=False`, the runner reads queues and topics from the database.
 
-        The server limits the size of a response. If a response is too large, the store retries the
-        operation with a `row_limit` (0 means no limit). The runner then fetches a query's rows in
-        pages. The exception is a *claim*, the statement that takes messages for a receiver: a claim
-        takes fewer messages instead.
+        `row_limit` is 0 (no limit) unless an earlier attempt has exceeded the server's size limits.
+        A query then fetches its result in pages of that many rows. A *claim*, the statement that
+        takes messages for a receiver, takes at most that many messages.
         """
         self.row_limiter = RowLimiter(row_limit)
         self._read_only = operation is not None and operation.read_only
@@ -115,12 +111,7 @@ class LibsqlRunner(Driver):
         self._send(queries=[], begin=[_BEGIN_WRITE])
 
     def run_and_commit(self, operation: Operation[T]) -> T:
-        """Runs and commits the operation. Raises OutdatedCatalogCache if it used an outdated cache.
-
-        The runner checks the cache's version even if the operation ran no statement. For example, a
-        receive returns immediately if the cache says that the queue is paused. But another process
-        may have resumed the queue.
-        """
+        """Runs and commits the operation. Raises OutdatedCatalogCache if the cache was outdated."""
         try:
             result = self.run(operation)
         except MqliteError:
@@ -131,16 +122,15 @@ class LibsqlRunner(Driver):
         return result
 
     def _verify_catalog_cache(self) -> None:
-        """Sends the version check in a separate request, if the check is still needed. Raises
-        OutdatedCatalogCache if the cache is outdated.
+        """Sends the version check alone, if the operation has used the cache but no request has
+        checked it. Raises OutdatedCatalogCache if the cache is outdated.
 
-        The check is skipped once a writing operation has sent a request, because that request may
-        have committed. Raising OutdatedCatalogCache would make the store run the operation again,
-        and so write the same data twice.
+        For example, a receive sends no request if the cache says that the queue is paused. But
+        another process may have resumed the queue.
         """
-        if self.catalog_cache.needs_version_check and (
-            self._read_only or not self._has_sent_request
-        ):
+        # A failed check makes the store run the operation again, which must not repeat a write.
+        has_written_nothing = self._read_only or not self._has_sent_request
+        if self.catalog_cache.needs_version_check and has_written_nothing:
             self._send(queries=[], close_stream=True)  # sends only the version check
 
     def probe_transaction_ended(self) -> bool:
@@ -153,7 +143,7 @@ class LibsqlRunner(Driver):
             self._stream.execute([_BEGIN_READ], self._deadline)
         except sqlite3.Error:
             return False
-        except TRANSACTION_LOST_ERRORS:
+        except TRANSACTION_LOST_ERRORS:  # the session is gone, and the transaction with it
             pass
         return True
 
@@ -189,7 +179,8 @@ class LibsqlRunner(Driver):
         buffered = self._buffered
         try:
             return self._flush(queries)
-        except (InvalidArgument, TypeError, ValueError):  # invalid values, so nothing was sent
+        except (InvalidArgument, TypeError, ValueError):
+            # A parameter could not be encoded, so nothing was sent. Restore the emptied buffer.
             self._buffered = buffered
             raise
 
@@ -199,10 +190,10 @@ class LibsqlRunner(Driver):
         self._buffered.append(query)
 
     def buffer_or_flush(self, query: Query) -> None:
-        """Buffers `query` if the buffer is empty. Otherwise sends the buffer and `query` now.
+        """Ends an operation in the application's transaction with `query`, a RELEASE statement.
 
-        The buffer may hold writes from `_execute_many`, which can fail. Sending them now raises
-        their errors in the operation that made the writes, and not in a later operation.
+        The buffer may still hold the operation's writes, which can fail. They must be sent now, or
+        a later operation would get their errors. If the buffer is empty, `query` can wait there.
         """
         if self._buffered:
             self._flush([query])
@@ -228,12 +219,12 @@ class LibsqlRunner(Driver):
             return []
         buffered = self._buffered
         self._buffered = []
-        # A read-only operation needs a transaction that spans requests only to fetch rows in pages.
-        # Without a row limit there are no pages, so each request is its own transaction.
+        # Each request of a read-only operation is normally its own transaction. With a row limit,
+        # the requests share a transaction, so that all pages of a result see the same data.
         if self._read_only and not self.row_limiter.limit:
             return self._send_standalone_read(queries)
         if self._is_app_transaction or self._stream.is_open:
-            begin = []
+            begin = []  # the transaction has already begun
         else:
             begin = [_BEGIN_READ if self._read_only else _BEGIN_WRITE]
         send = self._send_and_commit if commit else self._send
@@ -277,20 +268,20 @@ class LibsqlRunner(Driver):
     ) -> list[QueryResult]:
         """Sends one request: `begin`, the cache's version check if one is due, and `queries`.
         Returns the results of `queries`."""
-        version_check = self.catalog_cache.version_check_queries(
+        version_query = self.catalog_cache.version_query_for_request(
             begins_transaction=bool(begin), ends_transaction=close_stream
         )
         self._has_sent_request = True
         results = self._stream.execute(
-            [*begin, *version_check, *queries],
+            [*begin, *version_query, *queries],
             self._deadline,
             on_error_sql=on_error_sql,
             close_stream=close_stream,
         )
         del results[: len(begin)]
-        if version_check:
+        if version_query:
             version_result = results.pop(0)
-            self.catalog_cache.record_version_check(version_result.rows()[0])
+            self.catalog_cache.record_version_result(version_result.rows()[0])
         return results
 
     def _fetch_rows(self, query: Query) -> list[Row]:
@@ -313,7 +304,7 @@ class LibsqlRunner(Driver):
         if self.row_limiter.limit and step.sql not in CLAIM_STATEMENTS and can_be_paged(step.sql):
             return self.row_limiter.fetch_in_pages(query, self._fetch_rows)
         rows = self._fetch_rows(query)
-        if step.sql is claim_sql.DELETE_BATCH:
+        if step.sql is claim_sql.DELETE_BATCH:  # an operation's deleting claims share the row limit
             self.row_limiter.deleted_message_count += len(rows)
         return rows
 

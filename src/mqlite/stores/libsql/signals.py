@@ -68,7 +68,7 @@ class SignalReader:
         count, text = rows[0] if rows else (0, "")
         new_count = count - self._seen_count
         self._seen_count = count
-        if not 0 <= new_count <= MAX_KEPT_SIGNALS:
+        if not 0 <= new_count <= MAX_KEPT_SIGNALS:  # negative if the stored total has gone back
             return None
         starts = range(0, len(text), _CHANNEL_DIGITS)
         return {

@@ -7,6 +7,9 @@ Threads and tasks in this process (*waiters*) wait on numbered *channels*. There
 - Any other channel stands for an event, such as the end of a job. The process that causes the event
   stores a *signal* in the database, and each poll reads the new signals.
 
+At regular intervals, a poll also includes a *refresh*. It reads the server's time, whether any
+queue or topic has changed, and when background maintenance is next due.
+
 Turso, the hosted libSQL service, bills for every row read. So a poll is designed to read only a few
 rows while there is nothing to report.
 """
@@ -42,12 +45,10 @@ _PAUSE_FRACTION: Final = 0.25
 activity. For example, after one second without activity, the pause is 0.25 seconds. Three things
 count as activity: a wait on a new channel, a signal for a waiter, and a message in an awaited queue
 that had no message before."""
-_REFRESH_S: Final = 1.0
-"""The interval between refreshes. A *refresh* is a poll that also reads the server's time, whether
-any queue or topic has changed, and when maintenance work is next due."""
-_SENDER_REFRESH_S: Final = 10.0
-"""Replaces `_REFRESH_S` until this process makes a request that depends on maintenance, such as a
-receive."""
+_SHORT_REFRESH_S: Final = 1.0
+_LONG_REFRESH_S: Final = 10.0
+"""The two intervals between refreshes. A process starts with the long one. It switches to the short
+one at its first call that needs maintenance to run on time, such as a receive."""
 _PAUSE_AFTER_FAILURE_S: Final = 1.0
 _STOP_TIMEOUT_S: Final = 1.0
 
@@ -110,12 +111,12 @@ class Watcher:
         """The channels that had waiters at the last poll."""
         self._ready_queues: set[int] = set()
         """The awaited queues that had a message at the last poll."""
-        self._refresh_interval_s = _SENDER_REFRESH_S
+        self._refresh_interval_s = _LONG_REFRESH_S
         # The monotonic times of the last poll, the last refresh, and the last activity.
         self._polled_at = self._refreshed_at = self._last_activity_at = monotonic()
         self._last_poll_failed = False
         self._stopped = False
-        self._wake_poller = InterruptibleEvent()
+        self._wake_thread = InterruptibleEvent()
         self._thread = new_daemon_thread(self._run, "mqlite-watcher")
 
     def start(self) -> None:
@@ -123,34 +124,33 @@ class Watcher:
         self._thread.start()
 
     def use_short_refresh_interval(self) -> None:
-        """Switches to `_REFRESH_S`. With this shorter interval, the process learns promptly when
-        maintenance work is due."""
-        if self._refresh_interval_s != _REFRESH_S:
-            self._refresh_interval_s = _REFRESH_S
-            self._wake_poller.set()
+        """Refreshes more often from now on, to learn promptly when maintenance is due."""
+        if self._refresh_interval_s != _SHORT_REFRESH_S:
+            self._refresh_interval_s = _SHORT_REFRESH_S
+            self._wake_thread.set()
 
     def stop(self) -> None:
         self._stopped = True
-        self._wake_poller.set()
+        self._wake_thread.set()
         if self._thread.ident is not None:
             self._thread.join(_STOP_TIMEOUT_S)
 
     def _on_wait(self, channel: int) -> None:
-        """Wakes the polling thread when a caller begins to wait. Only a new channel counts as
-        activity; a caller that resumes its wait does not."""
+        """Called when a waiter begins or resumes its wait. Wakes the polling thread, so that the
+        thread recomputes its pause."""
         if channel not in self._awaited_channels:
             self._last_activity_at = monotonic()
-        self._wake_poller.set()
+        self._wake_thread.set()
 
     def _run(self) -> None:
         try:
             while True:
-                self._wake_poller.clear()
+                self._wake_thread.clear()
                 if self._stopped:
                     return
                 pause = self._next_poll_at() - monotonic()
                 if pause > 0:
-                    self._wake_poller.wait(pause)
+                    self._wake_thread.wait(pause)
                 else:
                     self._try_poll()
         finally:

@@ -2,7 +2,7 @@
 
 The *catalog* is the set of queues and topics, with their settings. Each process caches it. The
 catalog version is a counter in the table `mqlite_catalogue`. Every change to a queue or topic
-increments the counter, so a process can tell whether its cache is still current.
+increments the counter, so a process can check whether its cache is still current.
 
 The table also serves as a lock. Writers normally hold a shared lock on it. A transaction that must
 keep all other writers out, for example to delete a queue, locks the table exclusively.
@@ -28,11 +28,11 @@ CHECK_VERSION: Final = (
     f"{_SELECT_VERSION} WHERE version = $1 AND {catalog_lock.LOCK_SHARED_AS_CONDITION}"
     f" AND {settings.IS_READ_COMMITTED_SQL}"
 )
-"""A subquery that checks the version for a write that is a single statement, without BEGIN. It
-takes the shared lock, and returns a row if the version is `$1`.
+"""A subquery for a write that runs as a single statement, without BEGIN. It takes the shared lock,
+and returns a row only if the version is `$1`. Without that row, the statement writes nothing.
 
-It returns no row unless the isolation level is READ COMMITTED. At a stricter level, PostgreSQL
-would read the version as it was before the wait for the lock, and miss a change during that wait.
+The subquery also requires the isolation level READ COMMITTED. At a stricter level, PostgreSQL would
+read the version as it was before the wait for the lock, and miss a change during that wait.
 """
 INCREMENT_VERSION: Final = "UPDATE mqlite_catalogue SET version = version + 1 RETURNING version"
 
@@ -56,7 +56,7 @@ def build_begin_sql(
     """
     commands = ["BEGIN ISOLATION LEVEL READ COMMITTED"]
     if exclude_other_writers:
-        # The wait for the exclusive lock has its own, possibly shorter timeout.
+        # Waiting for the exclusive lock blocks all new writers, so keep this one wait short.
         exclusive_timeout_ms = min(lock_timeout_ms, catalog_lock.EXCLUSIVE_WAIT_MS)
         commands.append(f"SET LOCAL lock_timeout = {exclusive_timeout_ms}")
         commands.append(qualify_tables(schema, catalog_lock.LOCK_EXCLUSIVE))

@@ -133,6 +133,7 @@ def _open(
         **parameters,
         autocommit=True,
         context=ADAPTERS,
+        # psycopg prepares a statement once it has run this often. None means never.
         prepare_threshold=5 if location.supports_prepared_statements else None,
     )
     # Tracing tools wrap the connection in a proxy, or replace its cursor class. Undo both, or they

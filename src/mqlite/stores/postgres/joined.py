@@ -100,7 +100,7 @@ class JoinedRunner(PostgresRunner):
 
     @property
     def in_transaction(self) -> bool:
-        return True
+        return True  # so the base class never sends BEGIN
 
 
 class PostgresJoinedTransaction:
@@ -149,7 +149,7 @@ class PostgresJoinedTransaction:
         runner = JoinedRunner(
             runner_connection,
             self._clock,
-            SharedNameCache(),
+            SharedNameCache(),  # empty, so queues and topics are read in this transaction
             self._schema,
             encoding=server_encoding,
         )
@@ -255,12 +255,12 @@ class AsyncPostgresJoinedTransaction(AsyncJoinedTransaction):
 
 
 def _roll_back_to_savepoint(runner: PostgresRunner) -> None:
-    """Rolls back to the operation's savepoint.
+    """Rolls back to the operation's savepoint, `joined_by_mqlite`.
 
-    That savepoint may not exist: Ctrl-C can arrive before the savepoint is set, or after it is
-    released. Rolling back to a missing savepoint is an error, which would abort the application's
-    whole transaction. So this function first sets a second savepoint as a fallback. After such an
-    error, rolling back to the fallback makes the transaction usable again.
+    That savepoint may not exist: Ctrl-C can arrive before it is set, or after it is released.
+    Rolling back to a missing savepoint is an error, which would abort the application's whole
+    transaction. So this function first sets the savepoint `undone_by_mqlite`. If the error occurs,
+    rolling back to that second savepoint makes the transaction usable again.
     """
     with suppress(psycopg.Error):
         runner.execute("SAVEPOINT undone_by_mqlite")

@@ -35,8 +35,8 @@ class SharedNameCache:
         """The cache of the highest version seen."""
 
     def advance_to(self, catalog_version: int) -> VersionedNameCache:
-        """Returns the cache for this version. It becomes `latest`, unless a later version was
-        seen."""
+        """Returns `latest` if that has this version, and otherwise a new, empty cache. The new
+        cache replaces `latest` only if its version is higher."""
         cache = self.latest
         if cache.catalog_version != catalog_version:
             cache = VersionedNameCache(catalog_version)

@@ -4,9 +4,12 @@ A signal handler, such as the handler for Ctrl-C, can raise between any two Pyth
 `x = take(a, b)`, the exception could come after `take` returns but before `x` is assigned. The
 cleanup code would then not know that something was taken from the pool.
 
-A handler does not run in the middle of C code. So this module writes `held.extend(map(take, (a,),
-(b,)))` instead. That expression also calls `take(a, b)` once, but appends the result to the list
-`held` without returning to Python in between. The cleanup code gives back whatever is in `held`.
+A handler does not run in the middle of C code. So where `take` is a C function, this module writes:
+
+    held.extend(map(take, (a,), (b,)))  # means `held.append(take(a, b))`
+
+`map` calls `take`, and `extend` stores the result, with no Python instruction in between. The list
+`held` belongs to the function with the cleanup code, which gives back whatever the list contains.
 """
 
 from __future__ import annotations
@@ -122,7 +125,8 @@ class ConnectionPool:
                 if put_back is not None:
                     put_back()
                 elif held_entries:
-                    held_entries[-1][_CONNECTION].pgconn.finish()  # closes the connection
+                    # Close the connection. Any earlier entries were dead, and are already closed.
+                    held_entries[-1][_CONNECTION].pgconn.finish()
             finally:
                 if held_permits:
                     self._permits.put(None)
@@ -169,8 +173,8 @@ class ConnectionPool:
     def _prepare_put_back(self, connection: Connection) -> Callable[[], None] | None:
         """Closes expired idle connections, and rolls back any open transaction on this one.
 
-        Returns a function that puts the connection back into the pool in a single C call, or None
-        if the connection is unusable.
+        Returns a function that puts the connection back into the pool, or None if the connection is
+        unusable. That function is C code, so a signal handler cannot stop it halfway.
         """
         now = monotonic()
         # `went_silent` means that the server stopped responding on this connection. The idle

@@ -6,20 +6,18 @@ passes each step to a handler. This module has the handlers that talk to the ser
 An operation also yields *effects*: actions that must wait for the commit, such as waking a
 receiver. To *publish* an effect means to carry it out.
 
-The queues and topics in the database are called the *catalog*. Operations look them up in a cache,
-which becomes stale when another process changes the catalog. To detect that, the database has a
-*catalog version*, which increases with every change. If the cache has a different version than the
-database, the operation must restart.
+Normally the runner begins a transaction before the first statement, and the caller commits it. To
+save the round trips for BEGIN and COMMIT, the runner sends some statements without a transaction.
+Such a statement *autocommits*: the server commits it immediately.
 
-The runner normally checks the version when it begins a transaction. An operation that runs without
-a transaction is checked only in these cases:
+Operations look up queues and topics (the *catalog*) in a cache, which becomes stale when another
+process changes them. Each change increments a *catalog version* in the database. If an operation
+turns out to have used the cache of another version, it restarts. The versions are compared:
 
-- An INSERT of messages includes a condition on the version, and writes nothing if the cache is
-  stale.
-- If the operation's final statement finds no rows, a stale cache may be the reason. So the runner
-  checks the version after the operation.
-- If the operation ran no statement at all, its result came from the cache alone. Here too, the
-  runner checks the version after the operation.
+- when a transaction begins;
+- in an autocommitted INSERT, whose SQL has a condition on the version, and so inserts nothing if
+  the cache is stale;
+- after an operation that found no rows or ran no statement, if it had no transaction.
 """
 
 from __future__ import annotations
@@ -75,12 +73,7 @@ class NeedsTransaction(Exception):
 
 
 class PostgresRunner(Driver):
-    """Runs operations on a connection that is in autocommit mode.
-
-    Normally the runner begins a transaction before the first statement, and the caller must end
-    that transaction. To save round trips, the runner sends some statements without a transaction.
-    Such a statement *autocommits*: the server commits it immediately.
-    """
+    """Runs one operation after another, on a connection that is in autocommit mode."""
 
     can_combine_writes = True
 
@@ -104,11 +97,9 @@ class PostgresRunner(Driver):
         - Any other value: all.
         """
         self.busy_s_since_plan_reset = 0.0
-        """The time spent in operations since the connection's query plans were last discarded."""
+        """Only the store uses this, to decide when to discard the connection's query plans."""
         self.publish_autocommitted_effects: Callable[[Sequence[Effect]], object] = lambda _: None
-        """A callback that publishes the effects of an autocommitted write. The runner calls it just
-        before the same operation begins a transaction. A rollback of that transaction discards all
-        unpublished effects, and must not discard those of a write that is already committed."""
+        """Publishes effects before the operation has ended; see `begin_transaction`."""
         self._connection = connection
         self._cursor = connection.cursor()
         self._shared_cache = shared_cache
@@ -117,18 +108,18 @@ class PostgresRunner(Driver):
         if floors_by_queue is None:
             floors_by_queue = ScanFloorsByQueue()
         self._scanner = FloorScanner(floors_by_queue, schema, run_probe=self._query_raw)
-        """Runs the engine's statements. It speeds up searches for messages to receive, by starting
-        each search after the index entries of deleted messages. That start is called a *floor*."""
+        """Rewrites a search for messages to receive, so that it skips the index entries of deleted
+        messages. It runs any other statement unchanged."""
         self._locker = TransactionLocker(self.execute)
         self._may_autocommit = True
         """Whether statements may autocommit. mqlite's SQL needs the isolation level READ COMMITTED,
         but an autocommitted statement gets the session's default level. So this becomes False if
         the default turns out to be stricter."""
-        self._autocommit_precondition = CHECK_VERSION
+        self._insert_guard_query = CHECK_VERSION
         """A query that an autocommitted insert embeds to check the catalog version. If the query
         finds no row, the insert writes nothing."""
         if synchronous == "OFF":
-            self._autocommit_precondition += f" AND {statements.ASYNC_COMMIT_CONDITION}"
+            self._insert_guard_query += f" AND {statements.ASYNC_COMMIT_CONDITION}"
         self._leases_wait_for_disk = synchronous not in ("NORMAL", "OFF")
         super().__init__(clock, shared_cache, get_due_time)
         self._handlers[InsertSingleMessage] = self._insert_single_message
@@ -160,8 +151,8 @@ class PostgresRunner(Driver):
         """
         self.effects.clear()
         self.is_outside_transaction = allow_autocommit_send and self._may_autocommit
-        """Whether the operation may try to send its message without a transaction. This is a
-        permission; `in_transaction` tells whether a transaction is actually open."""
+        """`Driver` reports this to a send, which may then yield `InsertSingleMessage`. The value
+        stays the same if a transaction begins later; `in_transaction` has the current state."""
         self.in_application_transaction = operation is None
         self.is_safe_to_retry = operation is not None and operation.is_safe_to_retry
         self._read_only = operation is not None and operation.read_only
@@ -174,11 +165,10 @@ class PostgresRunner(Driver):
             operation=operation, initial_locks=initial_locks, timeout_ms=self._lock_timeout_ms
         )
 
-        self._base_cache = self._shared_cache.latest
-        """The shared cache that the operation started with. The runner compares this cache's
-        catalog version with the version in the database."""
-        self._name_cache = self._base_cache
-        """The cache that lookups use, at first `_base_cache`. When the transaction changes the
+        self._initial_cache = self._shared_cache.latest
+        """The shared cache that the operation started with. Its version is the one to check."""
+        self._name_cache = self._initial_cache
+        """The cache that lookups use, at first `_initial_cache`. When the transaction changes the
         catalog, the runner switches to a private cache. Other operations then do not see the
         uncommitted change."""
         self._has_used_cache = False
@@ -188,8 +178,7 @@ class PostgresRunner(Driver):
         """The catalog version that this transaction has written, if any."""
 
         self._has_contacted_server = False
-        self._has_unverified_empty_result = False
-        """Whether an autocommitted statement found no rows, perhaps because the cache is stale."""
+        self._autocommit_found_no_rows = False
         self._has_unpublished_autocommit = False
         """Whether a write has autocommitted, and its effects have not been published yet."""
 
@@ -198,9 +187,10 @@ class PostgresRunner(Driver):
         try:
             result = super().run(operation)
         except MqliteError:
-            self._verify_cache_if_unchecked()
+            # If a stale cache caused the error, this raises RestartOperation instead.
+            self._check_version_if_result_is_suspect()
             raise
-        self._verify_cache_if_unchecked()
+        self._check_version_if_result_is_suspect()
         return result
 
     @property
@@ -211,6 +201,8 @@ class PostgresRunner(Driver):
         """Begins the transaction, and takes its initial locks. Raises RestartOperation if the
         operation has already used the cache, and the cache turns out to be stale."""
         if self._has_unpublished_autocommit:
+            # An earlier write of this operation is already committed. Publish its effects now,
+            # because a rollback of the new transaction would discard them.
             self._has_unpublished_autocommit = False
             self.publish_autocommitted_effects(self.take_effects())
         begin_sql = catalog_version.build_begin_sql(
@@ -232,30 +224,34 @@ class PostgresRunner(Driver):
             pass
         [(version,)] = self._cursor.fetchall()
         self._has_contacted_server = True
-        self._has_unverified_empty_result = False
-        if version != self._base_cache.catalog_version:
+        self._autocommit_found_no_rows = False  # the check below covers that result too
+        if version != self._initial_cache.catalog_version:
             if self._has_used_cache:
-                self._shared_cache.latest = VersionedNameCache(version)
+                self._shared_cache.latest = VersionedNameCache(version)  # an empty cache
                 raise RestartOperation
-            self._name_cache = self._base_cache = self._shared_cache.advance_to(version)
+            # The operation has not looked at the stale cache yet, so it can simply switch.
+            self._name_cache = self._initial_cache = self._shared_cache.advance_to(version)
         self._locker.take_initial_locks()
 
     # Keeping the cache of queues and topics valid.
 
-    def _verify_cache_if_unchecked(self) -> None:
-        """Queries the catalog version, if the operation has used the cache and no statement has
-        confirmed the version yet. A stale cache could otherwise cause a wrong NotFound, or a wrong
-        empty result."""
-        is_unchecked = self._has_unverified_empty_result or not self._has_contacted_server
-        if self._has_used_cache and is_unchecked:
-            self._verify_cache()
+    def _check_version_if_result_is_suspect(self) -> None:
+        """Raises RestartOperation if a stale cache may have given the operation a wrong result.
 
-    def _verify_cache(self) -> None:
-        """Raises RestartOperation if the catalog version has changed."""
+        For example, the cache has the id of a queue that was deleted and created again, so a
+        receive finds no rows. Or it says that a queue is paused, so a receive runs no statement.
+        """
+        is_suspect = self._autocommit_found_no_rows or not self._has_contacted_server
+        if self._has_used_cache and is_suspect:
+            self._check_version()
+
+    def _check_version(self) -> None:
+        """Raises RestartOperation if the catalog version has changed. The same query reads the
+        isolation level, and so updates `_may_autocommit`."""
         sql = qualify_tables(self._schema, catalog_version.SELECT_VERSION_AND_ISOLATION)
         [(version, is_read_committed)] = self._query_raw(sql, ())
         self._may_autocommit = is_read_committed
-        if version != self._base_cache.catalog_version:
+        if version != self._initial_cache.catalog_version:
             self._shared_cache.latest = VersionedNameCache(version)
             raise RestartOperation
 
@@ -271,11 +267,11 @@ class PostgresRunner(Driver):
         if self.has_changed_catalog:
             [(self._incremented_version,)] = self.execute(catalog_version.INCREMENT_VERSION)
             had_concurrent_change = (
-                self._incremented_version != self._base_cache.catalog_version + 1
+                self._incremented_version != self._initial_cache.catalog_version + 1
             )
             if had_concurrent_change and not self.in_application_transaction:
                 # Another transaction has changed the catalog too, and might have created a queue or
-                # topic with the same name.
+                # topic with the same name. (An application's transaction cannot be restarted.)
                 raise RestartOperation
 
     def invalidate_cache_after_commit(self) -> None:
@@ -298,7 +294,9 @@ class PostgresRunner(Driver):
         try:
             with classify_commit_errors(self._connection, repeatable=self.is_safe_to_retry):
                 return self._query_raw(sql, parameters)
-        except SerializationFailure:  # this happens only above READ COMMITTED
+        except SerializationFailure:
+            # This error shows that the session's default level is stricter than READ COMMITTED.
+            # Restart with a transaction, whose BEGIN sets the level explicitly.
             self._may_autocommit = False
             raise RestartOperation from None
 
@@ -307,8 +305,8 @@ class PostgresRunner(Driver):
         self._has_contacted_server = True
         cursor = self._cursor
         cursor.execute(sql, parameters)
-        # `rownumber` is None if the statement has no result set. Testing `description` would tell
-        # us the same, but is slower, because it builds an object for each column.
+        # `rownumber` is None if the statement has no result set. Testing `description` would work
+        # too, but is slower, because it builds an object for each column.
         return cursor.fetchall() if cursor.rownumber is not None else []
 
     def _adapt_to_encoding(self, sql: Sql, parameters: Sequence[Any]) -> Sequence[Any]:
@@ -384,23 +382,25 @@ class PostgresRunner(Driver):
             if len(final.rows) > _MAX_INSERT_ROWS:
                 return self._insert(final)
             ids = self._insert_rows(final, final.rows, autocommit=True)
-            if not ids:  # `_autocommit_precondition` has prevented the insert
-                self._verify_cache()
+            if not ids:
+                # The guard query found a stale cache, or too strict an isolation level. Before the
+                # restart, `_check_version` replaces the cache or turns autocommit off.
+                self._check_version()
                 raise RestartOperation
             return ids
         rendered = render(self._schema, final.sql, self._async_lease_commit)
-        # A statement that may wait for a lock needs a lock timeout. The runner sets that timeout
-        # when it begins a transaction, so such a statement must not autocommit.
+        # Use a transaction if the statement may wait for a lock, because `begin_transaction` sets
+        # the lock timeout. `ExecuteMany` needs one too, because it can be several statements.
         if rendered.may_wait_for_row_lock or isinstance(final, ExecuteMany):
             return super()._execute_final_statement(step)
         parameters = self._adapt_to_encoding(final.sql, final.params)
         rows = self._scanner.run(final.sql, rendered.sql, parameters, self._query_autocommit)
         if not rows:
-            self._has_unverified_empty_result = True
+            self._autocommit_found_no_rows = True
         elif final.sql.lock_mode == "write":
             # Skip the version check after the operation. A failed check would restart the
             # operation, and so repeat a write that is already committed.
-            self._has_unverified_empty_result = False
+            self._autocommit_found_no_rows = False
             self._has_unpublished_autocommit = True
         return rows
 
@@ -415,14 +415,16 @@ class PostgresRunner(Driver):
         if step.fifo_group is not None or queue is None or self.in_transaction:
             raise NeedsTransaction
         sql = autocommit_send.build_sql(
-            self._autocommit_precondition, separate_payload=step.has_separate_payload
+            self._insert_guard_query, separate_payload=step.has_separate_payload
         )
         parameters = autocommit_send.build_parameters(
-            step, self._base_cache.catalog_version, queue.name
+            step, self._initial_cache.catalog_version, queue.name
         )
         rows = self._query_autocommit(qualify_tables(self._schema, sql), parameters)
-        if not rows:  # either the cache is stale, or this send needs a transaction
-            self._verify_cache()
+        if not rows:
+            # Nothing was inserted. Restart if a stale cache is the reason. Any other reason, such
+            # as a job id that is already taken, needs a transaction.
+            self._check_version()
             raise NeedsTransaction
         [(seq,)] = rows
         return int(seq)
@@ -440,7 +442,7 @@ class PostgresRunner(Driver):
         rows = [self._adapt_to_encoding(step.sql, row) for row in step.rows]
         if len(rows) == 1:
             self._query_in_transaction(rendered.sql, rows[0])
-        elif insert is None:
+        elif insert is None:  # the statement is not an `INSERT ... VALUES`
             if not self.in_transaction:
                 self.begin_transaction()
             self._cursor.executemany(rendered.sql, rows)
@@ -484,11 +486,13 @@ class PostgresRunner(Driver):
             insert_prefix=step.into.text,
             row_template=step.values,
             column_types=column_types,
-            guard_query=self._autocommit_precondition if autocommit else "",
+            guard_query=self._insert_guard_query if autocommit else "",
             is_single_row=len(rows) == 1,
         )
         if autocommit:
-            id_rows = self._query_autocommit(sql, [self._base_cache.catalog_version, *parameters])
+            id_rows = self._query_autocommit(
+                sql, [self._initial_cache.catalog_version, *parameters]
+            )
         else:
             id_rows = self._query_in_transaction(sql, parameters)
         return [id_ for (id_,) in id_rows]

@@ -14,11 +14,10 @@ the position in the index at which claims start to scan.
 2. If there are many dead entries, each priority gets a floor at or before its first ready message.
 3. Further probes move the floors. Once the dead entries are gone, the floors are dropped.
 
-A message can appear below (that is, before) a floor, if it is retried or if its sender commits
-late. Claims then miss the message until the next probe lowers the floor.
-
-This delay cannot reorder a FIFO group, whose messages must be delivered in order. Only the group's
-first message (`head = 1`) is ever ready, so the later messages cannot overtake it.
+A message can become ready below (that is, before) a floor, if it is retried or if its sender
+commits late. Claims then miss the message until the next probe lowers the floor, and later messages
+overtake it. That cannot happen among messages that must stay in order (a FIFO group), because only
+the first of them is ever ready. In the SQL, "ready" is `state = 'active' AND head = 1`.
 """
 
 from __future__ import annotations
@@ -89,10 +88,12 @@ _PROBE_SQL: Final = f"""
             SELECT next.* FROM firsts, LATERAL ({_SELECT_FIRST_READY.format("AND priority < firsts.priority")}) AS next)
         SELECT ARRAY[priority, sort_at, seq] FROM firsts LIMIT {_MAX_PRIORITIES}), {_ENTRIES_VISITED}
 """
-"""The probe query. It selects the first ready message of each priority, from the highest down.
+"""The probe query. Its one row has three values:
 
-The query reads `_ENTRIES_VISITED` before and after this search. The difference is roughly the
-number of dead entries that the search had to pass.
+1. `_ENTRIES_VISITED` before the search.
+2. The first ready message of each priority. The recursion starts at the highest priority, and each
+   step finds the first message of the next lower one.
+3. `_ENTRIES_VISITED` after the search. The increase is roughly the number of dead entries.
 """
 _READY_SCAN: Final = re.compile(
     r"FROM \S+\.mqlite_messages(?: AS this)?\s+"
@@ -143,7 +144,11 @@ class ScanRanges(NamedTuple):
 @cache
 def rewrite_claim_with_floors(sql: str, parameter_count: int, schema: str) -> str:
     """Replaces a claim's one index scan with a scan for each of the `ScanRanges`. The new statement
-    takes the four arrays of `ScanRanges` after its `parameter_count` original parameters."""
+    takes the four arrays of `ScanRanges` after its `parameter_count` original parameters.
+
+    `unnest` turns the arrays into one row for each range, and the LATERAL subquery scans that range
+    from its floor. The claim's LIMIT appears twice: for each range, and for the total.
+    """
     arrays = ", ".join(f"${parameter_count + number}::bigint[]" for number in range(1, 5))
     return _READY_SCAN.sub(
         rf"""FROM unnest({arrays}) AS span (high, low, first_at, first_seq), LATERAL (
@@ -189,12 +194,14 @@ class ScanFloors:
         self._last_claim_was_slow = False
         self.expected_message_count = 0
         [(visited_before, first_messages, visited_after)] = run_probe_query()
-        if visited_after - visited_before >= _MANY_DEAD_ENTRIES and self.ranges is None:
+        dead_entry_count = visited_after - visited_before
+        if dead_entry_count >= _MANY_DEAD_ENTRIES and self.ranges is None:
             # Before starting to use floors, count again. PostgreSQL cleans up as it scans: it flags
             # the dead entries that no transaction can see any more, and later scans skip them. So
             # the first query may already have solved the problem.
             started = monotonic()
             [(visited_before, first_messages, visited_after)] = run_probe_query()
+            dead_entry_count = visited_after - visited_before
         # A priority's floor is the earlier of two positions: its first ready message, and the last
         # message that this process claimed. Using the last claimed message gives a priority a floor
         # even while that priority has no ready message.
@@ -202,7 +209,7 @@ class ScanFloors:
         for priority, sort_at, seq in first_messages:
             position = (sort_at, seq)
             floor_by_priority[priority] = min(position, floor_by_priority.get(priority, position))
-        needs_floors = visited_after - visited_before >= _MANY_DEAD_ENTRIES
+        needs_floors = dead_entry_count >= _MANY_DEAD_ENTRIES
         self.ranges = ScanRanges.from_floors(floor_by_priority) if needs_floors else None
         self._probed_at = monotonic()
         self._probe_duration_s = self._probed_at - started
@@ -271,10 +278,11 @@ class FloorScanner:
                 rows = run_query(sql_with_floors, (*parameters, *ranges))
             if statement not in _SCANS_THAT_CLAIM_NOTHING:
                 floors.record_claim(rows, monotonic() - started)
-            # An empty result might have missed a message below a floor. So probe and scan again
-            # if a probe is due, but probe at most once for each statement.
+            # A scan from the floors that finds nothing may have missed a message below a floor.
+            # A probe would lower that floor, so probe and scan again, but probe at most once.
             may_have_missed = not rows and ranges is not None and not has_probed
-            if not (may_have_missed and floors.is_probe_due(after_empty_claim=True)):
+            should_rescan = may_have_missed and floors.is_probe_due(after_empty_claim=True)
+            if not should_rescan:
                 return rows
             floors.probe(run_probe_query)
             has_probed = True

@@ -24,8 +24,8 @@ SILENCE_BEFORE_CHECK_S = 10.0
 _MAX_UNREACHABLE_CHECKS: Final = 2
 """The call fails after this many checks that could not connect."""
 _MAX_INCONCLUSIVE_CHECKS: Final = 60
-"""The call fails after this many checks in a row that did not find its statement running. The limit
-is high, because a server that is full or refuses the login is still alive."""
+"""The call fails after this many checks in a row that could not learn the statement's state. The
+number is high, because a server that refuses the check's login may still be running the call."""
 
 _IS_WORKING: Final = """
     (state IS NULL OR state = 'disabled' OR (
@@ -67,7 +67,7 @@ class _Finding(Enum):
     """The result of one check. The values appear in the error message."""
 
     WORKING = "working"
-    LOST = "the server is not running the statement"
+    NOT_RUNNING = "the server is not running the statement"
     UNREACHABLE = "the server accepts no new connection"
     INCONCLUSIVE = "the server does not say whether it is running the statement"
 
@@ -136,7 +136,7 @@ class _Silence:
         finding = self._check_server()
         self._findings = [] if finding is _Finding.WORKING else [*self._findings, finding]
         if (
-            finding is _Finding.LOST
+            finding is _Finding.NOT_RUNNING
             or self._findings.count(_Finding.UNREACHABLE) >= _MAX_UNREACHABLE_CHECKS
             or len(self._findings) >= _MAX_INCONCLUSIVE_CHECKS
         ):
@@ -146,8 +146,9 @@ class _Silence:
 
     def _check_server(self) -> _Finding:
         connection = self._connection
-        if connection.open_check_connection is None:  # The check connection itself is silent.
-            return _Finding.LOST
+        if connection.open_check_connection is None:
+            # This is itself a check connection. Make its call fail, without opening a third one.
+            return _Finding.NOT_RUNNING
         try:
             checker = connection.open_check_connection(connection, _check_timeout_s())
         except psycopg.Error as error:
@@ -161,7 +162,11 @@ class _Silence:
             else:
                 min_statement_age_s = SILENCE_BEFORE_CHECK_S / 2
                 rows = checker.execute(_SELECT_ANY_WORKING_SESSION, (min_statement_age_s,))
-            return _Finding.WORKING if any(is_working for (is_working,) in rows) else _Finding.LOST
+            return (
+                _Finding.WORKING
+                if any(is_working for (is_working,) in rows)
+                else _Finding.NOT_RUNNING
+            )
         except psycopg.Error:
             return _Finding.INCONCLUSIVE
         finally:
@@ -170,7 +175,7 @@ class _Silence:
     def _give_up(self, reason: _Finding) -> None:
         """Closes the silent connection, and raises OperationalError."""
         connection = self._connection
-        if reason is _Finding.LOST and connection.open_check_connection is not None:
+        if reason is _Finding.NOT_RUNNING and connection.open_check_connection is not None:
             # The server may still have the session, whose transaction would keep its locks. End it.
             pid = connection.info.backend_pid
             application_name = connection.info.parameter_status("application_name")

@@ -144,10 +144,9 @@ def _disable_state_index(match: re.Match[str]) -> str:
 
 _STATE_CONDITION_RULE: Final = (r"AND ((?:\w+\.)?(?:state|phase)) = '", _disable_state_index)
 
-# While an old transaction is open, PostgreSQL cannot remove deleted rows, so they pile up in the
-# messages table. The planner does not count deleted rows, so it believes that the table is small.
-# For a join, the planner may then scan a whole index, which is slow. The next two rules therefore
-# replace joins with lookups by `seq`.
+# The next two rules replace joins with lookups by `seq`. For a join, the planner may scan a whole
+# index if it believes that the messages table is small. But it does not count deleted rows, which
+# pile up while an old transaction is open, so that scan can be very slow.
 _JOB_MESSAGE_JOIN_RULE: Final = (
     r"LEFT JOIN mqlite_messages AS m ON m\.seq = j\.seq(?! AND)",
     "LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true",

@@ -22,10 +22,10 @@ LOCK_SHARED: Final = "LOCK TABLE mqlite_catalogue IN ROW SHARE MODE"
 LOCK_SHARED_AS_CONDITION: Final = (
     "NOT EXISTS (SELECT FROM mqlite_catalogue WHERE false FOR KEY SHARE)"
 )
-"""Takes the same table lock as `LOCK_SHARED`, from within another statement's WHERE clause. The
-condition is always true, and locks no row."""
+"""Takes the same table lock as `LOCK_SHARED`, from within another statement's WHERE clause.
+`FOR KEY SHARE` takes that table lock even if no row matches. The condition is always true."""
 LOCK_EXCLUSIVE: Final = "LOCK TABLE mqlite_catalogue IN EXCLUSIVE MODE; SET LOCAL mqlite.alone = on"
-"""Takes the lock exclusively. It also turns on the custom setting `mqlite.alone`, which tells the
+"""Takes the lock exclusively. It also turns on the custom setting `mqlite.alone`, which shows the
 trigger below that the transaction has the exclusive lock."""
 EXCLUSIVE_WAIT_MS: Final = 250
 """The timeout for `LOCK_EXCLUSIVE`. It is short, because all new writers are blocked while that

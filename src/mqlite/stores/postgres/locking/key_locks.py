@@ -4,22 +4,17 @@ A key is a text, such as a deduplication id or the name of a FIFO group (a set o
 delivered in order). A key may have no row of its own, so this module locks a substitute until the
 transaction ends.
 
-The right substitute depends on who owns the transaction. mqlite's own transactions are short, so
-they may block unrelated keys for a moment. But an application can also call mqlite inside the
-application's transaction, which may stay open for a long time. Such a transaction must not block
-unrelated keys.
+There are three substitutes. Two are PostgreSQL advisory locks, which lock a number and not a row.
 
-There are three types of lock. Two are PostgreSQL advisory locks, which lock a number and not a row.
-
-- An *engine lock* is an exclusive advisory lock, chosen by the key's hash. There are only 1,024
-  engine locks, so unrelated keys can share a lock. For that reason, only mqlite's own transactions
-  take engine locks.
-- A *row lock* locks a row that stands for the key, in the table `mqlite_locks`. A row lock blocks
-  no other key, so an application's transaction may hold row locks. Unlike an advisory lock, a row
-  lock uses none of the server's shared memory.
-- A *legacy lock* is the advisory lock that mqlite 0.2 takes for the key, in exclusive mode.
-  Processes of version 0.2 may still run during an upgrade. The current version takes the lock in
-  shared mode, so its transactions block version 0.2, but do not block each other.
+- An *engine lock* is one of 1,024 exclusive advisory locks, chosen by the key's hash. It also
+  blocks unrelated keys that map to the same lock. So only the short transactions that mqlite's
+  engine opens itself take engine locks.
+- A *row lock* locks the key's row in the table `mqlite_locks`. It blocks no other key, and unlike
+  an advisory lock it uses none of the server's shared memory. So it suits keys that mqlite may have
+  to lock inside an application's transaction, which can stay open for a long time.
+- A *legacy lock* keeps out processes of mqlite 0.2, which may still run during an upgrade. They
+  take this advisory lock in exclusive mode. The current version takes it in shared mode, so its
+  transactions block version 0.2, but do not block each other.
 """
 
 from __future__ import annotations
@@ -39,21 +34,24 @@ class KeyLocks(NamedTuple):
 
     @classmethod
     def for_keys(cls, kind: LockKind, keys: Iterable[str], *, in_app_transaction: bool) -> KeyLocks:
-        """Returns the locks that these keys need. `kind` says what the keys name, such as FIFO
-        groups; see `LockKind`."""
+        """Returns the locks that keys of this kind need:
+
+        kind           the key is                                 legacy  engine     row
+        engine, named  locked only in mqlite's own transactions   yes     yes        no
+        unique         a job's unique key                         no      no         yes
+        group_send     a FIFO group that a message is sent to     yes     see below  yes
+        dedup, key     a deduplication id, or anything else       yes     no         yes
+        """
         key_set: frozenset[str] = frozenset(keys)
-        # An application's transaction never locks keys of the kinds "engine" and "named". So these
-        # keys may share a lock with unrelated keys, and need no row lock.
         if kind in ("engine", "named"):
             return cls(legacy_lock_keys=key_set, engine_lock_keys=key_set)
         row_keys = frozenset(row_lock_key(kind, key) for key in key_set)
-        # A "unique" key prevents duplicate jobs. Such a key needs no legacy lock, because a unique
-        # index already keeps version 0.2 from inserting a duplicate.
         if kind == "unique":
+            # No legacy lock: a unique index already keeps version 0.2 from inserting a duplicate.
             return cls(row_lock_keys=row_keys)
-        # All other kinds need a row lock and a legacy lock. A send to a FIFO group ("group_send")
-        # also takes the engine lock, so that no other transaction changes which message is first
-        # in the group. An application's transaction must never hold an engine lock, and skips it.
+        # A transaction that unblocks a group's next message takes the group's engine lock, but not
+        # its row lock. To keep such transactions out, a send takes the engine lock too, except in
+        # an application's transaction, which must never hold one.
         engine_keys = key_set if kind == "group_send" and not in_app_transaction else frozenset()
         return cls(legacy_lock_keys=key_set, engine_lock_keys=engine_keys, row_lock_keys=row_keys)
 
@@ -107,7 +105,8 @@ LOCK_ADVISORY: Final = f"""
             SELECT {_BUCKET_COUNT} + {_bucket_sql("name")} FROM unnest($2::text[]) AS name
              ORDER BY bucket) AS buckets
 """
-"""Takes the legacy locks for the keys in `$1`, and the engine locks for those in `$2`."""
+"""Takes the legacy locks for the keys in `$1`, and the engine locks for those in `$2`, in the order
+of their buckets. `count` only reduces the result to one row."""
 LOCK_ROWS: Final = """
     INSERT INTO mqlite_locks (hash)
     SELECT DISTINCT hashtextextended(name, 0) FROM unnest($3::text[]) AS name ORDER BY 1
@@ -121,8 +120,8 @@ LOCK_ROWS_THEN_ADVISORY: Final = f"""
 """Takes the locks of `LOCK_ROWS`, and then those of `LOCK_ADVISORY`.
 
 The order matters: the wait for a row lock can be long, and holding an engine lock meanwhile would
-block unrelated keys. The WHERE clause is always true. Its purpose is to make PostgreSQL take the
-row locks first.
+block unrelated keys. The WHERE clause is always true, but PostgreSQL must finish the INSERT to
+evaluate it, and so takes the row locks first.
 """
 TRY_ENGINE_LOCKS: Final = (
     f"SELECT 1 FROM unnest($1::text[]) AS name WHERE NOT {try_engine_lock_sql('name')}"

@@ -3,9 +3,8 @@
 A transaction either runs one of mqlite's *operations*, such as a send, or belongs to the
 application. mqlite can restart an operation, but not an application's transaction.
 
-Some statements need exclusive use of a *key*: a name, such as the name of a FIFO group. PostgreSQL
-cannot lock a name directly, so the transaction locks a substitute. `KeyLocks` chooses the
-substitutes for each key. Two types matter here:
+Some statements need exclusive use of a *key*, such as a deduplication id. PostgreSQL cannot lock a
+text, so the transaction locks a substitute, which `KeyLocks` chooses. Two types matter here:
 
 - A *row lock* locks a row of the table `mqlite_locks` that stands for the key.
 - An *engine lock* is a PostgreSQL advisory lock on the key's hash. Unrelated keys can share an
@@ -13,12 +12,12 @@ substitutes for each key. Two types matter here:
 
 There are two rules against deadlocks:
 
-1. A transaction that holds an engine lock never waits for another key. Suppose that an operation
-   holds the engine lock of key A, and finds that key B is taken. The operation restarts in a new
-   transaction, which begins by locking both A and B, in a fixed order. Locks that a transaction
-   takes at its beginning are its *initial locks*.
-2. If a statement might deadlock while it waits for a row, the statement gets a short lock timeout.
-   If the timeout expires, the operation is retried.
+1. Once an operation holds the engine lock of key A, it does not wait for a further key B, because
+   B's holder might be waiting for A. If B is taken, the operation rolls back and restarts. Its new
+   transaction begins by locking A and B together, in an order that all transactions share. These
+   are its *initial locks*.
+2. A statement also waits for the rows that it changes. Where that wait might deadlock, the
+   statement gets a short lock timeout. If the timeout expires, the operation is retried.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ from mqlite.engine.steps import Operation, Row
 from mqlite.errors import Unavailable
 from mqlite.stores.postgres.locking.key_locks import NO_LOCKS, TRY_ENGINE_LOCKS, KeyLocks
 
-_DEADLOCK_RISK_TIMEOUT_MS: Final = 150
+_SHORT_TIMEOUT_MS: Final = 150
 """The lock timeout of a statement that might deadlock. PostgreSQL takes much longer to detect a
 deadlock, so this timeout lets the operation be retried sooner."""
 _SET_TIMEOUT: Final = "SELECT set_config('lock_timeout', $1, true)"
@@ -83,10 +82,11 @@ class TransactionLocker:
         self._fails_fast = operation is not None and operation.fail_fast_if_locked
         """Whether the operation has asked to raise Unavailable after a lock timeout, instead of
         being retried."""
-        self._initial_timeout_ms = timeout_ms
+        self._full_timeout_ms = timeout_ms
         self._current_timeout_ms = timeout_ms
         self._held = initial_locks
-        self._began_with_key_locks = initial_locks != NO_LOCKS
+        """The key locks that the transaction holds, once `take_initial_locks` has run."""
+        self._has_initial_locks = initial_locks != NO_LOCKS
         self._may_hold_job_rows = False
 
     def take_initial_locks(self) -> None:
@@ -102,21 +102,20 @@ class TransactionLocker:
         missing = needed.minus(self._held)
         if missing == NO_LOCKS:
             return
-        # Rule 1: do not wait while holding an engine lock. The transaction that we would wait for
-        # might itself be waiting for our engine lock.
-        may_wait = not self._held.engine_lock_keys
+        may_wait = not self._held.engine_lock_keys  # rule 1
         if may_wait:
-            self._set_timeout(self._initial_timeout_ms)  # undo any short timeout
+            self._set_timeout(self._full_timeout_ms)  # undo any short timeout
             self._take(missing)
         elif not self._try_take_without_waiting(missing):
             raise RestartWithLocks(self._held.plus(missing))
-        # An application can roll back to a savepoint, which releases locks without our knowledge.
-        # So in an application's transaction, take the locks again each time they are needed.
+        # Only an operation remembers its locks. An application can release locks unnoticed, by
+        # rolling back to a savepoint, so its transaction takes them again each time.
         if not self._in_app_transaction:
             self._held = self._held.plus(missing)
 
     def set_timeout_for_statement(self, *, uses_jobs_table: bool) -> None:
-        """Sets the lock timeout for the next statement.
+        """Applies rule 2 to the next statement. Before a writing operation first uses the jobs
+        table, this also sets the planner options of `_SET_TIMEOUT_AND_PLANNER`.
 
         The timeout is short in the two cases where waiting for a row might deadlock:
 
@@ -131,13 +130,13 @@ class TransactionLocker:
         if is_first_use_of_jobs:
             self._may_hold_job_rows = True
         timeout_ms = self._current_timeout_ms
-        if self._may_hold_job_rows or self._began_with_key_locks:
-            timeout_ms = min(self._initial_timeout_ms, _DEADLOCK_RISK_TIMEOUT_MS)
+        if self._may_hold_job_rows or self._has_initial_locks:
+            timeout_ms = min(self._full_timeout_ms, _SHORT_TIMEOUT_MS)
         if is_first_use_of_jobs:
             self._current_timeout_ms = timeout_ms
-            # Force index scans on the jobs table, and set the timeout in the same round trip.
             self._execute(_SET_TIMEOUT_AND_PLANNER, (str(timeout_ms),))
-        self._set_timeout(timeout_ms)  # does nothing if the timeout is already in effect
+        else:
+            self._set_timeout(timeout_ms)
 
     @property
     def gives_up_after_timeout(self) -> bool:
@@ -157,6 +156,8 @@ class TransactionLocker:
         try:
             self._execute(*wanted.build_statement())
         except LockNotAvailable as error:
+            # Fail fast only for a row lock, which an application may hold for a long time. An
+            # engine lock is released soon, so after that timeout the operation is retried.
             if self._fails_fast and wanted.row_lock_keys:
                 raise open_transaction_error("key") from error
             raise

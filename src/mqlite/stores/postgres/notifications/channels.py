@@ -29,8 +29,8 @@ FOLLOW_UP_WAKE_CODE: Final = str(_FOLLOW_UP_ID)
 """The wake code that asks background maintenance to run follow-ups. A *follow-up* is work that an
 application's transaction has postponed until after its commit."""
 FOLLOW_UP_DUE: Final = LIMIT_SLOT_DUE
-"""The name of the maintenance timer that runs follow-ups. Follow-ups share this timer with
-concurrency and rate limits, because one maintenance task handles both."""
+"""The name of the timer for the maintenance task that runs follow-ups. The same task also handles
+the concurrency and rate limits of jobs, which gave the timer its name."""
 
 NOTIFY_ENABLED_CONDITION: Final = "current_setting('mqlite.notify', true) IS DISTINCT FROM 'off'"
 """An SQL condition that is true unless the application has turned notifications off. An application
@@ -61,7 +61,7 @@ def common_channel(schema: str) -> str:
 
 def channel_for(common_channel_name: str, id_: int) -> str:
     """Returns the channel on which the waiters on an id are woken."""
-    # The ids form three ranges, and two constants of `WakeWaiters` mark where the ranges begin:
+    # The ids form three ranges. (The two constants are ids, despite "CHANNEL" in their names.)
     #   from 1                     queues, which are spread over many channels
     #   from FIRST_CHANNEL         frequent signals, which share one channel
     #   from FIRST_RARE_CHANNEL    rare signals, which use the common channel

@@ -96,6 +96,7 @@ class NotificationSender:
 
     def _send_batch(self, connection: Connection) -> None:
         """Sends everything that is pending. If the send fails, keeps it for the next attempt."""
+        # Other threads can add work at any moment, so clear only what this batch includes.
         codes = self._unsent_codes.copy()
         interrupts_listener = self.must_interrupt_listener
         self._unsent_codes -= codes

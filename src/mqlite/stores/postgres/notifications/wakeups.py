@@ -1,17 +1,18 @@
 """Wakes this process's waiters when another process commits something that they wait for.
 
-A *waiter* is a blocked thread or asyncio task. Each waiter waits on a numeric id. A *receiver*
-waits for messages, and uses the id of its queue. Other waiters use an id that stands for an event,
-such as the end of a job.
+A *waiter* is a blocked thread or asyncio task, and waits on a numeric id. A *receiver* waits for
+messages, on the id of its queue. Other ids stand for events, such as the end of a job.
 
-Processes use PostgreSQL's NOTIFY and LISTEN to tell each other which ids to wake. The ids are
-spread over many NOTIFY channels, so that a process can listen to only the channels that it needs.
-In this module's comments, "channel" always means a NOTIFY channel. Other modules also call a
-waiter's id a channel, as in the names `wake_channel`, `active_channels` and `effect.channel`.
+Each process runs two threads:
 
-Each process runs two threads. The *sender* notifies other processes of this process's commits. The
-*listener* receives notifications. Because a notification can be lost, the listener also *polls*: it
-regularly queries the database to find out which waiters to wake.
+- After a commit, the *sender* sends the ids to wake with PostgreSQL's NOTIFY. The ids are spread
+  over many NOTIFY channels.
+- The *listener* runs LISTEN on the channels that this process's waiters need, and wakes those
+  waiters. A notification can be lost, so the listener also *polls*: it regularly queries the
+  database to find out which waiters to wake.
+
+Here, "channel" means a NOTIFY channel, except in three imported names, where it means a waiter's
+id: `wake_channel`, `active_channels` and `effect.channel`.
 """
 
 from __future__ import annotations
@@ -77,8 +78,8 @@ class Wakeups:
         logger: logging.Logger | InterruptSafeLogger,
     ) -> None:
         self.polls_without_waiters = True
-        """Whether to poll every second even before this process has had a waiter. If False, the
-        listener then polls only when the process needs to read the server's clock again."""
+        """Whether to poll every second before the first waiter arrives. Such polls keep the cached
+        queues current. If False, they run only as often as the server's clock must be read."""
         self._connect = connect
         self._run_on_pooled_connection = run_on_pooled_connection
         self._poller = poller
@@ -135,7 +136,7 @@ class Wakeups:
                 thread.join(_POLL_S)
 
     def on_commit(self, effects: Sequence[Effect]) -> None:
-        """Tells other processes to wake all their waiters on the ids that a commit concerns.
+        """Makes other processes wake all their waiters on the ids that a commit concerns.
 
         `effects` describes what the committed transaction did. For example, if the transaction
         deleted a queue, all receivers of that queue must wake up.
@@ -152,8 +153,8 @@ class Wakeups:
     def _subscribe_for_waiter(self, id_: int) -> None:
         """Asks the listener to subscribe to the channel for a new waiter's id.
 
-        The listener may be blocked, waiting for notifications. In that case the sender interrupts
-        the listener through the private channel.
+        The listener must wake up to do that. Before the first waiter, it is blocked on the event
+        `_first_waiter_arrived`. Later it is blocked on its connection, so the sender must wake it.
         """
         channel = channel_for(self._common_channel, id_)
         if channel not in self._wanted_channels:
@@ -178,9 +179,8 @@ class Wakeups:
                     self._outages.disconnected_threads.discard("listener")
                     self._listen(connection)
             except psycopg.Error as error:
-                # If the connection completed a poll, the server may only have closed it for being
-                # idle, so reconnect immediately. Otherwise treat the error as an outage, and pause
-                # first.
+                # A failure before the first poll counts as an outage, so pause. A connection that
+                # has worked may only have been closed for being idle, so reconnect immediately.
                 if not self._has_polled_since_connect:
                     self._outages.pause_after_failure("listener", error)
 
@@ -197,9 +197,8 @@ class Wakeups:
             self._fall_back_to_polling(connection)
         self._is_polling_only = not gets_notifications
         subscribed_channels = {self._common_channel}
-        # The listener has missed any notification that was sent before its LISTEN. A normal poll
-        # would make up for that only for receivers. So request a *full* poll, which also covers the
-        # waiters on events.
+        # Notifications that were sent before a LISTEN are lost. So follow each LISTEN with a *full*
+        # poll, which also wakes the waiters on events. Other polls wake only receivers.
         self._poller.make_next_poll_full()
         while not self._stopped.is_set():
             new_channels = self._wanted_channels - subscribed_channels
