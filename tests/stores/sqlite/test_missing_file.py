@@ -17,6 +17,7 @@ import insight
 import mqlite
 from mqlite.stores.sqlite.admin import backup
 from mqlite.stores.sqlite.location import parse_location
+from mqlite.stores.sqlite.maintenance import checkpoints
 from patience import eventually, start
 
 Harm = Callable[[Path], object]
@@ -223,6 +224,20 @@ def test_a_damaged_log_is_not_checkpointed_into_the_file(
 def test_a_checkpoint_refuses_a_truncated_write_ahead_log(mq: mqlite.Embedded, path: Path) -> None:
     halve(beside(path, "-wal"))
     assert refused(insight.housekeeper(mq.core.store).checkpoint)
+
+
+@linux
+@pytest.mark.parametrize("take_write_lock", [False, True])
+def test_no_kind_of_checkpoint_writes_to_an_overwritten_file(
+    mq: mqlite.Embedded, path: Path, take_write_lock: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A large write-ahead log is copied in part before the write lock is taken.
+    monkeypatch.setattr(checkpoints, "_PRECOPY_BYTES", 0)
+    overwrite(path)
+    restored = path.read_bytes()
+    checkpointer = insight.housekeeper(mq.core.store)
+    was_refused = refused(lambda: checkpointer.checkpoint(take_write_lock=take_write_lock))
+    assert (was_refused, path.read_bytes() == restored) == (True, True)
 
 
 def test_checkpoints_and_vacuums_are_not_mistaken_for_damage(

@@ -232,11 +232,8 @@ class Checkpointer:
 
     def _copy_with_write_lock(self, wait_s: float) -> bool:
         """Returns whether the whole WAL was copied."""
-        # Check whether another program has overwritten the WAL or the database file. If so, `begin`
-        # below raises. A check after the copy would come too late: the checkpoint would have copied
-        # a damaged WAL, and its writes would hide the signs of the overwriting.
-        self._file_monitor.inspect_files()
         try:
+            self._require_intact_files()
             if wal_has_reached(self.wal_path, _PRECOPY_BYTES):
                 checkpoint_without_write_lock(self._writer_connection, self._checkpoint_connection)
             # While the writer connection has the write lock, no other can write or reset the WAL.
@@ -269,9 +266,9 @@ class Checkpointer:
 
     def _copy_without_write_lock(self) -> bool:
         """Returns whether the whole WAL was copied."""
-        self._file_monitor.inspect_files()
         commit_count = self._wal.commit_count
         try:
+            self._require_intact_files()
             total_frames, copied_frames = checkpoint_without_write_lock(
                 self._writer_connection, self._checkpoint_connection
             )
@@ -288,6 +285,15 @@ class Checkpointer:
             return False
         self._record_complete_checkpoint(commit_count)
         return True
+
+    def _require_intact_files(self) -> None:
+        """Raises sqlite3.Error if another program has moved or overwritten the database or its WAL.
+
+        Call this before copying. A checkpoint would damage an overwritten database, and its writes
+        would hide the signs of the overwriting.
+        """
+        self._file_monitor.inspect_files()
+        self._file_monitor.raise_if_lost()
 
     def _record_complete_checkpoint(self, commit_count: int) -> None:
         self._wal.commit_count_at_checkpoint = commit_count
