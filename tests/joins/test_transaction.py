@@ -297,8 +297,33 @@ def test_calls_on_the_queue_are_refused_inside_an_async_transaction(
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("sql", ["COMMIT", "commit;", " end ", "ROLLBACK", "BEGIN IMMEDIATE"])
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "COMMIT",
+        "commit;",
+        " end ",
+        "ROLLBACK",
+        "BEGIN IMMEDIATE",
+        "ABORT",
+        "/* app=shop */ COMMIT",
+        "-- save\nCOMMIT",
+        "COMMIT/**/",
+        "ROLLBACK -- to be safe",
+    ],
+)
 def test_only_the_block_ends_the_transaction(mq: mqlite.Embedded, sql: str) -> None:
     with pytest.raises(mqlite.InvalidArgument, match="its block"):
         end_by_sql(mq, sql)
     assert mq.stats("q").total == 0
+
+
+def test_comments_do_not_make_other_statements_end_the_transaction(mq: mqlite.Embedded) -> None:
+    with mq.transaction() as tx:
+        tx.send("q", "kept")
+        tx.execute("-- begin here\nSAVEPOINT s")
+        tx.send("q", "undone")
+        tx.execute("/* commit less */ ROLLBACK /* only a part */ TRANSACTION TO s")
+        with pytest.raises(mqlite.InvalidArgument, match="its block"):
+            tx.executemany("COMMIT", [()])
+    assert [message.text for message in mq.peek("q")] == ["kept"]

@@ -91,10 +91,7 @@ class LibsqlTransaction(BackendTransaction):
             self._raise_translated(error)
         return result
 
-    def executemany(self, sql: str, rows: Iterable[Parameters]) -> LibsqlCursor:
-        self._check_open()
-        # This refuses a statement that would end the transaction, and notes the use of savepoints.
-        self._savepoints.inspect_statement(sql)
+    def _executemany(self, sql: str, rows: Iterable[Parameters]) -> LibsqlCursor:
         return self._run_application_sql(sql, rows)
 
     def _execute(self, sql: str, parameters: Parameters) -> LibsqlCursor:

@@ -109,8 +109,7 @@ class PostgresTransaction(BackendTransaction):
             self._runner.clear_private_cache()
         return psycopg.Cursor(self._connection).execute(sql, parameters)
 
-    def executemany(self, sql: str, rows: Iterable[Parameters]) -> Any:
-        self._check_open()
+    def _executemany(self, sql: str, rows: Iterable[Parameters]) -> Any:
         cursor = psycopg.Cursor(self._connection)
         cursor.executemany(sql, rows)
         return cursor

@@ -134,6 +134,11 @@ class BackendTransaction(HeldTransaction):
         self._savepoints.inspect_statement(sql)
         return self._execute(sql, parameters)
 
+    def executemany(self, sql: str, rows: Iterable[Parameters]) -> Any:
+        self._check_open()
+        self._savepoints.inspect_statement(sql)
+        return self._executemany(sql, rows)
+
     def commit(self) -> None:
         self._check_open()
         try:
@@ -192,6 +197,10 @@ class BackendTransaction(HeldTransaction):
 
     @abstractmethod
     def _run(self, operation: Operation[T]) -> T: ...
+
+    @abstractmethod
+    def _executemany(self, sql: str, rows: Iterable[Parameters]) -> Any:
+        """Runs the caller's SQL for each row of parameters."""
 
     @abstractmethod
     def _execute(self, sql: str, parameters: Parameters) -> Any: ...

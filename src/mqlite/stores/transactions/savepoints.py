@@ -13,6 +13,7 @@ This module also refuses application SQL that would end the transaction early.
 
 from __future__ import annotations
 
+import re
 from typing import Final, TypeVar
 
 from mqlite.engine.effects import (
@@ -35,6 +36,14 @@ T = TypeVar("T")
 _INSERT_EFFECTS: Final = Sql.write("INSERT INTO mqlite_effects (effects) VALUES (?) RETURNING id")
 _SELECT_EFFECTS: Final = Sql.no_lock("SELECT effects FROM mqlite_effects WHERE id = ?")
 _DELETE_EFFECTS: Final = Sql.write("DELETE FROM mqlite_effects WHERE id = ?")
+
+_BLOCK_COMMENT: Final = r"/\*(?:(?!/\*|\*/).)*\*/"
+"""Matches `/* ... */`, but no nested comment: SQLite and PostgreSQL disagree on where that ends."""
+_GAP: Final = rf"(?:[\s;]|--[^\n]*\n|{_BLOCK_COMMENT})*"
+"""Matches the white space, semicolons and comments before a keyword."""
+_TRANSACTION_CONTROL: Final = re.compile(rf"(?is){_GAP}(BEGIN|COMMIT|END|ROLLBACK|ABORT)\b")
+_ROLLBACK_TO_SAVEPOINT: Final = re.compile(rf"(?is){_GAP}ROLLBACK{_GAP}(?:\w+\b{_GAP})?TO\b")
+"""Matches `ROLLBACK TO`, which may have a word such as TRANSACTION in the middle."""
 
 _StoredEffect = (
     WorkDue
@@ -67,11 +76,10 @@ class SavepointTracker:
         the transaction itself, at the end of the application's `with` block. Otherwise the effects
         of the earlier operations would never be applied.
         """
-        # Three words are enough to find the TO of `ROLLBACK [TRANSACTION] TO savepoint`.
-        words = sql.upper().replace(";", " ").split(maxsplit=3)
-        begins_or_commits = words[:1] in (["BEGIN"], ["COMMIT"], ["END"])
-        if begins_or_commits or (words[:1] == ["ROLLBACK"] and "TO" not in words):
-            raise InvalidArgument(f"{words[0]} is not allowed: the transaction ends with its block")
+        control = _TRANSACTION_CONTROL.match(sql)
+        if control and not _ROLLBACK_TO_SAVEPOINT.match(sql):
+            keyword = control[1].upper()
+            raise InvalidArgument(f"{keyword} is not allowed: the transaction ends with its block")
         self.has_seen_savepoint = self.has_seen_savepoint or "savepoint" in sql.lower()
 
     def wrap_to_store_effects(self, operation: Operation[T]) -> Operation[T]:

@@ -107,8 +107,7 @@ class SqliteTransaction(BackendTransaction):
             self._app_cursors.append(cursor)
         return cursor
 
-    def executemany(self, sql: str, rows: Iterable[Parameters]) -> sqlite3.Cursor:
-        self._check_open()
+    def _executemany(self, sql: str, rows: Iterable[Parameters]) -> sqlite3.Cursor:
         self._enable_check_constraints()
         return self.connection.executemany(sql, rows)
 
