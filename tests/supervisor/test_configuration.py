@@ -1,5 +1,6 @@
 """The supervisor uses the database and the credentials that the application uses."""
 
+import json
 import os
 from contextlib import ExitStack
 
@@ -62,6 +63,18 @@ def test_the_supervisor_restarts_when_a_new_child_uses_another_database(site):
         new.create_queue("q")
         site.write_settings(MQLITE_DB=str(site.folder / "new.db"))
         site.enqueue("return", "a")
+        assert new.wait_job(new.enqueue("q", json=["return", "b"]), timeout=PATIENCE_S) == "b"
+    assert "the application now uses another database; starting again" in site.log
+
+
+def test_the_supervisor_restarts_when_the_database_changes_while_its_processes_start(site):
+    site.mq.create_queue("q")
+    # The first child replaces the settings after it has read them.
+    site.move_settings_to_file(DOTENV + 'if os.path.exists("next"): os.replace("next", "dotenv")')
+    (site.folder / "next").write_text(json.dumps({"MQLITE_DB": str(site.folder / "new.db")}))
+    with mqlite.open(site.folder / "new.db") as new:
+        new.create_queue("q")
+        site.start("--processes", "2", app="shop:workers")
         assert new.wait_job(new.enqueue("q", json=["return", "b"]), timeout=PATIENCE_S) == "b"
     assert "the application now uses another database; starting again" in site.log
 

@@ -87,12 +87,9 @@ separately, and `counted_as` is a class constant."""
 
 def encode_outcome(outcome: Outcome) -> EncodedOutcome:
     """Encodes an outcome. An application's subclass is encoded as the built-in outcome that it
-    derives from."""
-    name = next(
-        name
-        for name, outcome_class in _OUTCOME_CLASSES.items()
-        if isinstance(outcome, outcome_class)
-    )
+    derives from. A direct subclass of `Outcome` completes the message."""
+    matches = (name for name, class_ in _OUTCOME_CLASSES.items() if isinstance(outcome, class_))
+    name = next(matches, "Complete")
     values = {attribute: getattr(outcome, attribute) for attribute in _OUTCOME_ATTRIBUTES[name]}
     if "delay" in values:
         # A delay can have several types, such as `timedelta`. Send it as a number of seconds.

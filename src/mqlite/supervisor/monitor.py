@@ -86,7 +86,6 @@ class Monitor:
         self._check_timer = pool.dispatcher.watchdog.add(self._on_check_timer)
         self.wake = self._check_timer.wake
         """Makes the watchdog check the children now."""
-        self._had_ready_child = False
         self._log_relay.wakeup_callbacks.append(self.wake)
         if ready_child is not None:
             self._add_child(ready_child)
@@ -305,14 +304,13 @@ class Monitor:
         difference = ""
         if not hello.has_same_queues_and_pool(self._pool.first_hello):
             difference = "declares other queues or options"
-        elif self._had_ready_child:
+        elif hello is not self._pool.first_hello:
             # A later child may have read newer credentials, which the supervisor then uses too.
             uses_same_database = self._pool.shared.adopt_connection_settings(
                 hello.connection_settings
             )
             if not uses_same_database:
                 difference = "uses another database"
-        self._had_ready_child = True
         if difference:
             child.retire()
             self._pool.dispatcher.stop_with_error(ChildConfigurationChanged(difference))
