@@ -61,6 +61,16 @@ def reraise_if_interrupt(error: OSError) -> None:
         raise error
 
 
+class SuppressSystemErrors:
+    """Like `contextlib.suppress(OSError)`, but lets interrupts pass; see `reraise_if_interrupt`."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool:
+        return isinstance(error, OSError) and error.errno is not None
+
+
 class InterruptibleEvent(threading.Event):
     """An event that remains usable if an interrupt occurs in one of its methods. After such an
     interrupt, `wait` may return False before its timeout has passed."""

@@ -16,6 +16,7 @@ from typing import Any, Final
 from mqlite.errors import Unavailable
 from mqlite.observation.schema import Pool
 from mqlite.observation.storage import StorageMeter
+from mqlite.runtime.interrupts import reraise_if_interrupt
 from mqlite.stores.backlog import Backlog
 from mqlite.stores.sqlite.connection import FREE_SPACE_WARNING_BYTES, LOG_RESET_WARNING, read_pragma
 from mqlite.stores.sqlite.file.disk_reserve import DiskReserve
@@ -68,7 +69,8 @@ def _database_bytes(path: Path | None) -> int | None:
     """Returns the bytes on disk, or None if the database is in memory or its file is gone."""
     try:
         return bytes_on_disk(path) if path is not None and path.exists() else None
-    except OSError:
+    except OSError as error:
+        reraise_if_interrupt(error)
         return None
 
 

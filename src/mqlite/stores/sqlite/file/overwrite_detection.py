@@ -14,10 +14,10 @@ from __future__ import annotations
 
 import os
 import struct
-from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from mqlite.runtime.interrupts import SuppressSystemErrors
 from mqlite.stores.sqlite.inode import InodeLock, file_identity
 
 DATABASE_SUFFIX: Final = ""
@@ -148,7 +148,7 @@ class OverwriteDetector:
             salt_offsets.add(wal.offset_of(previous.frame_count) + _FRAME_SALTS_OFFSET)
         # A failure to open the WAL is no evidence of damage. Closing the WAL is safe, because
         # SQLite holds no locks on that file.
-        with suppress(OSError), open(self._wal_path, "rb", buffering=0) as file:
+        with SuppressSystemErrors(), open(self._wal_path, "rb", buffering=0) as file:
             if file_identity(file.fileno()) != self._wal_identity:
                 return True  # another file has replaced the WAL, which `presence.py` reports
             if os.fstat(file.fileno()).st_size < wal.offset_of(wal.frame_count + 1):

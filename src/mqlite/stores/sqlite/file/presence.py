@@ -9,6 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
+from mqlite.runtime.interrupts import reraise_if_interrupt
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.sqlite.failures import FileLost
 from mqlite.stores.sqlite.file.overwrite_detection import (
@@ -102,5 +103,6 @@ class FilePresenceMonitor:
             return "" if file_identity(file) == original_identity else _REPLACED
         except (FileNotFoundError, NotADirectoryError):
             return _GONE
-        except OSError:  # other errors do not show that the file has moved
+        except OSError as error:  # other errors do not show that the file has moved
+            reraise_if_interrupt(error)
             return ""

@@ -14,13 +14,12 @@ import os
 import struct
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from functools import cache
 from io import FileIO
 from pathlib import Path
 from typing import Final
 
-from mqlite.runtime.interrupts import reraise_if_interrupt
+from mqlite.runtime.interrupts import SuppressSystemErrors, reraise_if_interrupt
 
 # The format is described at https://sqlite.org/fileformat2.html#walformat.
 _HEADER: Final = struct.Struct(">8xI4x8s8x")
@@ -61,7 +60,7 @@ def wal_has_reached(wal: Path, size_bytes: int) -> bool:
 def sync_wal(wal: Path) -> None:
     """Waits until the WAL is on disk. Does not block other writers, and ignores errors."""
     sync = getattr(os, "fdatasync", os.fsync)
-    with suppress(OSError), FileIO(wal) as file:
+    with SuppressSystemErrors(), FileIO(wal) as file:
         sync(file.fileno())
         sync(file.fileno())  # again, for the frames that were written during the first sync
 
@@ -69,7 +68,7 @@ def sync_wal(wal: Path) -> None:
 def start_background_wal_sync(wal: Path) -> None:
     """Asks the kernel to start writing the WAL to disk, if the system supports that."""
     if (sync_file_range := _load_sync_file_range()) is not None:
-        with suppress(OSError):
+        with SuppressSystemErrors():
             (file,) = map(FileIO, (wal,))  # safe from Ctrl-C, as in `wal_has_reached`
             with file:
                 sync_file_range(file.fileno(), 0, 0, _SYNC_FILE_RANGE_WRITE)  # 0, 0: the whole file

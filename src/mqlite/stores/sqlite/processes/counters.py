@@ -31,6 +31,7 @@ from typing import Final
 from mqlite.engine.effects import CountMessageEvent
 from mqlite.observation.recorder import StoreMeters
 from mqlite.observation.vocabulary import FILTER_EVENTS, MESSAGE_EVENTS, STORAGE_BUCKET_BOUNDS_S
+from mqlite.runtime.interrupts import SuppressSystemErrors
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.sqlite.companion_files import CompanionFile
 from mqlite.stores.sqlite.processes.registry import iter_slot_files, slot_suffix
@@ -128,10 +129,8 @@ class SharedCounters:
         """
         with self._lock:
             if (record := self._records_by_key.get(key)) is None:
-                try:
+                with SuppressSystemErrors(), suppress(ValueError):
                     record = self._next_record()
-                except (OSError, ValueError):
-                    record = None
                 # `record` is None after an error. It is an empty view if another thread has just
                 # unmapped the file by calling `detach`. Use a substitute in both cases.
                 if not record:

@@ -17,6 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from mqlite.runtime.interrupts import SuppressSystemErrors
 from mqlite.stores.sqlite.companion_files import CompanionFile
 
 STATE_FILE_SUFFIX: Final = "-state"
@@ -80,7 +81,8 @@ class SharedMemoryState:
         # Use a new descriptor, on which no file lock is held. A forked child inherits the mapping
         # and its descriptor, so the child would keep such a lock alive.
         with (
-            suppress(OSError, ValueError),
+            SuppressSystemErrors(),
+            suppress(ValueError),
             CompanionFile(database, STATE_FILE_SUFFIX, create=False) as file,
         ):
             if file.size >= SHARED_MEMORY_BYTES:
