@@ -35,7 +35,7 @@ UNRECORDED = """
 import sys
 from mqlite.cli import main
 from mqlite.receiver.dispatcher.heartbeats import Heartbeats
-Heartbeats.record_attempt = Heartbeats._report = lambda *_: None
+Heartbeats.record_attempt = Heartbeats._report = lambda *_, **__: None
 sys.exit(main())
 """
 
