@@ -250,7 +250,7 @@ def test_a_settlement_in_another_thread_of_the_handler_is_waited_for(
     def wait_too_late(claim: Claim, callback: Callable[[], object]) -> bool:
         returned.set()
         assert ended.wait(10)
-        return after_settling(claim, callback)
+        return call_when_settlement_ends(claim, callback)
 
     def complete_later(request: Request[Any]) -> Any:
         if isinstance(request, settling.Complete):
@@ -271,9 +271,9 @@ def test_a_settlement_in_another_thread_of_the_handler_is_waited_for(
         return Returned
 
     returned, begun, ended = threading.Event(), threading.Event(), threading.Event()
-    after_settling = Claim.after_settling
+    call_when_settlement_ends = Claim.call_when_settlement_ends
     if ends_just_before_the_wait:
-        monkeypatch.setattr(Claim, "after_settling", wait_too_late)
+        monkeypatch.setattr(Claim, "call_when_settlement_ends", wait_too_late)
     do = mq.do
     monkeypatch.setattr(mq, "do", complete_later)
     receiver = mq.receiver("q")

@@ -47,7 +47,9 @@ def test_a_claim_is_settled_once_and_never_after_its_lease(seed):
                 case "time":
                     clock.advance(rng.randrange(600))
                 case "wait" if len(waited) == waiting:
-                    waits = claim.after_settling(lambda c=claim, w=waited: w.append(c.state))
+                    waits = claim.call_when_settlement_ends(
+                        lambda c=claim, w=waited: w.append(c.state)
+                    )
                     assert waits == (before is ClaimState.SETTLING)
                     waiting += waits
                 case "mark_lost" | "cancel" as event:

@@ -16,7 +16,7 @@ def random_event(child, rng, now):
         [
             "mark_ready",
             "mark_ready",
-            "record_message",
+            "record_sign_of_life",
             "record_stall",
             "retire",
             "deadline",
@@ -25,17 +25,17 @@ def random_event(child, rng, now):
             "disconnect",
         ]
     ):
-        case "mark_ready" | "record_message" | "record_stall" as event:
+        case "mark_ready" | "record_sign_of_life" | "record_stall" as event:
             getattr(child, event)(now)
         case "retire" if rng.random() < 0.5:
             child.retire()
         case "deadline" if rng.random() < 0.3:
             child.schedule_kill(now + rng.randrange(5000), "a handler has not stopped")
-            child.note_overdue(True, may_cancel_kill=True)
+            child.record_overdue_or_cancel_kill(True, may_cancel_kill=True)
         case "memory" if rng.random() < 0.3:
             child.schedule_kill_if_over_memory(now, 300, rng.choice([50, 150, 300]), 100, 2000)
         case "spare":
-            child.note_overdue(False, may_cancel_kill=True)
+            child.record_overdue_or_cancel_kill(False, may_cancel_kill=True)
         case "disconnect" if rng.random() < 0.2:
             child.connected = False
 
@@ -76,7 +76,7 @@ def test_neighbors_are_spared_if_an_overdue_handler_stops_after_all():
     child = ChildLifecycle(0)
     child.mark_ready(0)
     child.schedule_kill(30_000, "a handler has not stopped")
-    child.note_overdue(True, may_cancel_kill=True)
-    child.note_overdue(False, may_cancel_kill=True)
+    child.record_overdue_or_cancel_kill(True, may_cancel_kill=True)
+    child.record_overdue_or_cancel_kill(False, may_cancel_kill=True)
     assert child.next_action(60_000, is_running_handler=True, has_pending_work=True) is None
     assert child.next_action(61_000, is_running_handler=False, has_pending_work=False) == "exit"

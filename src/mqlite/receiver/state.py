@@ -255,7 +255,7 @@ class Claim:
         """True unless the message is already settled with an outcome other than `Complete`."""
         return not self.settled or isinstance(self.outcome, Complete)
 
-    def after_settling(self, callback: Callable[[], object]) -> bool:
+    def call_when_settlement_ends(self, callback: Callable[[], object]) -> bool:
         """Arranges for `callback` to be called when the settlement in progress ends. Returns False,
         and does nothing, if no settlement is in progress."""
         with self._lock:

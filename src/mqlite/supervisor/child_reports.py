@@ -64,7 +64,7 @@ class ChildReportReader:
                 # child is stuck.
                 self._pool.shared.log_relay.record_acknowledgement(child, frame.count)
                 continue
-            child.record_message(now)  # marks the child as responsive
+            child.record_sign_of_life(now)  # marks the child as responsive
             if isinstance(frame, protocol.MessageCompleted):
                 completions.append(frame)
             elif isinstance(frame, protocol.AttemptEnded):

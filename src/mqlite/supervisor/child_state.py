@@ -119,7 +119,7 @@ class ChildLifecycle:
         self.ready_at = now
         self._transition("become_ready")
 
-    def record_message(self, now: int) -> None:
+    def record_sign_of_life(self, now: int) -> None:
         """Records that the child has sent a sign of life, which ends a stall."""
         self.last_heard_at = now
         self._transition("respond")
@@ -144,7 +144,7 @@ class ChildLifecycle:
     def schedule_immediate_kill(self, reason: str) -> None:
         self.schedule_kill(at=0, reason=reason)
 
-    def note_overdue(self, is_overdue: bool, *, may_cancel_kill: bool) -> None:
+    def record_overdue_or_cancel_kill(self, is_overdue: bool, *, may_cancel_kill: bool) -> None:
         """Records whether the child has an overdue handler. Cancels the kill if it no longer does.
 
         The supervisor schedules a kill when a handler becomes overdue, because nothing else can

@@ -111,7 +111,7 @@ class ChildHealthChecker:
             if not child.retired or has_unstarted:
                 self._child_control.retire(child, reason)
             self._schedule_kill(child, overdue, other_running, reason, now)
-        child.note_overdue(
+        child.record_overdue_or_cancel_kill(
             bool(overdue), may_cancel_kill=not self._child_control.killing_for_shutdown
         )
 

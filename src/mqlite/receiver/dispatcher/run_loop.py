@@ -305,7 +305,7 @@ class Dispatcher:
         again when that settlement has ended. If the lease is lost, the outcome is dropped.
         """
         resubmit = partial(self.submit_outcomes, batch, [(claim, outcome)])
-        will_resubmit_later = claim.after_settling(resubmit)
+        will_resubmit_later = claim.call_when_settlement_ends(resubmit)
         if will_resubmit_later:
             return
         if not claim.settled and claim.lost:
