@@ -1,7 +1,7 @@
 """The paths that are not queue operations.
 
 The discovery card (a JSON description of the broker at `/`), the health checks and the OpenAPI
-document need no token. `GET /metrics` needs a monitor's or an administrator's.
+document need no token. `GET /metrics` needs the "observe" permission.
 """
 
 from __future__ import annotations

@@ -8,8 +8,8 @@ that `peek` returns. Three measures are tried in order, until the result fits:
 - Drop items from the end of the main list. A tool that locks messages instead keeps every message,
   and reduces the later ones to the fields that are needed to settle them.
 
-Each measure adds a *note* to the result's `omitted` list, which tells the agent how to get the
-rest.
+Each measure adds a *note* to the result's `omitted` list. A note says what is missing and how to
+get it, such as "12 more queues; call again with offset: 40".
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ def build_attempt_report(
 def attach_attempt_report(
     request: Request[Any], batch: Batch | None, message: BaseMessage, now: int
 ) -> Request[Any]:
-    """Returns a copy of a settlement that the handler requested itself, with a report added.
+    """Returns a copy of `request` with a report added, when a handler settles its own message.
 
     Every failure gets a report. If an exception is currently being handled, the report describes
     it. Other settlements get a report only if the message is a job. A request that needs no report,

@@ -26,8 +26,8 @@ class SetValue(Request[int]):
 
 
 class GetValues(WatchRequest[list[StoredValue]]):
-    """Returns the values whose versions differ from the `known` ones, and waits if there is
-    none."""
+    """Returns the values whose versions differ from the `known` ones. If no version differs, it
+    waits for a change."""
 
     keys: list[str] = []
     known: dict[str, Int64] = {}

@@ -38,7 +38,7 @@ _BUSY_CHECK_INTERVAL_MS: Final = 25
 """The interval between checks while any work is pending, or a child cannot take work."""
 _RECENTLY_BUSY_CHECK_INTERVAL_MS: Final = 100
 """The interval between checks shortly after a job has ended, when another job is likely to follow.
-That job can wait this long for its first check, so `send` need not wake the watchdog thread."""
+The next check is then soon enough for the new job, so `send` need not wake the watchdog thread."""
 _IDLE_CHECK_INTERVAL_MS: Final = 1000
 _REFUSED_LOGIN_RESTART_MS: Final = 3000
 """If the database refuses the supervisor's login, a main child that has been ready for this long is
@@ -295,7 +295,7 @@ class Monitor:
         the dispatcher with an error if the child's configuration differs from the first child's."""
         hello = child.hello
         assert hello is not None
-        child.process.pid = hello.pid
+        child.process.pid = hello.pid  # on Windows, the started process may be only a launcher
         child.initial_memory_bytes = child.process.resident_memory_bytes()
         self.wake()
         child.mark_ready(self._now())

@@ -10,8 +10,13 @@ A task can pause, for example to sleep for a day, without occupying a worker. Th
 1. The task calls a waiting function, such as a sleep. That function saves a `ParkOutcome` in the
    task's context, and raises `Parked` to leave the task's function.
 2. The handler catches `Parked`, and returns the saved outcome to the worker.
-3. When the wait is over, the task's function runs again from its start. The database has a record
+3. When the wait is over, the task's function runs again from its start. The database has a *record*
    of how the wait ended, so this time the waiting function does not pause.
+
+A record can make the job fail. For example, it says that the wait timed out, so the waiting
+function raises an error, in this run and in every later one. The handler marks such a record as the
+cause of the failure. If a user then retries the job, mqlite resets the record, and the job waits
+again.
 """
 
 from __future__ import annotations
@@ -69,12 +74,10 @@ def build_task_route(
                     result = asyncio.run(result)
             except BaseException as error:
                 if not _is_parking(context, error):
-                    # The error may come from a wait's record, such as "this wait timed out". Every
-                    # later run would read that record and fail again. Marking the record allows a
-                    # manual retry of the job to discard the timeout, and wait again.
                     context._mark_records_that_caused(error)
                     _raise_translated_error_if_any(error, context, retry_policy)
                     raise
+            # A returned `Reject` fails the job, just like a raised one.
             if not context._park_outcome and isinstance(result, Reject):
                 context._mark_records_that_caused(result)
             # If the task has asked to park, park it, even if it caught `Parked` and returned.
@@ -112,7 +115,7 @@ def build_task_route(
 
 
 def _is_parking(context: TaskContext, error: BaseException) -> bool:
-    """Returns whether the exception only unwinds a task that waits, and so is not a failure."""
+    """Returns whether the task raised the exception only in order to park, and has not failed."""
     return bool(context._park_outcome) and is_only_parked(error)
 
 

@@ -8,8 +8,9 @@ A dependent is a job that runs after other jobs, its predecessors. Suppose that 
 2. A is retried. This module moves B's message back to its queue, gives B its key back, and makes B
    wait for A again.
 
-A job and its message share one sequence number, `seq`. A job's state is called its *phase*. For
-example, a job that waits for its predecessors has the phase "blocked".
+A *failure handler* is a special dependent, which runs only if a predecessor fails.
+
+A job and its message share one sequence number, `seq`. A job's state is called its *phase*.
 
 The generators here yield SQL to the store, which runs the SQL and sends back the rows; see
 `engine/steps.py`.
@@ -83,7 +84,8 @@ RESTORE_JOBS: Final = Sql.write(f"""
            finished_at = 0, forget_at = 0, error = '', arguments = NULL
      WHERE {_SEQ_IN_LIST}
 """)
-"""Makes canceled dependents unfinished again, by resetting their phase.
+"""Makes canceled dependents unfinished again. A job gets the phase 'blocked' (waiting for its
+predecessors), or 'open' if its message must first wait for its due time.
 
 `waiting_for` is set to the number of all the job's predecessors. `_update_blocked_jobs` later
 subtracts the predecessors that have already ended.
@@ -93,14 +95,12 @@ subtracts the predecessors that have already ended.
 def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[RestoreOutcome]:
     """Restores the canceled dependents of the retried jobs, if those dependents can still run.
 
-    `retried_seq_by_id` maps the id of each retried job to its sequence number. Most retried jobs
-    have failed. However, the application may also retry a canceled dependent directly, and this
-    function then restores that dependent too.
+    `retried_seq_by_id` maps the id of each retried job to its sequence number. A retried job is
+    either a failed job (A in the module's example) or itself a canceled dependent (B).
 
     The retried and restored jobs get their unique keys back, unless other jobs have taken the keys.
     """
     canceled = yield from dependents.find_canceled_dependents(retried_seq_by_id)
-    retried_seqs = {*retried_seq_by_id.values()}
     # Lock the unique keys and FIFO groups first, and the rows of the predecessors last. Otherwise
     # this transaction would keep a predecessor locked while it waits for a key or a group.
     free_key_by_seq = yield from _lock_keys_and_find_free(
@@ -113,36 +113,54 @@ def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[Rest
         # Read the dependents again, because they may have changed before they were locked.
         canceled = yield from dependents.find_canceled_dependents(retried_seq_by_id)
 
-    # Several jobs may have held the same key at different times, but only one can get it back. The
-    # failed jobs come first, oldest first. The next loop gives the remaining keys to dependents.
-    owner_seq_by_key: dict[UniqueKey, int] = {}
-    failed_seqs = retried_seqs - {dependent.seq for dependent in canceled}
-    for seq in sorted(failed_seqs):
-        if key := free_key_by_seq.get(seq):
-            owner_seq_by_key.setdefault(key, seq)
+    failed_seqs = {*retried_seq_by_id.values()} - {dependent.seq for dependent in canceled}
+    key_owners = _KeyOwners(free_key_by_seq)
+    for seq in sorted(failed_seqs):  # failed jobs take their keys before dependents, oldest first
+        key_owners.try_give_key_back(seq)
+    restorable = _choose_restorable(canceled, queues, phase_by_id, key_owners)
 
-    # Decide which dependents to restore. `canceled` lists each job after its predecessors. Suppose
-    # that C runs after B, and both were canceled. If the loop chooses B, it sets B's phase to
-    # "blocked" in `phase_by_id`. When the loop reaches C, B no longer counts as canceled.
+    yield from _restore_messages_and_jobs(restorable, queues)
+    if owner_seqs := [*key_owners.seq_by_key.values()]:
+        yield ExecuteMany(RETAKE_KEYS, [(json.dumps(owner_seqs),)])
+    yield from _update_blocked_jobs(restorable)
+    return _summarize(canceled, restorable)
+
+
+class _KeyOwners:
+    """Decides, in memory, which jobs get their unique keys back. Several jobs may have held the
+    same key at different times, and only the first to try gets it."""
+
+    def __init__(self, free_key_by_seq: Mapping[int, UniqueKey]) -> None:
+        self._free_key_by_seq = free_key_by_seq
+        self.seq_by_key: dict[UniqueKey, int] = {}
+
+    def try_give_key_back(self, seq: int) -> bool:
+        """Makes the job the owner of its former key, if that is free. Returns whether it did."""
+        key = self._free_key_by_seq.get(seq)
+        if key is None:
+            return False
+        owner_seq = self.seq_by_key.setdefault(key, seq)
+        return owner_seq == seq
+
+
+def _choose_restorable(
+    canceled: Sequence[CanceledDependent],
+    queues: Mapping[int, Queue],
+    phase_by_id: dict[str, str],
+    key_owners: _KeyOwners,
+) -> list[CanceledDependent]:
+    """Returns the dependents to restore, and records them in `phase_by_id` and `key_owners`."""
     restorable = []
     for dependent in canceled:
         if not _can_run(dependent, queues.get(dependent.queue_id), phase_by_id):
             continue
-        key = free_key_by_seq.get(dependent.seq)
-        if key is not None:
-            owner_seq_by_key.setdefault(key, dependent.seq)
-        gets_key_back = key is not None and owner_seq_by_key[key] == dependent.seq
-        # A dependent whose key now belongs to another job would repeat that job's work.
-        is_duplicate = not gets_key_back and _key_identifies_its_work(dependent)
-        if not is_duplicate:
-            phase_by_id[dependent.id] = "blocked"
+        got_key_back = key_owners.try_give_key_back(dependent.seq)
+        if got_key_back or not _needs_its_key(dependent):
             restorable.append(dependent)
-
-    yield from _restore_messages_and_jobs(restorable, queues)
-    if owner_seq_by_key:
-        yield ExecuteMany(RETAKE_KEYS, [(json.dumps([*owner_seq_by_key.values()]),)])
-    yield from _update_blocked_jobs(restorable)
-    return _summarize(canceled, restorable)
+            # This job's own dependents come later in the list. They can run only if this job no
+            # longer counts as canceled.
+            phase_by_id[dependent.id] = "blocked"
+    return restorable
 
 
 def _lock_keys_and_find_free(seqs: Sequence[int]) -> OperationSteps[dict[int, UniqueKey]]:
@@ -213,18 +231,17 @@ def _can_run(
     if "deleted" in predecessor_phases:
         return False
     if dependent.is_failure_handler:
-        # A failure handler is a dependent that runs only if a predecessor fails. So at least one
-        # predecessor must have failed, or must still be unfinished.
+        # At least one predecessor must have failed, or be unfinished and so still able to fail.
         return bool(predecessor_phases - {"completed", "canceled"})
     return predecessor_phases.isdisjoint(("failed", "canceled"))
 
 
-def _key_identifies_its_work(dependent: CanceledDependent) -> bool:
-    """Whether another job with the dependent's former key would be a duplicate of the dependent.
+def _needs_its_key(dependent: CanceledDependent) -> bool:
+    """Whether the dependent must stay canceled if another job has taken its unique key.
 
-    That is normally so: the key ends with a digest (a hash) of the predecessors, so both jobs would
-    do the same work after the same jobs. The result is False if the dependent had no key, or a key
-    from mqlite 0.2, which has no digest.
+    A dependent's key ends with a digest (a hash) of its predecessors. So a job with the same key
+    does the same work after the same jobs, and restoring the dependent would repeat that work. This
+    does not apply to a dependent without a key, or to a key from mqlite 0.2, which has no digest.
     """
     return DIGEST_SEPARATOR in dependent.former_key
 

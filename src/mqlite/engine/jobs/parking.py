@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, CountMessageEvent, WorkDue
@@ -52,7 +52,8 @@ INSERT_WAIT: Final = Sql.write("""
 """Starts a wait, and returns its id. If the job already has a wait of this name and kind, that wait
 is restarted only if it has timed out. Otherwise nothing changes, and no row is returned.
 
-A restarted wait must keep its `value`, which counts its timeouts."""
+A restart clears `fatal`, the flag that the wait made the job fail. It must not reset the column
+`value`, which counts the wait's timeouts."""
 SELECT_WAIT: Final = Sql.no_lock(f"""
     SELECT c.id, c.due_at, CASE WHEN c.state <> 'waiting' OR {waits.WAIT_IS_OVER_SQL} THEN 1 ELSE 0 END
       FROM mqlite_checkpoints AS c WHERE c.job_id = ? AND c.name = ? AND c.kind = ?
@@ -80,6 +81,12 @@ for weeks and then failed could lose its message immediately.
 CLEAR_TTL: Final = Sql.write("UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE seq = ?")
 
 
+class _PendingWait(NamedTuple):
+    id: int
+    due_at: int
+    """The deadline, or 0 for none."""
+
+
 @operation(is_settlement=True)
 def park(
     queue_name: str, seq: int, token: str, kind: str, name: str, duration_ms: int
@@ -89,7 +96,8 @@ def park(
     `kind` is one of:
     - "sleep": the job waits for `duration_ms`.
     - "wait": the job waits for the signal `name`. `duration_ms` is the timeout, or 0 for none.
-    - "": the job waits for nothing, and goes straight back into its queue.
+    - "": the job waits for nothing, and goes straight back into its queue. A worker that is
+      stopping uses this to let another worker continue the job.
     """
     if kind:
         check_choice("kind", kind, ("sleep", "wait"))
@@ -146,27 +154,40 @@ def _park(
     if not job_id:
         raise checkpoints.not_a_job_error(seq)
 
-    must_wait = False
+    wait = None
     if has_wait:
-        has_deadline = kind == "sleep" or duration_ms != 0
-        new_due_at = now + duration_ms if has_deadline else 0
-        started_rows = yield Statement(
-            INSERT_WAIT, (job_id, kind, name, now, new_due_at, len(children))
-        )
-        if started_rows and children:
-            [(gather_id,)] = started_rows
-            yield from child_jobs.enqueue_children(job_id, gather_id, children, max_bytes)
-        # Read the wait back. If an earlier run of the job stored it, the old deadline applies.
-        [(wait_id, due_at, is_over)] = yield Statement(SELECT_WAIT, (job_id, name, kind))
-        deadline_has_passed = 0 < due_at <= now
-        must_wait = not (is_over or deadline_has_passed)
-
-    if must_wait:
-        yield from _park_job_and_message(queue, seq, wait_id, due_at, now)
+        wait = yield from _store_wait(job_id, kind, name, duration_ms, children, max_bytes, now)
+    if wait is not None:
+        yield from _park_job_and_message(queue, seq, wait.id, wait.due_at, now)
     else:
         yield ExecuteMany(CLEAR_TTL, [(seq,)])
         yield from lease_release.release(queue, [(seq, token)], now)
     yield receipts.final_insert_statement(seq, request_digest, now)
+
+
+def _store_wait(
+    job_id: str,
+    kind: str,
+    name: str,
+    duration_ms: int,
+    children: Sequence[OutJob],
+    max_bytes: int,
+    now: int,
+) -> OperationSteps[_PendingWait | None]:
+    """Stores the wait and enqueues any children, unless an earlier run of the job did. Returns the
+    wait, or None if it is already over."""
+    has_deadline = kind == "sleep" or duration_ms != 0
+    new_due_at = now + duration_ms if has_deadline else 0
+    started_rows = yield Statement(
+        INSERT_WAIT, (job_id, kind, name, now, new_due_at, len(children))
+    )
+    if started_rows and children:
+        [(gather_id,)] = started_rows
+        yield from child_jobs.enqueue_children(job_id, gather_id, children, max_bytes)
+    # Read the wait back. If an earlier run of the job stored it, the old deadline applies.
+    [(wait_id, due_at, is_over)] = yield Statement(SELECT_WAIT, (job_id, name, kind))
+    deadline_has_passed = 0 < due_at <= now
+    return None if is_over or deadline_has_passed else _PendingWait(wait_id, due_at)
 
 
 def _park_job_and_message(

@@ -96,8 +96,7 @@ def validate_and_assign_ids(
     none. The id is derived from the idempotency key if there is one, so equal keys give equal ids.
 
     Returns a provisional result for each message. A publisher that does not wait for the write gets
-    these results. Each result's field `duplicate` is set to the argument of that name, where None
-    means that it is not known yet whether the message is a duplicate.
+    these results. `duplicate` is copied into each result; None means "not known yet".
     """
     send.check_messages(messages, max_bytes)
     if not topic.subscriptions:

@@ -58,8 +58,8 @@ class StoreHints(QueueHints):
         self._missing_queues_timer = scheduler.add(self._check_missing_queues)
         self._fallback_timer = scheduler.add(self._check_all_queues)
         self._fallback_timer.schedule_by(mq.clock.elapsed() + self._wait_ms)
-        # `_watcher` collects the store's notifications. `claim_handle` is the mqlite client through
-        # which the dispatcher receives. `_watcher` watches every queue that this client reads.
+        # The dispatcher sends its receive requests through `claim_handle`. From those requests,
+        # `_watcher` learns which queues to watch. It wakes the timer when a notification arrives.
         self.claim_handle, self._watcher = mq._watch_queues(self._notification_timer.wake)
         self._must_read_cancellations = False
         """Whether `_canceled_job_ids` may be out of date. The flag stays set until the ids have
@@ -68,7 +68,7 @@ class StoreHints(QueueHints):
 
     def _handle_notifications(self, now: int) -> None:
         """Handles the store's notifications of new messages and cancellations."""
-        # Poll if the store is not notified of other processes' commits.
+        # Without notifications from other processes, only frequent polling finds their messages.
         if not self._watcher.receives_commit_notifications():
             self._fallback_timer.schedule_by(now + _POLL_MS)
         if self._stopped_claiming:
@@ -86,12 +86,12 @@ class StoreHints(QueueHints):
             self._must_read_cancellations = True
         if not self._must_read_cancellations:
             return
-        # Forget the old ids, even if no new ones are read below. They matter only for a job that
-        # was canceled while a receive request was still returning it. No request is in progress
-        # now, because this same thread sends them.
+        # The base class checks newly received jobs against these ids, in case a job was canceled
+        # while its receive request was in progress. This thread sends those requests, so none is
+        # in progress now, and the old ids are no longer needed.
         self._canceled_job_ids = frozenset()
         if held_claims := self._inflight.held_claims():
-            self._read_cancellations(self._mq, wait_ms=0)
+            self._read_cancellations(self._mq, wait_ms=0)  # sets `_canceled_job_ids`
             self._mark_canceled(held_claims)
         self._must_read_cancellations = False
 
@@ -116,7 +116,8 @@ class StoreHints(QueueHints):
         for queue in queues:
             exists = queue in has_messages_by_queue
             existed = queue not in self._missing_queues
-            if has_messages_by_queue.get(queue) or exists != existed:
+            was_created_or_deleted = exists != existed
+            if has_messages_by_queue.get(queue) or was_created_or_deleted:
                 worth_receiving.append(queue)
         return worth_receiving
 
@@ -130,7 +131,7 @@ class StoreHints(QueueHints):
         """Checks all queues periodically, in case notifications are lost or never sent. Returns
         the time of the next check."""
         self._must_read_cancellations = True
-        self._notification_timer.wake()
+        self._notification_timer.wake()  # that timer reads the cancellations
         if not self._stopped_claiming:
             self._mark_ready(self._lanes)
         return now + max(self._wait_ms, _POLL_MS)

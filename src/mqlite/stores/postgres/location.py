@@ -34,7 +34,7 @@ class PostgresLocation:
     schema: str
     pool_size: int
     supports_prepared_statements: bool = True
-    """False behind a pooler that lacks support for them."""
+    """False if the connections go through a pooler that cannot handle prepared statements."""
 
     def __str__(self) -> str:
         hosts = str(self.parameters.get("host", "")).split(",")

@@ -146,7 +146,7 @@ class SqliteComponents:
             # The leases of remote clients, and those in queues with `keep_leases`, are left alone.
             deadline = monotonic() + DEFAULT_LOCK_TIMEOUT_S
             self.process_watcher.end_leases_of(_ALL_LEASE_HOLDERS, deadline)
-            self.process_watcher.poll()  # catches up on the application's own commits
+            self.process_watcher.poll()  # finds sends that the application committed itself
         # The reserve keeps its disk space in a file. If an earlier process left that file behind,
         # `DiskReserve` deleted it to make space for opening the database. Create the file again.
         if self.reserve.had_leftover_file:

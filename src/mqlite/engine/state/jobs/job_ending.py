@@ -6,9 +6,10 @@ A job has a message in `mqlite_messages`, whose body holds the job's arguments. 
 ends, its row gets the outcome and `forget_at`, the time at which the row may be deleted. So
 `forget_at = 0` means that a job is unfinished.
 
-A running job can pause until the jobs that it has enqueued have ended. The paused job is their
-*parent*, and this module resumes the parent. It does not update the jobs that are set to run after
-an ended job. Its caller, `job_propagation`, does that.
+Other jobs can wait for a job in two ways:
+
+- A *parent* has started to run, and has paused until its child jobs end. This module resumes it.
+- A *dependent* was enqueued to start after the job. The caller, `job_propagation`, updates it.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
@@ -42,8 +43,8 @@ this is free, no copy is made, so that ending a job frees space."""
 
 _KEEP_ARGUMENTS_IF_REQUESTED: Final = 1
 _KEEP_NO_ARGUMENTS: Final = -1
-"""The SQL copies a job's arguments if its column `keep_arguments`, which is 0 or 1, equals a
-parameter. So the parameter 1 selects the jobs that want a copy, and -1 selects no job."""
+"""Values for the SQL condition `keep_arguments = ?`, which decides whether a job's arguments are
+copied. The column is 1 if the job wants a copy, and otherwise 0. So -1 matches no job."""
 
 Ending = Literal["completed", "failed", "canceled"]
 FINAL_PHASES: Final = get_args(Ending)
@@ -53,8 +54,8 @@ JOB_ARGUMENTS_SQL: Final = f"""(
     SELECT substr({content.BODY_SQL}, 1, {MAX_ARGUMENT_BYTES + 1})
       FROM mqlite_messages AS b WHERE b.seq = {{}}.seq)"""
 """SQL that reads the start of a job's arguments from its message. It reads one byte more than a
-listing shows, so that the listing can detect truncation. Call `.format` with the name or alias of
-the table `mqlite_jobs`."""
+listing shows, so that the listing can detect truncation. Use `.format` to fill in the name or
+alias that the enclosing statement has for `mqlite_jobs`."""
 _JSON_ENTRY_OF_JOB: Final = """json_extract(?, '$."' || seq || '"')"""
 """SQL that looks up the job's `seq` in a JSON parameter, such as `{"7": ..., "8": ...}`."""
 
@@ -77,18 +78,22 @@ def end_job_set_clause(
     """Returns the SET clause that ends a job. Each argument is an SQL expression:
 
     - `phase`: the outcome, which is an `Ending`.
-    - `canceled`: 1 if the job is canceled. If a worker is running the job, the end of its lease
-      (its lock on the message) is saved in `lease_until`. Until then, the worker can find out that
-      it must stop the job.
-    - `not_completed`: 1 if the job failed or is canceled. An ended job gives up its `unique_key`,
-      which prevents duplicate jobs. A job that did not complete may be retried, so its key is saved
-      in `former_key`.
+    - `canceled`: 1 if the job is canceled, otherwise 0.
+    - `not_completed`: 1 if the job failed or is canceled, otherwise 0.
     - `keep_arguments`: the result of `keep_arguments_parameter`.
     - `attempt_summary`: JSON that describes the last attempt, such as its worker and running time.
+
+    Besides the outcome, the clause saves two values for later:
+
+    - `lease_until`, if a running job is canceled: when the worker's lease (its lock on the message)
+      would have ended. Until then, the worker can find out that it must stop the job.
+    - `former_key`, if the job did not complete: its `unique_key`, which kept duplicates from being
+      enqueued. Ending the job frees the key, but a retry needs it back.
     """
-    # `awaited` is above 0 if a parent waits for this job. Adding 1 to such a value means "this
-    # transaction resumes the parent". mqlite 0.2, which may share the database, neither resumes
-    # parents nor adds 1. A PostgreSQL trigger notices that, and has maintenance resume the parent.
+    # `awaited` is above 0 if a parent waits for this job. On PostgreSQL, a trigger schedules the
+    # parent to be resumed if such a job ends with `awaited` unchanged. The trigger exists for
+    # mqlite 0.2, which may share the database and does not resume parents. `mark_ended` resumes
+    # them itself, so change the value to avoid the trigger. A value of 0 stays 0.
     increment_if_awaited = "awaited = awaited + min(awaited, 1)"
     return f"""phase = {phase}, error = {error}, finished_at = {now}, forget_at = {now} + retain_ms,
            unique_key = '', {increment_if_awaited}, waiting_for = 0,
@@ -188,6 +193,8 @@ def mark_ended(
     shared_parameters = (ending, error, now, now, canceled, not_completed, keep_arguments)
     report_by_seq = report_by_seq or {}
     result_by_seq = result_by_seq or {}
+
+    # Update the jobs' rows. With results or reports, use batches to keep the JSON objects small.
     batch_size = _MAX_JOBS_PER_JSON if report_by_seq or result_by_seq else len(seqs)
     statements = []
     for start in range(0, len(seqs), batch_size):
@@ -212,9 +219,9 @@ def mark_ended(
         yield job_ended_signal(job.job_id)
         if job.lease_until:  # the job was canceled while running
             yield running_job_canceled_signal(job.queue_name)
-            # Workers poll for canceled jobs, and each poll can wait for up to `MAX_WAIT_MS`. Keep
-            # the job's row until the last poll has ended. Otherwise a new job could reuse the id,
-            # and a worker would mistake it for the canceled job.
+            # Workers ask for the ids of canceled jobs, in requests that last up to `MAX_WAIT_MS`.
+            # So keep the job's row for that long after the lease ends. Once the row is deleted, a
+            # new job can take the same id, and a worker could mistake it for the canceled job.
             yield ExecuteMany(EXTEND_RETENTION, [(job.lease_until + MAX_WAIT_MS, job.seq)])
     if awaited_ids := [job.job_id for job in ended if job.is_awaited]:
         parent_ids = yield from waits.select_parent_ids(awaited_ids)

@@ -24,6 +24,7 @@ _INSTRUCTIONS_PER_CHECK: Final = 100_000
 _SELECT_LEDGER_TABLE: Final = (
     "SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = 'mqlite_ledger'"
 )
+"""Finds the table that lists the applied migrations, which identifies an mqlite database."""
 _MAX_PROBLEMS: Final = 5
 _INTEGRITY_CHECK_SQL: Final = f"PRAGMA integrity_check({_MAX_PROBLEMS})"
 _SELECT_VIOLATIONS: Final = """

@@ -33,7 +33,7 @@ _CHANGE_COUNTER: Final = slice(24, 28)
 # The layout of the WAL index.
 _INDEX_BYTES: Final = 132
 _INDEX_HEADER_COPIES: Final = slice(0, 48), slice(48, 96)
-_INDEX_HEADER_FIELDS: Final = struct.Struct("=HI12x8s")
+_INDEX_HEADER_FIELDS: Final = struct.Struct("=HI12x8s")  # page size, frame count, (skipped), salts
 _INDEX_HEADER_FIELDS_OFFSET: Final = 14
 _COPIED_FRAMES_OFFSET: Final = 96
 _ATTEMPTED_FRAMES_OFFSET: Final = 128
