@@ -159,7 +159,7 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
     @property
     def _needs_round_trips(self) -> bool:
         """Whether the database is on a server."""
-        # The store is the database's backend. Only the stores for servers merge operations.
+        # Only the backends for PostgreSQL and libSQL set this flag.
         return self.core.store.merges_operations
 
     def _watch_queues(self, wake: Callable[[], object]) -> tuple[Embedded, StoreWakeups]:

@@ -8,7 +8,8 @@ either used or passed on:
 1. The store wakes the worker's waiter, which marks the queue as woken and wakes the worker's loop.
 2. The loop collects the woken queues with `take_woken_queues`.
 3. The loop uses each wake-up by claiming (leasing) messages from that queue. If it cannot claim, it
-   calls `pass_on_wakeups`, and the store wakes the next waiter instead.
+   calls `pass_on_wakeups`, which unregisters the waiter. Whenever a waiter is unregistered while
+   its `woken` flag is set, the store wakes the next waiter instead.
 
 A waiter needs its queue's numeric id. The worker starts with only the queue's name, so the queue
 has no waiter until the first claim has returned the id.
@@ -110,12 +111,11 @@ class StoreWakeups:
         for state in states:
             self.after_claim(state.name, state.id)
             if state.next_delivery:  # the queue has a claimable message
-                # `before_claim` has just discarded any wake-up for this message, but no claim has
-                # followed. So restore the wake-up. If the worker does not claim the message,
-                # `pass_on_wakeups` then wakes another receiver.
+                # Record an unused wake-up, so that `pass_on_wakeups` wakes another receiver if this
+                # worker does not claim the message. (`before_claim` discarded any real wake-up.)
                 waiter = self._waiter_by_queue[state.name]
                 self._unused_wakeups[state.name] = waiter
-                waiter.woken = True  # `unregister` passes on only a woken waiter's wake-up.
+                waiter.woken = True
         return {state.name: bool(state.next_delivery) for state in states}
 
     def take_cancellation_flag(self, queues: Collection[str]) -> bool:

@@ -1,4 +1,4 @@
-"""Sentry events for handler failures, in the trace of the message's sender."""
+"""Reports the failures of message handlers to Sentry, as part of the sender's trace."""
 
 from __future__ import annotations
 

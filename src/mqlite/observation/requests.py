@@ -38,8 +38,8 @@ class RequestMeter:
     ) -> None:
         """`rpcs` are the names of the RPCs, and `codes` are all possible response codes.
 
-        Those in `optional_rpcs` appear only after their first request, so that an unused API adds
-        no time series.
+        `optional_rpcs` names further RPCs. Each appears in the metrics only after its first
+        request, so that an unused API adds no time series.
         """
         self._codes = tuple(codes)
         self._rpcs = {rpc_name: _RpcStatistics(self._codes) for rpc_name in sorted(rpcs)}

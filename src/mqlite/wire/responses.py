@@ -212,6 +212,7 @@ class Redriven(ResponseBody[MoveResult]):
     moved: int
     complete: bool = True
     still_canceled: tuple[str, ...] | UnsetType = UNSET
+    """The ids of dependent jobs that were canceled when a redriven job failed, and remain so."""
 
     @classmethod
     def from_result(cls, result: MoveResult) -> Self:

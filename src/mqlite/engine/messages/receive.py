@@ -7,7 +7,8 @@ deletes the messages immediately.
 A *follow-up* is work that an earlier transaction has postponed until after its commit. A follow-up
 can make messages ready, so a claim may run the follow-ups that are due.
 
-The generators yield steps, such as SQL statements, for the store (the database backend) to run.
+The generators yield steps for the store (the database backend) to run, and get each result back. A
+step can be a SQL statement, a question such as `GET_TIME`, or a notice such as `MessagesReady`.
 """
 
 from __future__ import annotations
@@ -71,11 +72,10 @@ from mqlite.types.limits import MAX_RESPONSE_BYTES, ReserveMemory
 from mqlite.types.messages import ReceiveMode
 
 UNLIMITED_DELIVERIES: Final = 1_000_000
-"""`claim` ignores `max_last_deliveries` if the queue's `max_delivery_count` is at least this high.
-The messages of such a queue practically never reach their last delivery."""
+"""A `max_delivery_count` so high that, in practice, no message reaches it."""
 _MAX_TRIES: Final = 100
-"""The most times that one claim tries to take messages. Without this bound, a claim that keeps
-finding standbys (see `_remove_obstacles`) could hold its transaction open for a long time."""
+"""The most times that one claim tries to take messages, so that it cannot hold its transaction open
+for long. `_remove_obstacles` explains why a try can fail."""
 
 ClaimCallback = Callable[[ClaimedMessages], object]
 """A callback that gets the claimed messages before the commit. If an interrupt such as Ctrl-C then
@@ -137,8 +137,8 @@ def claim(
             yield MessagesReady(queue.id, count=1)
             return claimed
 
-    # `_limit_last_deliveries` may have to release some of the leased messages. So the claim needs a
-    # transaction, which costs two extra round trips. The two cases below can skip that function.
+    # Drop `max_last_deliveries` if the queue's settings make it unnecessary. Enforcing it means
+    # leasing a batch and releasing the excess in one transaction, at two extra round trips.
     if max_last_deliveries is not None and queue.config.max_delivery_count == 1:
         limit = min(limit, max_last_deliveries)  # every delivery is a last one
         max_last_deliveries = None
@@ -152,9 +152,9 @@ def claim(
     if next_expiry_at <= now:
         yield from expire_active(queue, now)
     if (yield RUNS_WITHOUT_WRITE_LOCK):
-        # Read first, so that polling an empty queue does not take the database's write lock.
-        has_ready_message = yield Statement(ANY_READY, (queue.id, now))
-        if not has_ready_message:
+        # The store has not taken the write lock yet. Avoid taking it just to poll an empty queue.
+        ready_rows = yield Statement(ANY_READY, (queue.id, now))
+        if not ready_rows:
             return claimed
     if (yield FOLLOW_UPS_EXPECTED):
         # An application's transaction has recently recorded follow-ups. Run them now, because a
@@ -268,6 +268,7 @@ def _lease_several(
         return
     sort_in_claim_order(rows)
     claimed.extend(map(columns.message_from_row, rows))
+    # SQLite computes this column as it leases each row, so only the last row leased may say false.
     claimed.has_more = all(map(itemgetter(MORE_READY_INDEX), rows))
     claimed.visible_at_by_seq = {row[SEQ_INDEX]: row[VISIBLE_AT_INDEX] for row in rows}
     yield WorkDue(LEASE_EXPIRY_DUE, deadline)
@@ -288,34 +289,30 @@ def _remove_obstacles(
 
     Two obstacles can keep a claim from taking messages:
 
-    - One of the next messages is a *standby*. Jobs in several queues can share a concurrency or
-      rate limit. A standby is a job that competes with another queue's job for permission to run
-      under that limit. The claim's SQL takes nothing until `reassign_slots` has chosen which job
-      may run.
+    - One of the next messages is a *standby*: a job that competes with a job of another queue
+      under a shared concurrency or rate limit. The claim's SQL takes nothing until
+      `reassign_slots` has chosen which of the jobs may run.
     - A follow-up is due, and the messages become ready only after the follow-up has run.
     """
     check = Statement(SELECT_OBSTACLES, (queue.id, now, limit, now))
+    # If the queue is simply empty, this check ends the claim, so the store may commit with it. Any
+    # further statements might then run in a new transaction.
     can_commit = lease_is_last_statement and is_first_try
-    [(highest_standby_flag, follow_up_id)] = yield (FinalStatement(check) if can_commit else check)
-    # The flag is None if no message is ready, 1 if one of the next messages is a standby, and 0
-    # otherwise.
-    has_ready_messages = highest_standby_flag is not None
-    if highest_standby_flag:
+    [(any_standby, follow_up_id)] = yield (FinalStatement(check) if can_commit else check)
+    has_ready_messages = any_standby is not None  # the SQL gives NULL if no message is ready
+    if any_standby:
         rows = yield Statement(LOCK_NEXT_READY_ROWS, (queue.id, now, limit))
         standby_seqs = [seq for seq, is_standby in rows if is_standby]
         if standby_seqs:
-            # Decide which of the jobs that share the limit may run.
             yield from standbys.reassign_slots(queue, standby_seqs, limit, claimant)
             return True
-    # No standby was in the way. The checks below apply only to the first try, so that they cause at
-    # most one retry.
+    # No standby was in the way. Any other cause gets at most one retry.
     if not is_first_try:
         return False
     if follow_up_id:
         yield from follow_up_runner.run_due(wait_for_lock=True).create_steps()
-    # The follow-ups that just ran may have made messages ready. A message can also have become
-    # ready since the first try, because another transaction ran the follow-ups. Retry in both
-    # cases.
+    # Retry if this claim has just run follow-ups. Also retry if a message is ready by now, because
+    # another transaction may have run them since the first try.
     return follow_up_id is not None or has_ready_messages
 
 

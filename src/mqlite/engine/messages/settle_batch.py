@@ -6,14 +6,14 @@ Releasing the message makes it available again.
 
 A consumer may retry a request, for example because the response was lost. The first request has
 already ended the lease, so the retry would fail. To prevent that, both actions store a *receipt*: a
-row that shows that the first request succeeded. A lease that is not valid and has no receipt is
-*lost*, and is reported with `ok=False`.
+row with the `seq` and a *digest*, which identifies the successful request. A lease that is not
+valid and has no receipt is *lost*, and is reported with `ok=False`.
 
 A message is completed in one of three ways:
 
 1. A fast path for messages that carry a job and need no cleanup of other rows (`plain_jobs`).
 2. A fast path for *simple* messages, which have no FIFO group, separately stored body, failure
-   history or job. One DELETE completes them, and the store may commit it separately.
+   history or job. One DELETE completes them, and may be committed before the rest of the batch.
 3. The general path, for all other messages.
 
 The generators here yield SQL statements to the store (the database backend), which runs them.
@@ -140,17 +140,18 @@ def complete_batch(
             completed_jobs, fast_path_count = yield from _complete_by_fast_paths(
                 queue, chunk, job_return_values, reports, now
             )
-        if fast_path_count >= len(chunk):
+        remaining_count = len(chunk) - fast_path_count
+        if remaining_count <= 0:
             continue
-        # Some messages remain, but the DELETE of simple messages returned only a count. So its
-        # leases are checked again with the rest. That is harmless: the general path finds no row
-        # for a deleted message, and `_find_lost_leases` finds its receipt.
+        # The DELETE reports how many simple messages it completed, but not which. So pass on every
+        # lease except those of the completed jobs. A message that is already deleted does no harm:
+        # the general path skips it, and its receipt keeps it from counting as lost.
         leases_to_check = [lease for lease in chunk if lease not in completed_jobs]
         completed = yield from _complete_by_general_path(
             queue, leases_to_check, job_return_values, reports, now
         )
         completed_by_general_path += completed
-        if fast_path_count + len(completed) < len(chunk):
+        if len(completed) < remaining_count:
             lost_leases |= yield from _find_lost_leases(queue, leases_to_check, completed, now)
 
     # Only the general path still needs receipts. The fast paths have written their own.
@@ -173,7 +174,7 @@ def _complete_by_fast_paths(
 ) -> OperationSteps[tuple[set[Lease], int]]:
     """Runs both fast paths. Returns the leases of the completed jobs, and the total number of
     messages that the two paths completed."""
-    # Only a job has a return value or a worker's report.
+    # Recognize the jobs without a query: only a job has a return value or a worker's report.
     job_leases = [
         lease for lease in leases if lease[_SEQ] in reports or job_return_values.get(lease)
     ]

@@ -1,5 +1,5 @@
-"""Loads the SQL migrations that build the schema. Each database has a ledger of the migrations
-applied to it.
+"""Loads the SQL migrations that build the schema. Each database has a *ledger*: a table that lists
+the migrations applied to it.
 
 Never edit a released migration: its checksum is in the ledger of every database that it was applied
 to.
@@ -57,7 +57,7 @@ def sha256_hex(text: str) -> str:
 
 @cache
 def load_migrations() -> tuple[Migration, ...]:
-    """Returns all migrations of this version, in order."""
+    """Returns all migrations of this version of mqlite, in order."""
     loaded = []
     for file in _folder().iterdir():
         if (match := _FILE_NAME_PATTERN.fullmatch(file.name)) is not None:

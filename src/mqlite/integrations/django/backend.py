@@ -188,7 +188,7 @@ class MqliteBackend(BaseTaskBackend):
         return [
             name
             for name in sorted(self.queues)
-            if not wanted_settings <= current_settings.get(name, {}).items()
+            if not wanted_settings <= current_settings.get(name, {}).items()  # a subset test
         ]
 
     def run_task(self, message: mqlite.Delivery) -> Any:
@@ -219,9 +219,9 @@ class MqliteBackend(BaseTaskBackend):
     def _build_route(self, rules: TaskRules) -> Route:
         """Returns the `Route` for a task with these rules."""
         retry = rules.retry_policy
-        # `execution.run_task` handles the task's own exceptions, which leaves timeouts and worker
-        # crashes. A task that does not set `retries` normally gets extra attempts after a crash.
-        # Let a timeout use those extra attempts too.
+        # Only timeouts and worker crashes need handling here: `execution.run_task` catches the
+        # task's own exceptions. A task that does not set `retries` normally gets extra attempts
+        # after a crash. Count a timeout as a crash, so that it can use those attempts too.
         has_extra_attempts = retry.max_attempts_with_crashes > retry.max_attempts
         on_timeout_or_crash = partial(retry.outcome_of_failure, counts_as_crash=has_extra_attempts)
         return build_task_route(

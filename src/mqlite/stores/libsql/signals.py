@@ -40,7 +40,8 @@ _SELECT_NEW: Final = f"""
 
 
 def queries_to_record_signals(effects: Sequence[Effect]) -> list[Query]:
-    """Returns the statement that records the signals among these effects, if there are any."""
+    """Returns the statement that records a transaction's signals, if it has any. `effects` lists
+    what must happen once the transaction commits, and each `WakeWaiters` in it is a signal."""
     channels = [*{each.channel for each in effects if isinstance(each, WakeWaiters)}]
     if not channels:
         return []

@@ -82,11 +82,8 @@ _SHORT_POOL_WAIT_S: Final = 1
 """How long a notification, poll or status query waits for a connection."""
 REPLAN_S: Final = 1.0
 """A connection discards its cached query plans each time it has spent this many seconds running
-operations. A plan that was made for a nearly empty table gets slow as the table grows.
-
-Only working time counts. So the slower the plans are, the sooner they are discarded, and an idle
-connection keeps its plans.
-"""
+operations. A plan that was made for a nearly empty table gets slow as the table grows. Idle time
+does not count, so the slower the plans are, the sooner they are discarded."""
 _MAX_CATALOG_CONFLICTS: Final = 2
 """The *catalog* is the set of queues and topics. An operation that changes the catalog must
 restart if another operation changes it at the same time. After this many restarts, the operation
@@ -179,7 +176,7 @@ class PostgresStore(RemoteStore):
 
     def _connect(self, timeout: float) -> Connection:
         connection = connect(self.location, timeout, synchronous_commit=self._synchronous != "OFF")
-        if self._auto_maintenance:
+        if self._auto_maintenance:  # no `clock` was given, so the store uses the server's time
             self._server_clock.measure(connection)
         # After a failover the new connection leads to another server, whose queues and topics may
         # differ from the cached ones.
@@ -201,8 +198,8 @@ class PostgresStore(RemoteStore):
         super().start()
 
     def delegate_maintenance(self) -> None:
-        """Leaves periodic maintenance to another process. Until this process has a waiter (such as
-        a receiver) or calls `start`, it polls only when it must read the server's clock again."""
+        """Leaves periodic maintenance to another process. The poller then runs only to keep
+        `_server_clock` accurate, until `start` is called or a caller waits, as for a message."""
         self._wakeups.polls_without_waiters = False
         self._maintenance.runs_at_intervals = False
 
@@ -211,20 +208,22 @@ class PostgresStore(RemoteStore):
     ) -> T:
         """Runs the operation, either in the thread pool or inline (on the calling thread).
 
-        Running inline saves two thread switches. It requires that the thread pool is idle, that no
-        other operation is running inline, and that `may_run_inline` below is true.
+        Running inline saves two thread switches. It is done only while no other operation is
+        running, either in the thread pool or inline.
         """
+        # Signal handlers interrupt only the main thread, but gevent can interrupt any caller.
         is_interruptible = (
             threading.current_thread() is threading.main_thread() or forks.is_gevent_patched()
         )
-        # Here, a *send* is an operation that adds messages (`estimated_bytes`), and that might need
-        # only one statement to do so (`try_without_write_lock`).
-        is_send = operation.try_without_write_lock and operation.estimated_bytes
-        # A send may always run inline, because an interrupted one leaves nothing to undo. Any other
-        # operation goes to the thread pool in two cases:
-        # - A signal handler or gevent could interrupt it on this thread.
-        # - The pool can merge it with similar operations, which `merge_spec` indicates.
-        may_run_inline = is_send or not (is_interruptible or operation.merge_spec)
+        if operation.try_without_write_lock and operation.estimated_bytes:
+            # Together, these two fields mark a send that may need only one INSERT. Interrupting
+            # such a send leaves nothing to undo.
+            may_run_inline = True
+        elif is_interruptible:
+            may_run_inline = False
+        else:
+            # With a `merge_spec`, prefer the thread pool, which can batch similar operations.
+            may_run_inline = not operation.merge_spec
         if may_run_inline and not self._thread_pool.is_busy:
             # This line means `acquired = lock.acquire(blocking=False)`. In that plain form, a
             # signal handler could raise between the call and the assignment, and the lock would
@@ -257,14 +256,13 @@ class PostgresStore(RemoteStore):
             try:
                 return self._run_and_commit(connection, operation, lock_timeout_s)
             except LockNotAvailable as error:
-                # The wait for a lock has timed out. There are two ways to retry:
-                # - LockContended asks the thread pool to retry with a long wait. That helps if this
-                #   was the short first wait, and the wait lasted its full `lock_timeout_s`.
-                # - Otherwise, re-raise the error, so that `with_retries` does an ordinary retry.
-                #   In particular, the runner ends a wait early if the wait could deadlock, and a
-                #   longer timeout would not change that.
-                if waits_for_locks or monotonic() - started < lock_timeout_s:
+                if waits_for_locks:
+                    raise  # this was already the long wait; `with_retries` handles the error
+                if monotonic() - started < lock_timeout_s:
+                    # The runner ends a wait early if it could deadlock. A longer timeout would not
+                    # help, so leave this error to `with_retries` too.
                     raise
+                # The short wait has run out. Have the thread pool retry with a long wait.
                 raise LockContended from error
 
         def try_once() -> T:
@@ -285,12 +283,14 @@ class PostgresStore(RemoteStore):
         This method rolls back, makes that change, and runs the operation again.
         """
         runner = self.runner_for(connection)
-        # PostgreSQL would keep an outdated query plan until the next ANALYZE, so discard the plans
-        # regularly.
+        # Without this, PostgreSQL would keep an outdated query plan until the next ANALYZE.
         if runner.busy_s_since_plan_reset >= REPLAN_S:
             runner.busy_s_since_plan_reset = 0
             connection.execute("DISCARD PLANS", prepare=False)
         started = monotonic()
+
+        # Start in the cheapest way: with no extra locks, and for a send that may need only one
+        # INSERT, without BEGIN and COMMIT. The `except` clauses below make the next run stricter.
         exclude_other_writers = False
         initial_locks = NO_LOCKS
         catalog_conflict_count = 0
@@ -306,7 +306,7 @@ class PostgresStore(RemoteStore):
             )
             try:
                 result = runner.run(operation)
-                runner.increment_version_if_changed()
+                runner.increment_version_if_changed()  # the catalog's version, which caches check
                 break
             except RestartOperation:  # usually because cached queues or topics were stale
                 connection.rollback()
@@ -324,6 +324,7 @@ class PostgresStore(RemoteStore):
                 allow_autocommit_send = False
                 initial_locks = restart.locks
         runner.busy_s_since_plan_reset += monotonic() - started
+
         if runner.in_transaction:
             with classify_commit_errors(connection, repeatable=runner.is_safe_to_retry):
                 connection.commit()

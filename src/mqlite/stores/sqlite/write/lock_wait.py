@@ -66,8 +66,8 @@ class LockWait:
         connection commits a write."""
 
     def resume_quick_polling(self) -> None:
-        """Starts a new period of quick polls. Call this at the start of a wait, unless the
-        transaction that blocked the previous wait may still hold the lock."""
+        """Starts a new period of quick polls, at the start of a wait. The caller skips this if a
+        long transaction blocked its previous wait, and may still hold the lock."""
         self._poll_quickly_until = time.monotonic() + _INITIAL_QUICK_POLLING_S
         self._data_version = None
 
@@ -93,19 +93,24 @@ class LockWait:
         self._waiting_since_ms = self._waiting_since_ms or now_ms
         waited_ms = now_ms - self._waiting_since_ms
         has_waited_long = waited_ms >= _REQUEST_PRIORITY_AFTER_MS
-        polls_slowly = has_waited_long and not self._expects_gaps()
-        if has_waited_long and not self.other_writer_has_priority():
+        polls_slowly = has_waited_long and not self._keep_polling_quickly()
+        requests_priority = has_waited_long and not self.other_writer_has_priority()
+        if requests_priority:
             self._request_priority(now_ms, polls_slowly=polls_slowly)
+
+        if polls_slowly:
+            pause_s = _SLOW_PAUSE_MS / 1000
+        elif requests_priority:
             # Other mqlite writers are now holding back, so try again soon.
-            quick_pause_s = RETRY_INTERVAL_S / 2
+            pause_s = RETRY_INTERVAL_S / 2
         else:
             # Lengthen the pause gradually. Otherwise many polling writers would take CPU time away
             # from the process that holds the lock.
             backoff_s = waited_ms / (1000 * _BACKOFF_DIVISOR)
-            quick_pause_s = min(RETRY_INTERVAL_S + backoff_s, _MAX_QUICK_PAUSE_S)
+            pause_s = min(RETRY_INTERVAL_S + backoff_s, _MAX_QUICK_PAUSE_S)
         self.sleeping = True
         try:
-            time.sleep(_SLOW_PAUSE_MS / 1000 if polls_slowly else quick_pause_s)
+            time.sleep(pause_s)
         finally:
             self.sleeping = False
 
@@ -115,12 +120,12 @@ class LockWait:
         self._shared_state.numbers[WAITING_SINCE] = self._waiting_since_ms
         self._shared_state.numbers[WRITER_PRIORITY_UNTIL] = now_ms + duration_ms
 
-    def _expects_gaps(self) -> bool:
-        """Whether gaps are likely, so that polling quickly is worthwhile.
+    def _keep_polling_quickly(self) -> bool:
+        """Returns whether the period of quick polls is still running. Extends the period if another
+        connection has committed, because more gaps are then likely.
 
-        Gaps are likely at the start of a wait, and for a while after another connection has
-        committed. To save queries, this method reads `PRAGMA data_version` once as a baseline, and
-        again only when quick polling has run out. If the value has changed, quick polling goes on.
+        To save queries, this method reads `PRAGMA data_version` once as a baseline, and again only
+        when the period has run out.
         """
         now = time.monotonic()
         if self._data_version is not None and now < self._poll_quickly_until:
@@ -129,7 +134,8 @@ class LockWait:
             [(version,)] = self._connection.execute("PRAGMA data_version").fetchall()
         except sqlite3.Error:  # the other connection's lock may block reads too
             return now < self._poll_quickly_until
-        if self._data_version not in (None, version):
+        saw_commit = self._data_version is not None and version != self._data_version
+        if saw_commit:
             self._poll_quickly_until = now + _QUICK_POLLING_AFTER_COMMIT_S
         self._data_version = version
         return now < self._poll_quickly_until
