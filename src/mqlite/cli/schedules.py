@@ -205,7 +205,7 @@ def resume(session: CommandSession, name: str, queue: str) -> None:
 def run(session: CommandSession, name: str, queue: str, force: bool | None) -> None:
     with session.connect() as mq:
         schedule_run = mq.run_schedule(name, queue=queue, force=bool(force))
-        # Text output labels the id as "job" if it is one. JSON output always uses "message-id".
+        # If the run enqueued a job, text output labels the id "job". JSON always uses "message-id".
         is_job = (
             not session.out.is_json
             and schedule_run.message_id

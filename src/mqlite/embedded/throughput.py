@@ -81,13 +81,7 @@ class ThroughputEstimator:
         """
         is_first_call = not self.has_sampled
         traffic_by_time = self._consume_traffic(traffic, queue_ids_by_name, now) if traffic else {}
-
-        # Reconstruct the past minutes from the traffic. Only the first call has any past minutes.
-        counts_by_time: dict[int, _MetricCounts] = {}
-        for sample_time in range(min(traffic_by_time, default=now), now, SAMPLE_INTERVAL_MS):
-            counts_by_time[sample_time] = self._estimate_next_sample(
-                traffic_by_time.get(sample_time, _TrafficCounts()), from_counters=Counter()
-            )
+        counts_by_time = self._estimate_past_samples(traffic_by_time, now)
 
         counter_growth = self._take_counter_growth(event_totals)
         if is_first_call and now - self._counters_started_at > 2 * SAMPLE_INTERVAL_MS:
@@ -104,17 +98,29 @@ class ThroughputEstimator:
         )
         return {time: _group_by_queue(counts) for time, counts in counts_by_time.items()}
 
+    def _estimate_past_samples(
+        self, traffic_by_time: Mapping[int, _TrafficCounts], now: int
+    ) -> dict[int, _MetricCounts]:
+        """Reconstructs the samples before `now` from the traffic alone. After the first call of
+        `take_samples`, all traffic is assigned to `now`, so the result is empty."""
+        oldest_time = min(traffic_by_time, default=now)
+        counts_by_time: dict[int, _MetricCounts] = {}
+        for sample_time in range(oldest_time, now, SAMPLE_INTERVAL_MS):
+            counts_by_time[sample_time] = self._estimate_next_sample(
+                traffic_by_time.get(sample_time, _TrafficCounts()), from_counters=Counter()
+            )
+        return counts_by_time
+
     def _consume_traffic(
         self, traffic: Traffic, queue_ids_by_name: Mapping[str, int], now: int
     ) -> dict[int, _TrafficCounts]:
         """Returns the traffic grouped by sample time, and remembers where the next read starts."""
-        is_first_read = self.traffic_position is None
+        is_first_traffic = self.traffic_position is None
         self.traffic_position = traffic.position
-        if is_first_read and self.has_sampled:
-            # Discard this traffic. The first successful read covers the whole past day, and
-            # normally serves to reconstruct past minutes. But here the earlier reads failed, and
-            # samples were taken without them. The history cannot insert minutes before those
-            # samples, and putting a day of events into the current sample would show a false peak.
+        if is_first_traffic and self.has_sampled:
+            # The first traffic covers the whole past day, but it has come too late, so discard it.
+            # Samples exist already, and the history cannot insert minutes before them. Putting a
+            # day of events into the current sample instead would show a false peak.
             return {}
         return _group_by_sample_time(
             traffic, queue_ids_by_name, now, spread_over_minutes=not self.has_sampled

@@ -106,7 +106,7 @@ def build_filter_budget(
     messages: Sequence[OutMessage | MessageData], filter_count: int, seconds: float | None = None
 ) -> Budget:
     """Returns the total budget for running each filter on each of the messages. `seconds` overrides
-    the base time limit, whose default suits a publish."""
+    `_BASE_SECONDS`."""
     from mqlite.expr import WORK_BUDGET, Budget
 
     body_bytes = sum(len(message.body) for message in messages)

@@ -1,4 +1,4 @@
-"""Helpers for the language's strings, which as in Go are byte sequences that are normally UTF-8.
+"""Helpers for the strings of filter expressions. As in Go, these are bytes, normally in UTF-8.
 
 A string is held as a Python `str`, in which each invalid byte is a surrogate, as with the
 `surrogateescape` error handler.

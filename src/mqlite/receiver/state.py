@@ -94,13 +94,12 @@ class Claim:
     batch: Batch | None = None
     """Set when the handler is called."""
     route: Route | None = None
-    """The message's own handler, timeout and retry policy, if its queue has several handlers."""
+    """If the queue has several handlers: this message's handler, timeout and retry policy."""
 
     # The state of the lease.
     state = ClaimState.HELD
     taken_from_handler = False
-    """Whether the dispatcher has withdrawn the handler's right to settle the message, as it does
-    after a timeout."""
+    """Whether the handler is forbidden to settle the message, for example after it timed out."""
     canceled = False
     """Whether the message's job was canceled."""
     renewal_refused = False
@@ -126,6 +125,7 @@ class Claim:
     settlement_retry_at = 0
     """When the dispatcher retries a settlement that has failed."""
     _on_settlement_ended: Callable[[], object] | None = None
+    """Can be set only while the state is `SETTLING`. The next change of state calls it."""
 
     def __init__(self, message: BaseMessage, clock: Clock) -> None:
         self.message = message
@@ -144,11 +144,10 @@ class Claim:
 
     @property
     def lost(self) -> bool:
-        """Whether the handler has lost the message. That is so in three cases:
+        """Whether the handler has lost the message. This covers more than the state `LOST`:
 
-        - `state` is `LOST`.
-        - The deadline has passed while `state` is still `HELD`.
-        - The message was taken from the handler.
+        - The lease has expired, but `state` is still `HELD`.
+        - `taken_from_handler` is set, although the lease may still be valid.
         """
         return self.is_lost_at(self.now())
 
@@ -186,7 +185,6 @@ class Claim:
             if next_state is _SETTLING and self.is_lost_at(self._clock.elapsed()):
                 return False
             self.state = next_state
-            # The callback is set only while `SETTLING`, so this transition ends that settlement.
             callback = self._on_settlement_ended
             self._on_settlement_ended = None
         if callback is not None:
@@ -226,9 +224,11 @@ class Claim:
         self.taken_from_handler = taken
 
     def take_from_handler(self, outcome: Outcome) -> bool:
-        """Acquires the right to settle for the dispatcher, with `outcome`, and withdraws it from a
-        handler that may still be running. Returns False, and changes nothing, if the message is
-        lost, settled or already being settled."""
+        """Lets the dispatcher settle the message with `outcome`, even if the handler still runs.
+
+        The handler can then no longer settle it. Returns False, and changes nothing, if the message
+        is lost, settled or already being settled.
+        """
         if not self.try_begin_settlement():
             return False
         self.taken_from_handler = True
@@ -358,7 +358,7 @@ class Batch:
         self.at_most_once = route is not None and not route.may_restart_after_crash
         """Whether the job must never be started twice."""
         self.max_attempts = route.reported_max_attempts if route else 0
-        """The limit on attempts that reports show; 0 if the queue's own limit applies."""
+        """Only for display, as in "attempt 2 of 5". 0 if the queue's own limit applies."""
         self.forced_error: Exception | None = None
         """If set, the attempt fails with this error, whatever the handler returns."""
         self.thread_id = 0
@@ -386,8 +386,8 @@ class WorkerStamp(msgspec.Struct, array_like=True):
 class QueueLane:
     """One queue's settings and counters in one process.
 
-    The counters decide when the dispatcher receives more messages. The dispatcher's `InFlight`
-    object changes them while it holds its own lock.
+    The counters decide when the dispatcher receives more messages. The dispatcher changes them
+    under its own lock.
 
     A *slot* is room for one batch, and a lane normally has one slot for each handler that may run
     at once. If handlers are quick, the lane gets extra slots. It then *prefetches*: it receives
@@ -434,9 +434,10 @@ class QueueLane:
         self.batch_to_start_first: Batch | None = None
         """The lane receives nothing more until this batch has started.
 
-        A queue dead-letters a message after a limited number of deliveries. This batch ends a
-        response that may have held a message on its last delivery. A newer message must not
-        overtake that message and crash the process, because the crash would use up the delivery.
+        This protects a message that may be on the last delivery that its queue allows. If a newer
+        message started first and crashed the process, the waiting message would become a dead
+        letter without its last attempt. So after receiving such a message, the dispatcher stores
+        the last of the received batches here. Batches start in order, so that covers them all.
         """
 
 
@@ -463,8 +464,8 @@ class LaneGroup:
         self.last_chosen_rank = 0.0
         """The rank of the lane that was last chosen to receive.
 
-        A lane whose queue has been empty resumes with at least this rank. With its old, low rank,
-        it would win every turn until it had caught up.
+        A lane's rank stops growing while its queue is empty. When messages arrive again, the rank
+        is raised to at least this value. Otherwise the lane would win every turn for a long time.
         """
         self.paused = False
         """Whether receiving is paused, because the executor cannot start handlers."""
@@ -491,7 +492,7 @@ class Executor(Protocol):
         belong to the same queue."""
 
     def report_starts(self) -> None:
-        """Reports every handler start that the dispatcher does not know of yet."""
+        """Notifies the dispatcher of handlers that have started, but were not reported yet."""
 
     def withdraw_unstarted(self, batches: Sequence[Batch]) -> list[Batch]:
         """Withdraws the batches that have not started, and returns them."""

@@ -28,6 +28,7 @@ _HOLD_MS: Final = 10_000
 """How long a record waits for a child, such as the replacement of one that has crashed."""
 _HOLD_AFTER_FAILED_START_MS: Final = 250
 _MAX_RECORDS_PER_FRAME: Final = 200
+"""A frame is one message from the supervisor to a child."""
 _MAX_HELD_RECORDS: Final = 10_000
 """If more records than this are waiting, the oldest go to the fallback handler."""
 _COPIED_ATTRIBUTES: Final = (
@@ -67,7 +68,7 @@ class LogRelay(logging.Handler):
         self._state_lock = new_rlock()
         self._unacknowledged: dict[ChildHandle, list[_HeldRecord]] = {}
         """The records that each child has not acknowledged yet. A child gets no more records until
-        it has."""
+        it acknowledges these."""
         self._awaited_child: ChildHandle | None = None
         """The child that was sent records last. No other child gets any until this one acknowledges
         them or `_ack_deadline_ms` passes, which preserves their order."""

@@ -8,11 +8,12 @@ requests have two shortcuts:
 
 - The *fast path* (`fast_path.py`) handles a request without a task. It needs the whole body at
   once, so a request whose body is large or arrives later becomes a normal request after all.
-- Clients repeat their headers. A request with the same header as a recent fast-path request, apart
-  from Content-Length, is recognized by its bytes. It takes the fast path without being parsed.
+- A client often repeats the same *header*, which here means everything before the body. So the
+  connection caches the raw headers of recent fast-path requests. A request that matches one of
+  them, apart from Content-Length, takes the fast path without being parsed.
 
-A *cycle* is uvicorn's object for one request and its response. A request is *pipelined* if the
-client sends it before the previous response has arrived.
+A *cycle* is uvicorn's object for one request and its response, and a *scope* is the ASGI dict that
+describes the request. A request is *pipelined* if it is sent before the previous response arrives.
 """
 
 from __future__ import annotations
@@ -42,8 +43,8 @@ _PARSE_CHUNK_BYTES: Final = 16 * 1024
 # A client typically repeats only a few kinds of request, such as receive and send, and each kind
 # has its own header.
 _MAX_CACHED_HEADERS: Final = 4
-# A parsed body above this size must be read with the ASGI `receive` function: uvicorn pauses the
-# socket once it has buffered this much, and `receive` resumes it.
+# uvicorn stops reading from the socket once it has buffered this much of a body. The ASGI `receive`
+# function resumes the reading, so a larger body must be read through `receive`.
 _SMALL_BODY_BYTES: Final = 64 * 1024
 _UPGRADE_FIELDS: Final = (b"upgrade", b"http2-settings")
 
@@ -67,10 +68,10 @@ class HttpConnection(LimitedConnection):
     """Whether the task for `running_cycle` has yet to be started."""
     request_began_at = 0.0
     header_bytes = 0
-    """The approximate size of the header that is being read, or of the trailer (the fields after a
-    chunked body). All parsed data adds to it, but a new request or a piece of a body resets it."""
+    """Roughly how many bytes have arrived since a request began, or since the last piece of a body.
+    This estimates the size of the current header or trailer (the fields after a chunked body)."""
     requests_begun_in_data = 0
-    """How many requests have begun in the data that is being parsed."""
+    """How many requests have begun during the current call of `_parse_and_start_request`."""
 
     fast_path_header: FastPathHeader | None = None
     """Set while the body of a fast-path request is being read."""
@@ -111,16 +112,17 @@ class HttpConnection(LimitedConnection):
         if self.can_skip_parser and self.cycle.response_complete:
             for header in self.cached_headers:
                 body = header.body_if_header_matches(data)
-                if body is not None:
-                    broker = header.broker
-                    must_close = self.config.closing_connections or broker.stopping
-                    cycle = self._prepare_fast_path_cycle(header, keep_alive=not must_close)
-                    # Concurrent requests are normally batched, so that they share a commit. That
-                    # is pointless with a single client. Assume a single client if the broker's
-                    # previous fast-path request came from this connection too.
-                    is_only_request = broker.last_fast_path_connection_id == id(self)
-                    self._run_on_fast_path(header, cycle, body, is_only_request=is_only_request)
-                    return
+                if body is None:
+                    continue
+                broker = header.broker
+                must_close = self.config.closing_connections or broker.stopping
+                cycle = self._prepare_fast_path_cycle(header, keep_alive=not must_close)
+                # A request normally waits for concurrent requests, to share a commit with them. If
+                # the broker's previous fast-path request also came from this connection, there is
+                # probably no other client to wait for.
+                is_only_request = broker.last_fast_path_connection_id == id(self)
+                self._run_on_fast_path(header, cycle, body, is_only_request=is_only_request)
+                return
         self._parse_and_start_request(data)
 
     def _parse_and_start_request(self, data: bytes) -> None:
@@ -155,7 +157,7 @@ class HttpConnection(LimitedConnection):
 
     def _feed_parser(self, data: bytes) -> None:
         """Feeds the data to the parser. If the pipeline fills up, the rest of the data is held back
-        until `on_response_complete` has taken a request from it."""
+        until `on_response_complete` has made room in the pipeline."""
         offset = 0
         while offset < len(data) and not self.ignoring_input:
             if len(self.pipeline) >= _MAX_PIPELINED:
@@ -324,8 +326,8 @@ class HttpConnection(LimitedConnection):
         )
 
     def _queue_task_start(self, cycle: RequestResponseCycle) -> None:
-        """Makes a normal request the running one, and leaves its task to `_start_pending_task`.
-        That is called after the available data is parsed, when the body may already be complete."""
+        """Makes a normal request the running one. `_start_pending_task` starts its task later, so
+        that the parser can first read as much of the body as has arrived."""
         self.running_cycle = cycle
         self.task_start_pending = True
 
@@ -345,9 +347,11 @@ class HttpConnection(LimitedConnection):
         task.add_done_callback(self.tasks.discard)
 
     def on_response_complete(self) -> None:
-        """Starts the next pipelined request, or the idle timeout. uvicorn's method starts a timer
-        for that timeout after every request; this one only sets `deadline`, which the server
-        checks periodically."""
+        """Starts the next pipelined request, or the idle timeout.
+
+        Unlike uvicorn's version, this method creates no timer. It only sets `deadline`, which the
+        server checks periodically.
+        """
         self.server_state.total_requests += 1
         if self.transport.is_closing():
             return
@@ -364,7 +368,7 @@ class HttpConnection(LimitedConnection):
 
     def _take_buffered_body(self) -> bytes | None:
         """Returns the running request's body if it is small and complete, and otherwise None. The
-        broker calls this through the scope, to save an await of the ASGI `receive`."""
+        application finds this method in the scope, and calls it to avoid awaiting `receive`."""
         cycle = self.running_cycle
         if (
             cycle is None

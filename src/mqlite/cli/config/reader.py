@@ -54,7 +54,7 @@ class _ConfigurationFile(NamedTuple):
         config = self._with_section(Configuration(), "http", items_by_section.get("http", []))
         for name, items in items_by_section.items():
             if name in DATABASE_SECTIONS and name != config.database_section_name:
-                # This database is not used, so record its keys, but do not parse their values.
+                # This database is not used. List its keys as `given`, but do not parse the values.
                 unused_keys = [f"{name}.{key}" for key, _ in items]
                 config = replace(config, given=(*config.given, *unused_keys))
             elif name != "http":
@@ -111,7 +111,7 @@ class _ConfigurationFile(NamedTuple):
             raise self._error_at(node, f"{mapping_name} must have keys: {', '.join(known_keys)}")
         seen = []
         for key, value in node.value:
-            if key.value not in tuple(known_keys):
+            if key.value not in tuple(known_keys):  # a tuple, as a YAML key may be unhashable
                 shown = repr(key.value) if isinstance(key.value, str) else "of this kind"
                 raise self._error_at(
                     key, f"{mapping_name} has no key {shown}; its keys are {', '.join(known_keys)}"

@@ -81,6 +81,8 @@ class BulkFilter(msgspec.Struct, frozen=True, kw_only=True):
             job_state = "limited" if hold_reason == "limited" else "queued"
             return "active" in self.states or job_state in self.states
         if message.state == "deferred":
+            # In a filter, "deferred" names the job state with `jobs_only`. Otherwise it names the
+            # message state, which also covers blocked and limited jobs.
             selects_every_deferred_message = "deferred" in self.states and not self.jobs_only
             return selects_every_deferred_message or hold_reason in self.states
         return True  # any other message state stands for just one job state
@@ -90,17 +92,15 @@ class BulkFilter(msgspec.Struct, frozen=True, kw_only=True):
         jobs."""
         # The table of jobs has the job's subject and error, but not the message's other fields. If
         # the filter has a condition on another field, only the queues can be searched.
-        other_conditions = replace(self.peek_filter, subject="", error="")
-        if other_conditions.is_search:  # whether any condition is set
+        has_other_conditions = replace(self.peek_filter, subject="", error="").is_search
+        if has_other_conditions:
             return ()
-        job_states = [JOB_STATE_BY_MESSAGE_STATE.get(state, state) for state in self.states]
+        wanted = [JOB_STATE_BY_MESSAGE_STATE.get(state, state) for state in self.states]
         if self.jobs_only:
-            return [
-                state for state in _FINISHED_JOB_STATES if state in job_states or not job_states
-            ]
-        # The filter is not limited to jobs, so "failed" means the dead letters (failed messages) in
-        # the queues. A failed job that no longer has a dead letter is not selected.
-        return [state for state in ("completed", "canceled") if state in job_states]
+            return [state for state in _FINISHED_JOB_STATES if state in wanted or not wanted]
+        # Leave out "failed". Without `jobs_only`, that state selects only dead letters (failed
+        # messages), and the search of the queues finds those.
+        return [state for state in ("completed", "canceled") if state in wanted]
 
 
 class BulkCursor(NamedTuple):

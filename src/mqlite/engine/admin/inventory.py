@@ -134,6 +134,7 @@ def list_stats() -> OperationSteps[list[QueueOverview]]:
 
 def _overview(queue: QueueCounts, now: int, topic: str, topic_paused: bool) -> QueueOverview:
     count_by_state = {state: getattr(queue, state) for state in MESSAGE_STATES}
+    oldest_at = queue.oldest_enqueued_at
     return QueueOverview(
         queue=queue.name,
         kind=queue.kind,
@@ -143,9 +144,7 @@ def _overview(queue: QueueCounts, now: int, topic: str, topic_paused: bool) -> Q
         retrying=queue.retrying,
         total=sum(count_by_state.values()),
         next_lease_end_ms=queue.lease_ends_at,
-        oldest_message_age_ms=0
-        if queue.oldest_enqueued_at is None
-        else max(now - queue.oldest_enqueued_at, 0),
+        oldest_message_age_ms=0 if oldest_at is None else max(now - oldest_at, 0),
         **count_by_state,
     )
 

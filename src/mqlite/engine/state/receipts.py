@@ -6,7 +6,7 @@ request. The repeated request should succeed, although the lease has already end
 
 So each settlement writes a *receipt* in its transaction: a row with a digest of the request. A
 repeated request finds the receipt, and succeeds without writing anything. A receipt is valid for 30
-minutes, and a repeated request does not extend that time.
+minutes from when it was written.
 
 `seq` is the message's sequence number, and `token` is the lock token that identifies the lease.
 

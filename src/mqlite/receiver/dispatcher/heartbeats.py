@@ -139,8 +139,8 @@ class Heartbeats:
         self._last_sent_status: _WorkerStatus | None = None
         """The status that the latest heartbeat reported. None before the first heartbeat and after
         a failed heartbeat, so that the next check sends a heartbeat."""
-        self._heartbeat_due_s = 0.0
-        self._samples_due_s = 0.0
+        self._heartbeat_due_at_s = 0.0
+        self._samples_due_at_s = 0.0
         self._last_send_failed = False
         self._timer = scheduler.add(self._on_timer)
         self._timer.wake()
@@ -200,10 +200,10 @@ class Heartbeats:
         now_s = time.monotonic()
         # Samples are expensive: storing them takes a dozen SQL statements, while the rest of a
         # heartbeat takes one. So send samples only once per interval.
-        with_samples = bool(self._samples.unsent) and (final or now_s >= self._samples_due_s)
+        with_samples = bool(self._samples.unsent) and (final or now_s >= self._samples_due_at_s)
         if with_samples:
-            self._samples_due_s = now_s + _send_interval_s()
-        is_due = final or with_samples or now_s >= self._heartbeat_due_s
+            self._samples_due_at_s = now_s + _send_interval_s()
+        is_due = final or with_samples or now_s >= self._heartbeat_due_at_s
         if is_due or status != self._last_sent_status:
             self._try_send(running_jobs, status, with_samples=with_samples, final=final)
 
@@ -231,7 +231,7 @@ class Heartbeats:
         else:
             self._last_sent_status = status
             self._last_send_failed = False
-            self._heartbeat_due_s = time.monotonic() + _send_interval_s()
+            self._heartbeat_due_at_s = time.monotonic() + _send_interval_s()
             if self._login_refusals is not None:
                 self._login_refusals.record_success()
 

@@ -25,7 +25,7 @@ class LibsqlLocation:
     token: str = field(repr=False)
 
     def __str__(self) -> str:
-        """Returns the URL with the database's name masked, as the status shows it."""
+        """Returns the URL with the database's name masked, such as `libsql://***.turso.io`."""
         _, dot, domain = self.host.partition(".")
         return f"{self.scheme}://***{dot}{domain}"
 

@@ -32,8 +32,7 @@ from mqlite.stores.sqlite.inode import duplicate_sqlite_locks
 _LOCK_WAIT_S: Final = 1.0
 """How long a fork waits for the connections to one file to become idle."""
 _WRITER_SLEEP_WAIT_S: Final = 0.01
-"""After `_LOCK_WAIT_S`, how long a fork waits for the writing thread to fall asleep between two of
-its attempts to begin a transaction."""
+"""How much longer than `_LOCK_WAIT_S` a fork may wait in `ForkGuard._wait_until_writer_sleeps`."""
 _MAX_FORK_DELAY_S: Final = 30.0
 """The longest time that a fork waits for each running `delay_forks` block."""
 _fork_lock = new_rlock()
@@ -52,8 +51,8 @@ using."""
 class ForkGuard:
     """Keeps this process's connections to one file idle during a fork.
 
-    A thread must hold a `threading.Lock` while it uses a connection. The guard takes all these
-    locks before the fork, and the parent releases them afterwards.
+    In this class, a "lock" is the `threading.Lock` that a thread holds while it uses a connection.
+    The guard takes all these locks before the fork, and the parent releases them afterwards.
     """
 
     def __init__(
@@ -95,18 +94,21 @@ class ForkGuard:
         deadline = monotonic() + _LOCK_WAIT_S
         for lock in self._all_locks:
             if not try_acquire(lock, max(deadline - monotonic(), 0)):
-                # The holder may be the writer, waiting for another process. It keeps `lock` while
-                # it alternates between trying BEGIN and sleeping. Its connection is idle during a
-                # sleep, so wait for the next one. The writer then normally stays asleep until the
-                # fork, because this thread keeps the GIL (unless a later fork hook releases it).
-                while (
-                    not self._writer_is_waiting()
-                    and lock.locked()
-                    and monotonic() < deadline + _WRITER_SLEEP_WAIT_S
-                ):
-                    time.sleep(0)
+                self._wait_until_writer_sleeps(lock, deadline + _WRITER_SLEEP_WAIT_S)
                 return
             self._acquired.append(lock)
+
+    def _wait_until_writer_sleeps(self, lock: threading.Lock, deadline: float) -> None:
+        """Waits for a moment at which a fork is safe even though `pause` could not take `lock`.
+
+        While another process has locked the database, the writer tries BEGIN, sleeps, and tries
+        again. It holds its lock all the time, but its connection is idle during each sleep.
+
+        The writer needs the GIL to continue after a sleep. This thread normally keeps the GIL from
+        here until the fork, unless a later fork hook releases it.
+        """
+        while not self._writer_is_waiting() and lock.locked() and monotonic() < deadline:
+            time.sleep(0)
 
     def resume(self) -> None:
         while self._acquired:

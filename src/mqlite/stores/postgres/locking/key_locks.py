@@ -1,20 +1,19 @@
 """The SQL that locks a *key*, so that only one transaction at a time can work with that key.
 
 A key is a text, such as a deduplication id or the name of a FIFO group (a set of messages that are
-delivered in order). A key may have no row of its own, so this module locks a substitute until the
-transaction ends.
+delivered in order). Each lock lasts until its transaction ends.
 
-There are three substitutes. Two are PostgreSQL advisory locks, which lock a number and not a row.
+mqlite's own transactions are short. But an application can also call mqlite inside the
+application's transaction, which may stay open for a long time. So there are two types of lock:
 
-- An *engine lock* is one of 1,024 exclusive advisory locks, chosen by the key's hash. It also
-  blocks unrelated keys that map to the same lock. So only the short transactions that mqlite's
-  engine opens itself take engine locks.
-- A *row lock* locks the key's row in the table `mqlite_locks`. It blocks no other key, and unlike
-  an advisory lock it uses none of the server's shared memory. So it suits keys that mqlite may have
-  to lock inside an application's transaction, which can stay open for a long time.
-- A *legacy lock* keeps out processes of mqlite 0.2, which may still run during an upgrade. They
-  take this advisory lock in exclusive mode. The current version takes it in shared mode, so its
-  transactions block version 0.2, but do not block each other.
+- An *engine lock* is for mqlite's own transactions only. It is an exclusive advisory lock, which in
+  PostgreSQL locks a number. Keys are hashed to just 1,024 numbers, so it can block unrelated keys.
+- A *row lock* locks the key's row in the table `mqlite_locks`. It is safe to hold for long: it
+  blocks no other key, and unlike an advisory lock it uses none of the server's shared memory.
+
+Most keys also get a *legacy lock*, which keeps out processes of mqlite 0.2 during an upgrade. They
+take this advisory lock in exclusive mode. The current version takes it in shared mode, so its
+transactions block version 0.2, but do not block each other.
 """
 
 from __future__ import annotations
@@ -34,26 +33,21 @@ class KeyLocks(NamedTuple):
 
     @classmethod
     def for_keys(cls, kind: LockKind, keys: Iterable[str], *, in_app_transaction: bool) -> KeyLocks:
-        """Returns the locks that keys of this kind need:
-
-        kind           the key is                                 legacy  engine     row
-        engine, named  locked only in mqlite's own transactions   yes     yes        no
-        unique         a job's unique key                         no      no         yes
-        group_send     a FIFO group that a message is sent to     yes     see below  yes
-        dedup, key     a deduplication id, or anything else       yes     no         yes
-        """
+        """Returns the locks that these keys need. `kind` says what the keys are used for."""
         key_set: frozenset[str] = frozenset(keys)
-        if kind in ("engine", "named"):
+        if kind in ("engine", "named"):  # keys that only mqlite's own transactions lock
             return cls(legacy_lock_keys=key_set, engine_lock_keys=key_set)
         row_keys = frozenset(row_lock_key(kind, key) for key in key_set)
-        if kind == "unique":
+        if kind == "unique":  # the unique keys of jobs
             # No legacy lock: a unique index already keeps version 0.2 from inserting a duplicate.
             return cls(row_lock_keys=row_keys)
-        # A transaction that unblocks a group's next message takes the group's engine lock, but not
-        # its row lock. To keep such transactions out, a send takes the engine lock too, except in
-        # an application's transaction, which must never hold one.
-        engine_keys = key_set if kind == "group_send" and not in_app_transaction else frozenset()
-        return cls(legacy_lock_keys=key_set, engine_lock_keys=engine_keys, row_lock_keys=row_keys)
+        if kind == "group_send" and not in_app_transaction:
+            # The keys are FIFO groups that messages are being sent to. Another transaction may be
+            # making a group's next message deliverable. That transaction takes the engine lock but
+            # not the row lock, so the send needs the engine lock too, to keep it out.
+            return cls(legacy_lock_keys=key_set, engine_lock_keys=key_set, row_lock_keys=row_keys)
+        # All other keys, such as deduplication ids, or FIFO groups in an application's transaction.
+        return cls(legacy_lock_keys=key_set, row_lock_keys=row_keys)
 
     def plus(self, other: KeyLocks) -> KeyLocks:
         return KeyLocks(*(own | added for own, added in zip(self, other, strict=True)))

@@ -5,14 +5,11 @@ messages, on the id of its queue. Other ids stand for events, such as the end of
 
 Each process runs two threads:
 
-- After a commit, the *sender* sends the ids to wake with PostgreSQL's NOTIFY. The ids are spread
-  over many NOTIFY channels.
+- After a commit, the `NotificationSender` ("the sender") announces the ids to wake with
+  PostgreSQL's NOTIFY. The ids are spread over many NOTIFY channels.
 - The *listener* runs LISTEN on the channels that this process's waiters need, and wakes those
   waiters. A notification can be lost, so the listener also *polls*: it regularly queries the
   database to find out which waiters to wake.
-
-Here, "channel" means a NOTIFY channel, except in three imported names, where it means a waiter's
-id: `wake_channel`, `active_channels` and `effect.channel`.
 """
 
 from __future__ import annotations
@@ -78,8 +75,9 @@ class Wakeups:
         logger: logging.Logger | InterruptSafeLogger,
     ) -> None:
         self.polls_without_waiters = True
-        """Whether to poll every second before the first waiter arrives. Such polls keep the cached
-        queues current. If False, they run only as often as the server's clock must be read."""
+        """Whether to poll every second even before the first waiter arrives, to keep the cached
+        queues current. If False, the listener polls in that phase only when it is time to compare
+        the local clock with the server's."""
         self._connect = connect
         self._run_on_pooled_connection = run_on_pooled_connection
         self._poller = poller
@@ -89,7 +87,7 @@ class Wakeups:
         """The channel that every process listens to, whatever its waiters wait for."""
         self._private_channel = f"{self._common_channel}_own_{secrets.token_hex(8)}"
         """A channel that only this process listens to. While the listener waits for notifications,
-        only a notification can wake it early. So the sender notifies this channel when the listener
+        only a notification can wake it early. So the sender uses this channel when the listener
         must stop, or must subscribe to a new channel."""
         self._wanted_channels: set[str] = set()
         """The channels of all ids that have had a waiter. The listener subscribes to them."""
@@ -153,8 +151,8 @@ class Wakeups:
     def _subscribe_for_waiter(self, id_: int) -> None:
         """Asks the listener to subscribe to the channel for a new waiter's id.
 
-        The listener must wake up to do that. Before the first waiter, it is blocked on the event
-        `_first_waiter_arrived`. Later it is blocked on its connection, so the sender must wake it.
+        The listener must wake up to do that. At first it is blocked on `_first_waiter_arrived`.
+        Later it is blocked on its connection, and the sender wakes it on the private channel.
         """
         channel = channel_for(self._common_channel, id_)
         if channel not in self._wanted_channels:
@@ -179,8 +177,8 @@ class Wakeups:
                     self._outages.disconnected_threads.discard("listener")
                     self._listen(connection)
             except psycopg.Error as error:
-                # A failure before the first poll counts as an outage, so pause. A connection that
-                # has worked may only have been closed for being idle, so reconnect immediately.
+                # If the connection never worked, the server may be down, so pause. Otherwise the
+                # connection may only have been closed for being idle, so reconnect immediately.
                 if not self._has_polled_since_connect:
                     self._outages.pause_after_failure("listener", error)
 
@@ -249,7 +247,7 @@ class Wakeups:
                 # This special code wakes no waiter. It announces a *follow-up*: work that a
                 # transaction has left for background maintenance to do.
                 self._poller.schedule_follow_ups()
-            for id_ in self._waiters.active_channels():
+            for id_ in self._waiters.active_channels():  # `Waiters` calls its ids "channels"
                 if f"-{id_}" in wake_codes:
                     self._waiters.wake_channel(id_)
                 elif str(id_) in wake_codes:

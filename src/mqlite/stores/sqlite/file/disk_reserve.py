@@ -9,10 +9,11 @@ The database also needs space for data that is already committed. A commit only 
 write-ahead log (WAL). The database file grows later, when a checkpoint copies the WAL into the
 file. The space that the next checkpoint will need is called the *pending growth*.
 
-If a checkpoint lacks space, mqlite releases the reserve for the checkpoint too. So the reserve can
-*absorb* some pending growth: that growth needs no other free space. mqlite counts on three quarters
-of the reserve for this, and leaves the rest for consumers. For example, a reserve of 16 MiB absorbs
-12 MiB. If 20 MiB of growth are pending, the remaining 8 MiB must be free on the disk.
+If a checkpoint lacks space, mqlite releases the reserve for the checkpoint too. Three quarters of
+the reserve are meant for that, and the rest for consumers. So a reserve of 16 MiB can *absorb*
+12 MiB of pending growth. If 20 MiB are pending, only the other 8 MiB must be free on the disk.
+
+The space that is needed for neither the reserve nor the pending growth is the *send budget*.
 """
 
 from __future__ import annotations
@@ -87,9 +88,9 @@ class DiskReserve:
         # The disk must hold the whole reserve, and the growth that the reserve cannot absorb.
         excess_growth = max(0, self._pending_growth_bytes - self.max_absorbable_growth_bytes)
         needed_on_disk = self._target_bytes + excess_growth + _NEVER_ALLOCATED_BYTES
-        # The operating system may also limit the size of each file (`ulimit -f`). Deleting the
-        # reserve file does not help with that, so nothing is absorbed. The database file must be
-        # able to grow by all of the pending growth, plus the reserve's size for consumers.
+        # The operating system may also limit the size of each file (`ulimit -f`), and deleting the
+        # reserve file does not help with that. So the database file must stay far enough below
+        # that limit for all of the pending growth, plus `_target_bytes` for consumers.
         needed_below_size_limit = self._target_bytes + self._pending_growth_bytes
         return min(
             self._free_and_reserved_bytes() - needed_on_disk,
@@ -102,9 +103,11 @@ class DiskReserve:
     # Admitting sends
 
     def needs_measurement_for(self, send_bytes: int) -> bool:
-        """Whether this send exceeds the estimated budget, so that the caller should run
-        `measure_disk` first. False while all sends are refused, as `charge_send` then measures."""
-        return not self.refuses_sends and _COPIES_ON_DISK * send_bytes > self._send_budget_bytes
+        """Whether the caller should run `measure_disk` before `charge_send`, because the send
+        exceeds the estimated budget."""
+        if self.refuses_sends:
+            return False  # `charge_send` measures the disk itself in this case
+        return _COPIES_ON_DISK * send_bytes > self._send_budget_bytes
 
     def charge_send(self, send_bytes: int) -> None:
         """Subtracts a send from the budget. Raises Unavailable if the send does not fit."""
@@ -173,7 +176,7 @@ class DiskReserve:
 
     def would_keep_half_of_reserve(self, growth_bytes: int) -> bool:
         """Whether the space left after this growth would be at least half the size of the reserve.
-        On a nearly full disk, a job's result or error may grow the file only if this is true."""
+        On a nearly full disk, storing a job's result or error may grow the database only then."""
         wal_bytes = self._disk.wal_bytes()  # counts as available, because the WAL can be truncated
         available_bytes = min(
             self._free_and_reserved_bytes() + wal_bytes, self._disk.bytes_below_size_limit()

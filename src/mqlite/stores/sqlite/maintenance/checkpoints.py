@@ -66,7 +66,7 @@ _MAX_RETRY_DELAY_S: Final = 1.0
 _FIRST_RETRY_DELAY_S: Final = _MAX_RETRY_DELAY_S / 32
 """How long to wait before retrying an incomplete checkpoint. The delay is short, because the usual
 obstacle is a brief read in another process. The delay doubles with each further failure."""
-_IN_PROGRESS_MS: Final = 250
+_MAX_HOLD_BACK_MS: Final = 250
 """While one process runs a checkpoint, other processes do not start an urgent checkpoint. They hold
 back for at most this long."""
 READER_WAIT_S: Final = 0.05
@@ -144,7 +144,7 @@ class Checkpointer:
         if not wal_has_reached(self.wal_path, limit_bytes or CHECKPOINT_BYTES):
             return False
         running_for_ms = _now_ms() - self._shared_state.numbers[CHECKPOINT_STARTED_AT]
-        if abs(running_for_ms) < _IN_PROGRESS_MS:  # some process has just started one
+        if abs(running_for_ms) < _MAX_HOLD_BACK_MS:  # some process has just started one
             return False
         if self.would_block_others_for_long():
             return wal_has_reached(self.wal_path, _GIL_CONTENDED_CHECKPOINT_BYTES)
@@ -210,7 +210,7 @@ class Checkpointer:
         lacks_space = growth_bytes > self._reserve.growable_bytes
         reserve_released = lacks_space and self._reserve.release()
         try:
-            # Prepare for a failure: set the retry delay, and count the attempt as incomplete.
+            # Record a failed attempt in advance, in case the copy is skipped or raises.
             self._retry_delay_s = (
                 _FIRST_RETRY_DELAY_S
                 if self._last_was_complete
