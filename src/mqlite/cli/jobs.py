@@ -128,14 +128,14 @@ def enqueue(
 
 
 def _limit_from_options(option_values: dict[str, Any]) -> Limit | None:
-    bounds = {
+    limit_options = {
         name: option_values[name] for name in ("concurrency", "rate", "per") if option_values[name]
     }
-    if "per" in bounds and "rate" not in bounds:
+    if "per" in limit_options and "rate" not in limit_options:
         raise CommandError("--per is the period of --rate, which is missing")
-    if bool(bounds) != bool(option_values["limit_key"]):
+    if bool(limit_options) != bool(option_values["limit_key"]):
         raise CommandError("a limit needs --limit-key, and --concurrency, --rate or both")
-    return mqlite.limit(option_values["limit_key"], **bounds) if bounds else None
+    return mqlite.limit(option_values["limit_key"], **limit_options) if limit_options else None
 
 
 def _print_outcome(session: CommandSession, action: str, job: Job) -> None:

@@ -81,7 +81,7 @@ def _serve(link: SupervisorLink, arguments: WorkerArguments) -> None:
     mq = open_application_mq(application, arguments)
     if link.launch.max_memory:
         _check_memory_at_start(link.launch.max_memory)
-    if core := getattr(mq, "core", None):  # `mq` is a database, not a broker's client.
+    if core := getattr(mq, "core", None):  # A broker's client has no `core`.
         core.store.delegate_maintenance()  # The supervisor runs the maintenance instead.
     address = StoreAddress.from_handle(mq, from_environment=application.open_mq is None)
     child = Child(link, workers, address)

@@ -224,7 +224,7 @@ def validate_bool(value: bool, field: str) -> bool:
 
 
 def validate_integer(value: int, field: str, low: int, high: int) -> int:
-    if value.__class__ is int and low <= value <= high:
+    if value.__class__ is int and low <= value <= high:  # a fast path for the usual case
         return value
     if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
         raise InvalidArgument(f"{field} must be an integer from {low} to {high}, got {value!r}")
@@ -237,7 +237,7 @@ def validate_text(value: str, field: str) -> str:
     if type(value) is not str:
         if not isinstance(value, str):
             raise InvalidArgument(f"{field} must be text, got {type(value).__name__}")
-        value = str.__str__(value)
+        value = str.__str__(value)  # `str(value)` would call the subclass's own `__str__`
     if not value.isascii():
         _encode_utf8(value, field)  # raises for a lone surrogate
     return value

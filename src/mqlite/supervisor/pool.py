@@ -1,21 +1,16 @@
 """Decides which child process of a worker runs which messages.
 
 A worker consists of a supervisor process, which receives messages, and child processes, which run
-the application's handlers. A `Batch` is the messages of one handler call. Each message is leased to
-the worker, and a `Claim` tracks that lease.
+the application's handlers. This module runs in the supervisor.
 
-1. The supervisor's `Dispatcher` receives messages, and passes them to a `ChildPool` as batches.
+1. The `Dispatcher` receives messages, and passes them to a `ChildPool`. The messages for one
+   handler call form a `Batch`. A `Claim` tracks the worker's lease on one message.
 2. The pool normally sends all batches to one child, the *main child*. A batch that may have crashed
    or blocked a child goes to an *isolated child* instead, which runs one batch at a time.
-3. The pool gives the batch a *slot*: an entry in the memory that the supervisor shares with the
-   child. The child writes the handler's start time to the slot. An `Assignment` records which child
-   and which slot a batch has.
-4. Each message ends with an *outcome*, such as "complete" or "retry". The pool passes the outcomes
-   to the dispatcher, which writes them to the database.
+3. The child reports an outcome for each message, such as "complete" or "retry". The pool passes the
+   outcomes to the dispatcher, which writes them to the database.
 
-If a batch fails because its child has died, the outcome may depend on the application's callbacks,
-such as `retry_delay`. Only children load the application. So the failure stays *undecided* until
-the main child has run those callbacks and reported the outcome.
+If a batch fails because its child has died, `fail_attempt` takes care of the outcomes.
 """
 
 from __future__ import annotations
@@ -44,9 +39,10 @@ from mqlite.supervisor.pool_context import ChildControl, SharedByPools
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
+    from mqlite.receiver.tracebacks import ExceptionDetails
 
 _DECISION_TIMEOUT_MS: Final = 15_000
-"""How long an undecided failure waits for a child. After that, the queue's settings decide."""
+"""How long to wait for another child to decide the outcomes of a dead child's batch."""
 _TIMEOUT_ACK_MS: Final = 1000
 """How long a child may take to acknowledge that a handler has timed out. A child that stays silent
 is assumed to be stuck in a C call that holds the GIL."""
@@ -83,19 +79,22 @@ class ChildPool:
         self.waiting_for_isolation: deque[Batch] = deque()
         """The batches that have yet to be sent to an isolated child."""
         self.assignments: dict[Batch, Assignment] = {}
-        """The batches that have been sent to a child."""
+        """The batches that have been sent to a child. An `Assignment` names the child and the
+        batch's *slot*: an entry in shared memory, where the child records the handler's start."""
         self.undecided_failures: dict[Batch, _UndecidedFailure] = {}
         """The batches that have failed in a dead child. Another child must decide the outcomes."""
         self._now = mq.clock.elapsed
-        self._max_running = first_hello.pool.max_running or _UNLIMITED
+        pool_settings = first_hello.pool
+        self._max_running = pool_settings.max_running or _UNLIMITED
+        """How many batches may run concurrently, in all queues together."""
         self._queues_with_failure_callbacks = {
             handler.queue for handler in first_hello.queues if handler.failures_need_application
         }
         """The queues where application code decides the outcome of a failed attempt."""
+        # A *lane* holds one queue's settings and counters. `batch.lane` is that of a batch's queue.
         lanes = [self._new_lane(handler) for handler in first_hello.queues]
-        self.lane_group = LaneGroup(lanes, first_hello.pool, self)
-        """The dispatcher's state for this pool. It has a *lane* for each queue, with that queue's
-        settings and counters."""
+        self.lane_group = LaneGroup(lanes, pool_settings, self)
+        """The dispatcher's state for this pool."""
 
     def _new_lane(self, handler: protocol.HandlerDescription) -> QueueLane:
         """Builds the lane of the queue that `handler` describes."""
@@ -134,7 +133,8 @@ class ChildPool:
             else:
                 self.waiting_for_main += batches
             self.assign_waiting_batches()
-            self.monitor.update_polling()  # a child with a backlog is polled for its results
+            # If batches now wait inside the main child, the monitor starts to poll for its results.
+            self.monitor.update_polling()
         if self.waiting_for_isolation:
             self.monitor.wake()  # so that it starts an isolated child
 
@@ -146,7 +146,7 @@ class ChildPool:
         return False
 
     def report_starts(self) -> None:
-        """Tells the dispatcher which handlers have started since the last check."""
+        """Notifies the dispatcher of the handlers that have started since the last check."""
         with self.lock:
             for assignment in self.assignments.values():
                 self.record_start_if_started(assignment)
@@ -168,7 +168,7 @@ class ChildPool:
         return withdrawn
 
     def time_out(self, batch: Batch) -> None:
-        """Tells the child that a batch has timed out. Sets two deadlines: one for the child to
+        """Notifies the child that a batch has timed out. Sets two deadlines: one for the child to
         acknowledge the timeout, and one for the handler to stop."""
         with self.lock:
             assignment = self.assignments.get(batch)
@@ -196,6 +196,8 @@ class ChildPool:
                 child.shared_slots.mark_draining()
 
     def interrupt_for_shutdown(self, batches: Collection[Batch]) -> bool:
+        """Makes each child cancel all its async handlers, so `batches` is not needed. Returns True,
+        which makes the dispatcher give the handlers time to end."""
         with self.lock:
             for child in self.monitor.children:
                 self.monitor.send(child, protocol.CancelHandlerTasks())
@@ -213,7 +215,8 @@ class ChildPool:
         return self.monitor.is_waiting_for_exit
 
     def kill(self) -> None:
-        """Ends a shutdown's wait: decides the undecided failures, and kills the busy children."""
+        """Kills the busy children when a shutdown has run out of time. The batches in
+        `undecided_failures` get their outcomes now, without waiting for a child."""
         with self.lock:
             self.decide_overdue_failures(now=NEVER)  # NEVER is later than every deadline
             self.monitor.kill_busy_children()
@@ -254,8 +257,8 @@ class ChildPool:
     def _assign_to_several_children(self, main_child: ChildHandle | None) -> None:
         """Sends only the batches that fit the concurrency limits. Each child sees only its own
         batches, so the pool must enforce the limits while several children have work."""
-        # Count the assigned batches of each queue. An undecided failure (`prior_failure`) does not
-        # count, because its child runs no handler for it.
+        # Count the assigned batches of each queue. Skip those with a `prior_failure`: they were
+        # sent only to have their outcomes decided, so no handler runs for them.
         in_progress = Counter(
             batch.lane
             for batch, assignment in self.assignments.items()
@@ -292,13 +295,14 @@ class ChildPool:
         return popped
 
     def _send_batches(self, child: ChildHandle, batches: Sequence[Batch]) -> None:
+        """Assigns the batches to the child, and sends it one `StartJobs` for each queue."""
         now = self._now()
         encoded_by_queue: dict[str, list[tuple[int, list[protocol.EncodedMessage]]]]
         encoded_by_queue = defaultdict(list)
         for batch in batches:
             messages = []
             for claim in batch.claims:  # a comprehension would cost a function call per batch
-                if claim.state is _HELD:
+                if claim.state is _HELD:  # still leased and unfinished
                     messages.append(encode_message(claim.message))
             if messages:
                 assignment = self._add_assignment(batch, child, now)
@@ -307,9 +311,10 @@ class ChildPool:
             else:  # every message of the batch is already finished, or has lost its lease
                 self.settle_batch(batch, outcomes={})
         for queue, encoded_batches in encoded_by_queue.items():
-            worker_stamp = self.lane_group.lanes[queue].worker_stamp
+            worker_stamp = self.lane_group.lanes[queue].worker_stamp  # worker id and clock offset
             self.monitor.send(child, protocol.StartJobs(queue, encoded_batches, worker_stamp))
         if child.remaining_batches <= 0:
+            # The child finishes the batches that it already has, and then exits.
             self.monitor.retire(child, "it has reached --max-jobs-per-child", keep_work=True)
 
     def _add_assignment(self, batch: Batch, child: ChildHandle, now: int) -> Assignment:
@@ -321,8 +326,7 @@ class ChildPool:
         return assignment
 
     def _send_lease_lost(self, claim: Claim) -> None:
-        """Tells the child that has the claim's message that the lease was lost, or that the job was
-        canceled."""
+        """Notifies the message's child that the lease was lost, or that the job was canceled."""
         with self.lock:
             if claim.batch and (assignment := self.assignments.get(claim.batch)):
                 _, lock_token = claim.lease
@@ -345,7 +349,7 @@ class ChildPool:
     # Taking batches back from children
 
     def unassign(self, assignment: Assignment) -> None:
-        """Forgets an assignment, without telling the child."""
+        """Forgets an assignment, without notifying the child."""
         del assignment.child.assignments[assignment.slot_index]
         del self.assignments[assignment.batch]
 
@@ -368,7 +372,7 @@ class ChildPool:
     def requeue_or_release(self, batches: Sequence[Batch], *, isolated: bool) -> None:
         """Puts the batches back at the front of the waiting batches. During a shutdown, releases
         their leases instead, so that another worker can receive the messages."""
-        for batch in batches:
+        for batch in batches:  # forget any earlier run
             batch.began_at = batch.forced_error = batch.timeout_details = None
             batch.ended_at = 0
         if self.dispatcher.stopping:
@@ -382,14 +386,8 @@ class ChildPool:
     def settle_batch(self, batch: Batch, outcomes: dict[Claim, Outcome]) -> None:
         """Passes a batch's outcomes to the dispatcher, unless the attempt has already ended. A
         message without an outcome is released, so it returns to its queue."""
-        # If a message failed with the timeout error, store `timeout_details` for it instead. The
-        # child captured those at the timeout, so their traceback shows where the handler hung.
-        timeout_details = batch.timeout_details
-        if timeout_details is not None:
-            for claim in batch.claims:
-                raised = claim.exception_details
-                if raised is not None and raised.error_type == timeout_details.error_type:
-                    claim.exception_details = timeout_details
+        if batch.timeout_details is not None:
+            _use_traceback_from_timeout(batch.claims, batch.timeout_details)
         if self.dispatcher.end_attempt(batch):
             self.dispatcher.submit_outcomes(
                 batch, [(claim, outcomes.get(claim, RELEASE)) for claim in batch.claims]
@@ -398,9 +396,10 @@ class ChildPool:
     def fail_attempt(self, batch: Batch, error: Exception) -> None:
         """Fails an attempt whose child has died.
 
-        If the queue has callbacks that decide the outcome, the batch waits in `undecided_failures`.
-        It does not wait if none of its messages needs an outcome, or if a shutdown has no time
-        left.
+        The outcomes may depend on the application's callbacks, such as `retry_delay`, and only
+        children load the application. The batch then waits in `undecided_failures` until the main
+        child has run the callbacks. It does not wait if none of its messages needs an outcome, or
+        if a shutdown has no time left.
         """
         batch.ended_at = self._now()
         has_callbacks = batch.lane.queue in self._queues_with_failure_callbacks
@@ -440,6 +439,15 @@ class ChildPool:
         if batch.at_most_once:
             outcomes = dict.fromkeys(claims, Reject(type(error).__name__, str(error)))
         self.settle_batch(batch, outcomes)
+
+
+def _use_traceback_from_timeout(claims: Iterable[Claim], timeout_details: ExceptionDetails) -> None:
+    """Replaces the error details of each message that failed with the timeout error. The child
+    captured `timeout_details` at the moment of the timeout, so they show where the handler hung."""
+    for claim in claims:
+        raised = claim.exception_details
+        if raised is not None and raised.error_type == timeout_details.error_type:
+            claim.exception_details = timeout_details
 
 
 def held_claims(batch: Batch) -> list[Claim]:

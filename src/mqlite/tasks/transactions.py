@@ -65,7 +65,7 @@ def check_transaction(worker_mq: Any, connection: Any, *, allow_async: bool) -> 
         _refuse_async(connection)
     libraries = orm.class_packages_of(connection)
     is_sqlite_file = not worker_mq.remote and getattr(worker_mq.opened.location, "path", None)
-    if _test_holder_for(connection):
+    if _test_holder_for(connection):  # the step will not be written through this connection
         return
     if "sqlalchemy" in libraries and is_sqlite_file:
         # Skip the checks below, because they would begin the SQLAlchemy session's transaction. That
@@ -126,6 +126,7 @@ def _autocommitting_library_name(connection: Any, libraries: set[str]) -> str:
     if "django" in libraries:
         return "Django" if connection.get_autocommit() else ""
     if "psycopg" in libraries:
+        # The status is 0 if no transaction is open.
         return "psycopg" if connection.autocommit and not connection.info.transaction_status else ""
     if "asyncpg" in libraries:
         return "" if connection.is_in_transaction() else "asyncpg"

@@ -59,10 +59,7 @@ class HeldJobs:
             return False
         in_memory = self._mq.opened.reopen_target is None  # mqlite's database has no path or URL
         if "sqlalchemy" in class_packages_of(on):
-            return in_memory or (
-                is_postgres_connection(on)
-                and _fixture_connection_of(_sync_session_or_connection(on)) is not None
-            )
+            return in_memory or _is_in_postgres_rollback_fixture(on)
         if in_memory:
             raise InvalidArgument(
                 "a test queue in memory takes only SQLAlchemy's sessions and connections as on=; for"
@@ -138,7 +135,7 @@ class HeldJobs:
             if not on.in_transaction():
                 on.begin()  # so that a rollback or `close` has a transaction to end
             return self._calls_by_session.get(on) or self._watch_session(on)
-        if not hasattr(on, "get_nested_transaction"):
+        if not hasattr(on, "get_nested_transaction"):  # not a Connection either
             raise InvalidArgument(
                 f"on= must be a Session or Connection of SQLAlchemy, got {type(on).__name__}"
             )
@@ -152,7 +149,7 @@ class HeldJobs:
         open_savepoints = 0
         transaction = session.get_nested_transaction()
         while transaction is not None:
-            if transaction.nested:
+            if transaction.nested:  # SQLAlchemy calls a savepoint a nested transaction
                 open_savepoints += 1
             transaction = transaction.parent
         held = HeldCallStack(open_savepoints, _fixture_connection_of(session))
@@ -176,7 +173,9 @@ class HeldJobs:
             if transaction.nested or transaction.parent is None:
                 committed = saw_commit
                 saw_commit = False
-                self._send_or_undo(held, held.pop_level(committed=committed), committed=committed)
+                # A committed savepoint returns no calls: they stay held in the enclosing level.
+                calls = held.pop_level(committed=committed)
+                self._send_or_undo(held, calls, committed=committed)
 
         self._listen(session, "after_transaction_create", on_begin)
         self._listen(session, "after_commit", on_commit)
@@ -231,7 +230,8 @@ class HeldJobs:
                     self._ids_to_roll_back(held.fixture_connection).extend(call.enqueued_ids)
 
     def _ids_to_roll_back(self, fixture_connection: Any) -> list[str]:
-        """Returns the list of job ids that the fixture's rollback will delete."""
+        """Returns the list of job ids that the fixture's rollback will delete. The first call for a
+        fixture adds the listener that deletes them."""
         if fixture_connection not in self._ids_by_fixture_connection:
             ids = self._ids_by_fixture_connection[fixture_connection] = []
             self._listen(fixture_connection, "rollback", lambda _: self._delete_jobs(ids))
@@ -245,9 +245,15 @@ class HeldJobs:
                 self._mq.delete_matching(workflow=ids.pop(), jobs_only=True)
 
 
+def _is_in_postgres_rollback_fixture(on: Any) -> bool:
+    if not is_postgres_connection(on):
+        return False
+    return _fixture_connection_of(_sync_session_or_connection(on)) is not None
+
+
 def _sync_session_or_connection(on: Any) -> Any:
     """Returns the plain `Session` or `Connection` that a scoped or async object wraps."""
-    if hasattr(on, "session_factory"):
+    if hasattr(on, "session_factory"):  # a scoped session, which returns its session when called
         on = on()
     return getattr(on, "sync_session", None) or getattr(on, "sync_connection", None) or on
 
@@ -259,7 +265,8 @@ def _fixture_connection_of(session: Any) -> Any:
     So there is a fixture if the connection is in a transaction that the session will not commit.
     """
     connection: Any = getattr(session, "bind", None)
-    if not hasattr(connection, "get_nested_transaction") or not connection.in_transaction():
+    is_connection = hasattr(connection, "get_nested_transaction")  # and not an Engine or None
+    if not is_connection or not connection.in_transaction():
         return None
     # SQLAlchemy has no public API that says whether the session will commit the transaction.
     connection_entry = getattr(session.get_transaction(), "_connections", {}).get(connection)

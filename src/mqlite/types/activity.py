@@ -55,8 +55,8 @@ AttemptOutcome = Literal[
     "snoozed",
     "deferred",
 ]
-"""How a run of a handler ended. The last four outcomes do not count toward the job's limit of
-attempts."""
+"""How a run of a handler ended. A run that was interrupted, released, snoozed or deferred does not
+count toward the job's limit of attempts."""
 UNKNOWN_TASK_REASON_PREFIX: Final = "UnknownTask"
 """The prefix of the reason that a worker gives when it releases a job whose task it does not
 know."""
@@ -170,7 +170,7 @@ class TimeHistogram(msgspec.Struct, omit_defaults=True):
         return Percentiles(*(self._duration_at(share * total) for share in (0.5, 0.95, 0.99)))
 
     def _duration_at(self, rank: float) -> int:
-        """Returns the duration at this rank, interpolated within its bucket."""
+        """Estimates the `rank`-th shortest duration, by interpolating within its bucket."""
         for bucket, count in sorted(self.buckets.items()):
             if count >= rank:
                 low = HISTOGRAM_BOUNDS_MS[bucket - 1] if bucket else 0

@@ -136,12 +136,12 @@ def attempts(
     _add_history(timeline, history, include_uncounted)
     # Add the latest attempt, unless it is in the history.
     if job is not None and job.phase == "completed":
-        _add_final_attempt(timeline, "completed", job, history)
-    elif job is not None and job.phase == "canceled" and job.lease_until:
-        _add_final_attempt(timeline, "canceled", job, history)
+        _add_attempt_that_ended_job(timeline, "completed", job, history)
+    elif job is not None and job.phase == "canceled" and job.lease_until:  # canceled while running
+        _add_attempt_that_ended_job(timeline, "canceled", job, history)
     elif message_rows:
         message = _MessageRow(*message_rows[0])
-        if message.state == "locked" and queue is not None:
+        if message.state == "locked" and queue is not None:  # a worker has the message
             yield from _add_running_attempt(timeline, seq, message)
         else:
             _add_attempt_that_ended_message(timeline, message, history)
@@ -200,12 +200,9 @@ class _Timeline:
         self._max_attempts = report.max_attempts or self._max_attempts
         derived_number = earlier_failures + 1 if self._only_failures_count else delivery_count
         number = report.number or derived_number
-        # A worker that reports a maximum ends the last attempt as "rejected". So "failed" means
-        # that another attempt follows, and the label "3 of 3" would be wrong for this one.
-        has_next_attempt = bool(report.max_attempts) and outcome == "failed"
         attempt = JobAttempt(
             number=number,
-            max_attempts=self._displayed_max_attempts(number + 1 if has_next_attempt else number),
+            max_attempts=self._displayed_max_attempts(number, outcome, report),
             outcome=outcome,
             worker=report.worker,
             started_at_ms=0 if report.ran_ms is None else max(ended_at - report.ran_ms, 0),
@@ -217,14 +214,19 @@ class _Timeline:
         self.attempts.append(attempt)
         return attempt
 
-    def _displayed_max_attempts(self, highest_number: int) -> int:
-        """Returns the maximum to show, or 0 to show none.
-
-        No maximum is shown if attempts are unlimited, or if the attempt `highest_number` is beyond
-        the maximum. A job can get extra attempts after a crash, and "attempt 4 of 3" would be
-        confusing.
-        """
-        if self._max_attempts >= UNLIMITED_DELIVERIES or highest_number > self._max_attempts:
+    def _displayed_max_attempts(
+        self, number: int, outcome: AttemptOutcome, report: AttemptReport
+    ) -> int:
+        """Returns the maximum to show for the attempt `number`, or 0 to show none."""
+        if self._max_attempts >= UNLIMITED_DELIVERIES:
+            return 0
+        # A job can get extra attempts after a crash. Do not show "attempt 4 of 3".
+        if number > self._max_attempts:
+            return 0
+        # Nor show "3 of 3" if a fourth attempt follows. A worker that reports a maximum uses the
+        # outcome "failed" if the job will be retried, and "rejected" if it will not.
+        has_next_attempt = bool(report.max_attempts) and outcome == "failed"
+        if number == self._max_attempts and has_next_attempt:
             return 0
         return self._max_attempts
 
@@ -256,7 +258,7 @@ def _outcome_of(row: _HistoryRow) -> AttemptOutcome:
     return "failed" if row.outcome_code == 0 else "rejected"
 
 
-def _add_final_attempt(
+def _add_attempt_that_ended_job(
     timeline: _Timeline, outcome: AttemptOutcome, job: _JobRow, history: list[_HistoryRow]
 ) -> None:
     """Adds the attempt that completed the job, or during which the job was canceled."""

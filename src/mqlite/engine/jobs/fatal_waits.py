@@ -1,8 +1,10 @@
 """Resets the waits that made jobs fail, so that a retried job waits again.
 
-A job can pause to wait for a signal, or for its child jobs. A wait for child jobs is called a
-*gather*. Each wait is a row of `mqlite_checkpoints`, whose `kind` is 'wait' for a signal and
-'gather' for child jobs.
+A job can pause to wait for something. Each wait is a row of `mqlite_checkpoints`, and two values of
+its column `kind` matter here:
+
+- 'wait': the job waits for a *signal*, which is a named value that the application sends to it.
+- 'gather': the job waits for its child jobs.
 
 A wait is marked `fatal` if it made the job fail: the wait timed out, or a child did not complete. A
 retried job runs its code from the start, and reads the stored outcome of each wait. Without a
@@ -71,21 +73,21 @@ def _undo_fatal_timeouts(job_ids_json: str) -> OperationSteps[None]:
     """Forgets the timeout that made each of these jobs fail while it waited for a signal.
 
     A job can catch a timeout, and wait for the same signal again. The wait's row counts the
-    timeouts. When the job reruns, the counted timeouts are raised again without waiting, so that
-    the job's code takes the same path as before.
+    timeouts in its column `value`. When the job reruns, that many timeouts are raised again without
+    waiting, so that the job's code takes the same path as before.
 
-    Only the last timeout was fatal, so this function lowers the count by one. With a count of 3,
-    for example, the retried job gets two timeouts immediately, and then really waits. If no timeout
-    remains, the row is deleted.
+    Suppose that a job caught two timeouts, and failed at the third. This function deletes the row,
+    and inserts it again with a count of 2. The retried job then gets two timeouts immediately, and
+    really waits the third time. If the job caught no timeout, the row stays deleted.
     """
     deleted_waits = yield Statement(DELETE_FATAL_TIMEOUTS, (job_ids_json,))
     for job_id, name, saved_at, count_json in deleted_waits:
-        if not count_json:
+        if not count_json:  # without a count, the fatal timeout was the only one
             continue
-        handled_timeouts = _parse_timeout_count(count_json) - 1
-        if handled_timeouts > 0:
+        caught_timeouts = _parse_timeout_count(count_json) - 1
+        if caught_timeouts > 0:
             fatal = 0
-            value = b"%d" % handled_timeouts
+            value = b"%d" % caught_timeouts
             yield Statement(
                 checkpoints.SAVE, ("wait", name, "timed_out", saved_at, fatal, value, job_id)
             )

@@ -125,7 +125,9 @@ def redrive(
 
     A message that stays in its own queue keeps its sequence number and its expiry time. If that
     time has passed, the message's time to live starts again. A message that moves to `target`
-    becomes a new message that never expires, as in Go mqlite. Raises InvalidArgument, NotFound.
+    becomes a new message that never expires, as in mqlite's Go implementation.
+
+    Raises InvalidArgument, NotFound.
     """
     _check_not_negative(max=limit, older_than_ms=older_than_ms, rate_per_sec=rate_per_sec)
     target = "" if target == queue_name else target

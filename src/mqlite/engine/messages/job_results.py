@@ -22,7 +22,7 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, HasDiskSpace, OperationSteps, Statement
 from mqlite.errors import Unavailable
 
-_MAX_EMBEDDED_BYTES: Final = 256
+_MAX_SHORT_RESULT_BYTES: Final = 256
 """The size limit of a short result. SQLite searches the JSON parameter once for every job, so large
 results would make the statement slow."""
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
@@ -43,7 +43,7 @@ def can_embed_in_json(result: bytes) -> bool:
     A short result must be ASCII, because a PostgreSQL database that does not use UTF-8 may be
     unable to parse other characters in JSON.
     """
-    return len(result) <= _MAX_EMBEDDED_BYTES and result.isascii()
+    return len(result) <= _MAX_SHORT_RESULT_BYTES and result.isascii()
 
 
 def store_long_results(
@@ -60,16 +60,17 @@ def store_long_results(
     results_and_seqs = [(result, ref.seq) for result, ref in results if ref.job_id]
     # Even on a full disk, each job has an allowance of `MAX_BYTES_ON_FULL_DISK` for its result.
     # Check for free space only if the results together exceed their allowances.
-    needed_bytes = sum(len(result) - MAX_BYTES_ON_FULL_DISK for result, _ in results_and_seqs)
-    if needed_bytes > 0 and not (yield HasDiskSpace(needed_bytes)):
+    excess_bytes = sum(len(result) - MAX_BYTES_ON_FULL_DISK for result, _ in results_and_seqs)
+    if excess_bytes > 0 and not (yield HasDiskSpace(excess_bytes)):
         [(freed_bytes,)] = yield Statement(
             SELECT_FREED_BYTES, (json.dumps([seq for _, seq in results_and_seqs]),)
         )
-        if needed_bytes > freed_bytes:
+        if excess_bytes > freed_bytes:
             raise Unavailable(
                 "the disk is full; there is no space for a result that is larger than its message",
                 reason="disk_full",
             )
+
     short_results = {
         seq: data.decode() for data, seq in results_and_seqs if can_embed_in_json(data)
     }

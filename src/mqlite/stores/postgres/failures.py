@@ -24,7 +24,7 @@ T = TypeVar("T")
 _SHORT_PAUSE_S: Final = 0.007
 """The pause before retrying after a conflict or a dropped connection."""
 _LONG_PAUSE_S: Final = 0.2
-"""The pause before retrying a server that could not be reached."""
+"""The pause before retrying a server that could not be reached, or after `CatalogLockBusy`."""
 
 CONFLICT_ERRORS: Final = (
     errors.DeadlockDetected,

@@ -58,11 +58,11 @@ class SqliteRunner(Driver):
         """A callback to run before the operation's first write, for example to open a savepoint.
         The runner then sets this attribute to None, so that the callback runs only once."""
         self.wrote_without_savepoint = False
-        """Whether `_execute_final_statement` has written without calling `before_write`. No
-        savepoint can undo such a write."""
+        """Whether `_execute_final_statement` has written without calling `before_write`. If the
+        operation then fails, the caller must give up the whole transaction."""
         self.execute = cursor.execute
-        """Executes SQL on the runner's only cursor. Reusing that cursor also resets any statement
-        that an interrupt left unfinished on it."""
+        """Executes SQL on the runner's only cursor. If KeyboardInterrupt left a statement on that
+        cursor half-read, the next call ends that statement."""
         self._execute_with_params: Callable[[str, Sequence[Any]], sqlite3.Cursor] = (
             partial(_execute_with_params_in_dict, cursor)
             if _NUMBERED_PARAMS_NEED_DICT
@@ -88,26 +88,28 @@ class SqliteRunner(Driver):
         return self._execute_with_params(step.sql.text, step.params).rowcount
 
     def _execute_final_statement(self, step: FinalStatement) -> Any:
-        """Runs a `FinalStatement`: a statement after which the operation runs no more SQL, unless
-        the statement changes no row.
+        """Runs the step that a `FinalStatement` wraps, without a savepoint if possible.
 
-        If the operation has not written yet, this statement will be its only write. SQLite undoes a
-        failed statement automatically, so no savepoint is needed. This method then skips
-        `before_write`.
+        With this wrapper, an operation promises to run no more SQL if the step changes a row. So
+        if the operation has not written before, the step is its only write. A write of one
+        statement needs no savepoint, because SQLite itself undoes a statement that fails.
         """
         inner_step = step.step
         run_step = self._handlers[inner_step.__class__]
-        if self.before_write is None or not _is_single_statement(inner_step):
+        before_write = self.before_write
+        if before_write is None:  # the savepoint is already open, or the caller wants none
             return run_step(inner_step)
-        hook, self.before_write = self.before_write, None
-        self.wrote_without_savepoint = True  # assume so, in case the handler raises
+        if not _is_single_statement(inner_step):  # it could fail halfway, so it needs the savepoint
+            return run_step(inner_step)
+
+        self.before_write = None  # keeps `run_step` from opening the savepoint
+        self.wrote_without_savepoint = True  # set in advance, in case `run_step` raises
         changes_before = self._connection.total_changes
         rows = run_step(inner_step)
-        self.wrote_without_savepoint = self._connection.total_changes != changes_before
-        if not self.wrote_without_savepoint:
-            # No row changed, so the operation may run more SQL. Put `before_write` back, because a
-            # later write needs a savepoint.
-            self.before_write = hook
+        if self._connection.total_changes == changes_before:
+            # Nothing was written after all. The operation may go on, and need the savepoint later.
+            self.wrote_without_savepoint = False
+            self.before_write = before_write
         return rows
 
     def _execute_many(self, step: ExecuteMany) -> None:
@@ -123,8 +125,9 @@ class SqliteRunner(Driver):
         super()._handle_catalog_change(step)
         version = os.urandom(7).hex()
         self._execute_statement(Statement(SET_VERSION, (version,)))
-        # The base class has dropped the changed entry from our own cache. The other entries are
-        # still valid under the new version, unless the cache's version was unknown (None).
+        # The base class has dropped the changed entry from our own cache. Give that cache the new
+        # version, so that it keeps its other entries. But a cache whose version is unknown (None)
+        # may already be out of date, and must not be marked as current.
         if (
             isinstance(self._name_cache, SqliteNameCache)
             and self._name_cache.catalog_version is not None

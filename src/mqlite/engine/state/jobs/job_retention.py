@@ -38,7 +38,8 @@ _HAS_DEPENDENT_WITH_MESSAGE: Final = """(
          CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
          CROSS JOIN mqlite_messages AS m ON m.seq = j.seq
          WHERE d.after_id = mqlite_jobs.job_id LIMIT 1) IS NOT NULL"""
-"""True for a job with a dependent that can still run: it is unfinished, or has a dead letter."""
+"""True for a job with a dependent that can still run: it is unfinished, or has a dead letter.
+CROSS JOIN is an inner join whose tables SQLite must read in the order given."""
 SELECT_NEEDED: Final = Sql.no_lock(f"""
     SELECT job_id FROM mqlite_jobs
      WHERE {_ID_IN_LIST} AND ({_HAS_MESSAGE} OR {_HAS_DEPENDENT_WITH_MESSAGE})

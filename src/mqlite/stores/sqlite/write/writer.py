@@ -1,17 +1,22 @@
 """Gives a SQLite store's only writing connection to one thread at a time.
 
 Two locks guard a write. *The mutex*, `Writer.mutex`, keeps out this process's other threads.
-SQLite's *write lock* keeps out other connections. This module manages the mutex. The *committer*
-takes the write lock and runs the transactions.
+SQLite's *write lock* keeps out other connections. This module manages the mutex. Its holder calls
+a `Committer`, which takes the write lock and runs the transaction.
 
 If the mutex is free, a caller runs its operation (one unit of database work) on its own thread.
 Otherwise the caller wraps the operation in a `Ticket`, and adds the ticket to a queue, the
 `Backlog`. A background thread, the *writer thread*, takes a *group* of tickets from the backlog and
 commits them in one transaction. It stores each operation's outcome in its ticket.
 
-A signal handler's exception, such as KeyboardInterrupt, can arrive almost anywhere, and the mutex
-must still be released. That explains the unusual ways in which the mutex is acquired and released
-here.
+The mutex must be released even after an *interrupt*: an exception from a signal handler, such as
+KeyboardInterrupt. Python may run a signal handler right after `mutex.acquire(False)` returns,
+before the `try` that would release the mutex. The code avoids that gap in two ways:
+
+- It writes `(acquired,) = map(mutex.acquire, _NON_BLOCKING)`. That makes the same call, but Python
+  runs no signal handler right after unpacking a `map`.
+- It acquires the mutex inside the `try`, through a `LockHandle`. The cleanup code then releases the
+  mutex only if the handle's `held` is true.
 """
 
 from __future__ import annotations
@@ -42,12 +47,7 @@ from mqlite.stores.tickets import AsyncTicket, ResultSink, SyncTicket, Ticket, d
 T = TypeVar("T")
 
 _NON_BLOCKING: Final = (False,)
-"""The argument for an interrupt-safe way to call `lock.acquire(False)`.
-
-Python may run a signal handler right after a direct call. KeyboardInterrupt could then arrive after
-the lock is taken, but before the `try` that releases it. Python runs no signal handler at that
-point if the call is written as `(acquired,) = map(lock.acquire, _NON_BLOCKING)`.
-"""
+"""Makes `map(mutex.acquire, _NON_BLOCKING)` call `mutex.acquire(False)` once."""
 _PAUSE_BETWEEN_GROUPS_S: Final = 0.001
 """Lets other processes take SQLite's write lock between two group commits."""
 _POLL_PAUSES_S: Final = (0.0001, 0.0003, 0.001, 0.003, 0.006)
@@ -121,9 +121,8 @@ class Writer:
         KeyboardInterrupt. Its result is then passed to `on_abandoned`.
         """
         if not (self._backlog.waiting or self._next_in_line_lock.locked()):
-            # The fast path: no other caller is waiting, so try the mutex without blocking. The
-            # unpacking keeps signal handlers from running before the `try`.
-            (acquired,) = map(self.mutex.acquire, _NON_BLOCKING)
+            # No other caller is waiting, so run on this thread if the mutex is free.
+            (acquired,) = map(self.mutex.acquire, _NON_BLOCKING)  # interrupt-safe `acquire(False)`
             if acquired:
                 try:
                     return self._committer.run_in_own_transaction(operation, deadline)
@@ -132,15 +131,14 @@ class Writer:
                         self._committer.release_write_lock()  # rolls back an open transaction
                     finally:
                         self.mutex.release()
-        # The connection is in demand. Either wait for the mutex here, or let the writer thread run
-        # the operation.
+        # The mutex is taken, or other callers were first.
         if self.bypasses_writer_thread:
             lock_handle = self.new_lock_handle()
             try:
                 self._wait_for_mutex(lock_handle, deadline)
                 return self._committer.run_in_own_transaction(operation, deadline)
             finally:
-                lock_handle.undo_and_release()
+                lock_handle.undo_and_release()  # does nothing unless we got the mutex
         result: T = self._enqueue_and_wait(SyncTicket(operation, deadline, on_abandoned))
         return result
 
@@ -154,9 +152,9 @@ class Writer:
         deadline: float,
         on_abandoned: Callable[[T], object] | None,
     ) -> T:
-        """Like `run`, for an asyncio task. The operation runs on the event loop's thread if that
-        would not block the loop and no other operation arrives in the same iteration of the loop.
-        Otherwise it runs on the writer thread."""
+        """Like `run`, for an asyncio task. The operation runs directly on the event loop if
+        `_can_run_nonblocking` allows that, and no other operation arrives in the same iteration of
+        the loop. Otherwise it runs on the writer thread."""
         ticket = AsyncTicket(operation, deadline, on_abandoned)
         self._loop_scheduler.schedule(ticket)
         result: T = await self._deadline_watchers.wait(ticket)
@@ -168,8 +166,7 @@ class Writer:
         if not self._can_run_nonblocking(operation):
             raise WouldWait
         began = monotonic()
-        # The unpacking keeps signal handlers from running before the `try`.
-        (acquired,) = map(self.mutex.acquire, _NON_BLOCKING)
+        (acquired,) = map(self.mutex.acquire, _NON_BLOCKING)  # interrupt-safe `acquire(False)`
         if not acquired:
             raise WouldWait
         try:
@@ -180,7 +177,7 @@ class Writer:
         return result
 
     def submit(self, operation: Operation[Any], deadline: float, waiter: ResultSink) -> None:
-        """Like `run_async`, but reports the outcome to `waiter`, so that no task is needed."""
+        """Like `run_async`, but is not awaited. The result or error is passed to `waiter`."""
         ticket = AsyncTicket(operation, deadline, result_sink=waiter)
         self._loop_scheduler.schedule(ticket)
         self._deadline_watchers.for_loop(ticket.loop).watch(ticket)
@@ -208,8 +205,8 @@ class Writer:
         return ExclusiveConnection(self, self._committer, self.mutex, deadline)
 
     def new_lock_handle(self) -> TransactionLockHandle:
-        """Returns a handle with which the caller can acquire and release the mutex, and which
-        records whether it is held. Releasing the handle also rolls back an open transaction."""
+        """Returns a handle for the mutex, without acquiring it. The handle's `undo_and_release`
+        rolls back an open transaction, and then releases the mutex."""
         return TransactionLockHandle(self.mutex, self._committer.release_write_lock)
 
     def acquire_lock(self, lock_handle: LockHandle, deadline: float) -> None:
@@ -230,6 +227,7 @@ class Writer:
             if not self._next_in_line_lock.locked() and lock_handle.try_acquire():
                 return
             time.sleep(pause)
+        # Become next in line, so that new callers cannot overtake this one, and then block.
         if not try_acquire(self._next_in_line_lock, max(deadline - monotonic(), 0)):
             raise self._timeout_error()
         try:
@@ -258,16 +256,16 @@ class Writer:
         self._backlog.close()
         deadline = monotonic() + timeout
         if self._thread is None:
-            # A closed backlog accepts cleanup operations until `wait_for_tickets` finds it empty.
-            # There is no writer thread to make that call, so make it here. It does not block.
-            self._backlog.wait_for_tickets()
+            # Make the backlog refuse cleanup operations too. It does so once `wait_for_tickets` has
+            # found it closed and empty. Normally the writer thread makes this call as it exits.
+            self._backlog.wait_for_tickets()  # never blocks on a closed backlog
         if self._thread is not None:  # not `else`, because the thread may have started meanwhile
             self._thread.join(timeout)
             if self._thread.is_alive():
                 return False
+        # Send new callers to the closed backlog, which refuses them.
         self.bypasses_writer_thread = False
-        # New callers now go to the closed backlog, which refuses them. Wait behind the threads that
-        # are already waiting for the mutex.
+        # Wait behind the threads that are already waiting for the mutex.
         lock_handle = LockHandle(self.mutex)
         with suppress(Unavailable):
             self._wait_for_mutex(lock_handle, deadline)
@@ -285,10 +283,10 @@ class Writer:
     def _writer_loop(self) -> None:
         while self._backlog.wait_for_tickets():
             self.mutex.acquire()
-            # The next ticket may ask for the mutex instead of an operation; see `acquire_lock`.
-            # Then leave the mutex locked, and make the caller who queued that ticket its owner.
             ticket = self._backlog.take_lock_request()
             if ticket is not None:
+                # This ticket's caller wants the mutex itself; see `acquire_lock`. Leave the mutex
+                # locked and wake the caller, which will release it.
                 assert ticket.lock_handle is not None
                 ticket.lock_handle.held = True
                 deliver_outcomes((ticket,))
@@ -335,7 +333,7 @@ class ExclusiveConnection:
             self._writer.acquire_lock(lock_handle, self._deadline)
             # Clean up in case the mutex's previous holder was interrupted in a transaction.
             self._committer.finish_interrupted_attempt()
-            # From here on the `with` block owns the mutex, and `__exit__` releases it.
+            # The mutex stays locked, but releasing it is now up to `__exit__`, not the handle.
             lock_handle.held = False
         except BaseException:
             # Release the mutex directly, because a Python helper could be interrupted too.
