@@ -165,8 +165,8 @@ async def _run_receive(call: ServerCall, request: Receive) -> responses.Claimed:
     if claimed and is_long_poll:
         waited_ms = clock.elapsed() - began_ms
         # The client computes a lease's end as: time of its request + `waited_ms` + `lease_ms`.
-        # So set each message's `lease_ms` to what is left now, and drop the expired messages. An
-        # earlier `lease_ms` would overlap with `waited_ms`, and make the lease seem too long.
+        # `waited_ms` runs until now, so `lease_ms` must count from now too, or the lease would seem
+        # too long. This call updates each message's `lease_ms`, and drops the expired messages.
         claimed.check_leases_after_commit(clock.now())
     call.log_fields += ("msgs", len(claimed))
     call.log_success_at_debug = not claimed

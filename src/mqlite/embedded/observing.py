@@ -173,10 +173,9 @@ class Observer:
         error_code = ""
         meters = self._store.meters
         meters.merge_other_processes()
-        # The count also reveals deleted queues: they have in-memory totals, but are missing from
-        # the count. A queue that is newer than the count is missing too, and must not be mistaken
-        # for a deleted one. So check only the queues that have totals before the count begins. A
-        # cached count began at some earlier time, so then check no queue.
+        # A queue that has in-memory totals, but is missing from the counts, has been deleted. List
+        # the queues with totals before counting, or a queue created just after the count would look
+        # deleted too. Cached counts may be older than any queue, so they cannot prove a deletion.
         expected_queue_ids = (
             set() if get_cached_counts else meters.message_events.counted_queue_ids()
         )

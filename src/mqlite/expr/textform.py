@@ -25,7 +25,7 @@ from .values import AnyMap, EnvValue, FunctionValue, Value, go_type_name, is_arr
 
 
 class _ContainerParts(NamedTuple):
-    """The pieces of the output for an array, map or struct. To *open* one is to build these.
+    """The pieces of the output for an array, map or struct. The `_open_*` functions build them.
 
     `members` yields each member together with its prefix, which is the text before it. In a map,
     the prefix includes the key. `closing` is the text after the last member.

@@ -88,10 +88,10 @@ MESSAGE_EVENTS: Final = (
     "retention_deleted",
     "purged",
     "canceled",
-    "redriven",
+    "redriven",  # requeued after being a dead letter
     "lock_expired",
-    "recovered",
-    "activated",
+    "recovered",  # taken back from a process that has ended
+    "activated",  # no longer waiting for its scheduled time
 )
 """The message events that are counted.
 

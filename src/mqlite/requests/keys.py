@@ -53,8 +53,8 @@ def create_key(
     """Create a key with a public id from `generate_key_id`. Keep the id: if the response is lost,
     you need it to check whether the key was created, and to revoke it.
 
-    The returned token cannot be retrieved again. `manage` includes the other permissions. Raises
-    KeyConflict if the id is taken.
+    The returned token cannot be retrieved again. The permission `manage` includes all others.
+    Raises KeyConflict if the id is taken.
     """
     created: CreatedKey = yield CreateKey(
         id=checks.validate_text(id, "id"),

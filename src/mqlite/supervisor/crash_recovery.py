@@ -5,6 +5,8 @@ leased messages (`claims`) for one handler call. When a child dies, each of its 
 these cases:
 
 - The handler had not started. The batch waits for another child.
+- The handler had ended, but had left threads or processes running. The supervisor has kept the
+  outcome in `deferred_report` until those ended too, and now applies it.
 - The handler timed out or caused the crash. The attempt fails.
 - The job was canceled or its lease has expired. The attempt ends without a failure.
 - Otherwise the batch was merely *interrupted*.
@@ -12,8 +14,8 @@ these cases:
 An interrupted batch is recovered in one of three ways:
 
 1. If its job must never start twice, the attempt fails.
-2. If an unidentified job may have caused the crash, the batch reruns in *isolation*: in a process
-   of its own. Another crash then shows which job is at fault.
+2. If one of the child's jobs may have caused the crash, but it is unknown which, the batch reruns
+   in *isolation*: in a process of its own. Another crash then shows which job is at fault.
 3. Otherwise the batch is *released*, which returns its messages to their queue.
 """
 
@@ -60,14 +62,31 @@ def recover_batches(pool: ChildPool, child: ChildHandle, exit_code: int) -> None
     # An assignment is a batch that was sent to the child, and whose report is still outstanding.
     for assignment in child.assignments.values():
         pool.record_start_if_started(assignment)
+    # Sort the batches that were running into canceled, failed and interrupted ones.
     analysis = analyze_crash(child, exit_code, now())
 
+    _end_assignments(pool, child)
+    for batch in analysis.canceled:
+        pool.settle_batch(batch, outcomes={})  # ends the attempt without a failure
+    for batch, error in analysis.failed:
+        _isolate_from_now_on(pool, batch, child)
+        pool.fail_attempt(batch, error)
+    for batch, _ in analysis.interrupted:
+        batch.ended_at = now()
+    # A shutdown that has killed the busy children deals with their interrupted batches itself.
+    if analysis.interrupted and not pool.monitor.killing_for_shutdown:
+        # Recovering interrupted batches takes database requests, which can be slow. This thread
+        # must keep watching the other children, so the dispatcher's thread does the work.
+        pool.dispatcher.loop.call_soon(partial(_recover_interrupted, pool, analysis))
+
+
+def _end_assignments(pool: ChildPool, child: ChildHandle) -> None:
+    """Takes all batches away from the dead child. Applies the reports of those that had ended, and
+    requeues those that had not started. The caller deals with those that were running."""
     unstarted = []
     for assignment in [*child.assignments.values()]:
         if assignment.deferred_report is not None:
-            # The handler had returned, but had left threads or processes running. The supervisor
-            # postponed its report until those ended, and they have now died with the child.
-            assignment.deferred_report.ended_at_ms = now()
+            assignment.deferred_report.ended_at_ms = pool.mq.clock.elapsed()
             _isolate_from_now_on(pool, assignment.batch, child)
             apply_attempt_report(pool, assignment, assignment.deferred_report)
             continue
@@ -76,25 +95,12 @@ def recover_batches(pool: ChildPool, child: ChildHandle, exit_code: int) -> None
             unstarted.append(assignment.batch)
     pool.requeue_or_release(unstarted, isolated=child.isolated)
 
-    for batch in analysis.canceled:
-        pool.settle_batch(batch, outcomes={})  # ends the attempt without a failure
-    for batch, error in analysis.failed:
-        _isolate_from_now_on(pool, batch, child)
-        pool.fail_attempt(batch, error)
-    for batch, _ in analysis.interrupted:
-        batch.ended_at = now()
-    # Recover the interrupted batches, except after a shutdown's kill: the shutdown handles those.
-    if analysis.interrupted and not pool.monitor.killing_for_shutdown:
-        # Recovering interrupted batches takes database requests, which can be slow. This thread
-        # must keep watching the other children, so the dispatcher's thread does the work.
-        pool.dispatcher.loop.call_soon(partial(_recover_interrupted, pool, analysis))
-
 
 def _isolate_from_now_on(pool: ChildPool, batch: Batch, child: ChildHandle) -> None:
     """Marks the batch's messages, so that their later attempts run in a process of their own.
 
-    Isolation protects other jobs. So a job that timed out is marked only if it blocked other jobs,
-    or put them at risk of being killed with the child.
+    There is one exception: a job that timed out without blocking other jobs, or putting them at
+    risk of being killed with the child. Isolation only protects other jobs, so it is not needed.
     """
     timed_out = batch.forced_error is not None
     if timed_out and not child.overdue_handler_affected_others:
@@ -120,7 +126,7 @@ def _recover_interrupted(pool: ChildPool, analysis: CrashAnalysis) -> None:
     ]
     rerun_in_isolation = False
     if analysis.job_may_be_cause and restartable:
-        # A rerun keeps the current leases. If they cannot be checked, release the batches instead.
+        # A rerun keeps the current leases. If renewing them fails, release the batches instead.
         rerun_in_isolation = _try_renew_leases(pool.dispatcher.renewer, restartable)
     if rerun_in_isolation:
         _record_interrupted_attempts(pool.mq, restartable, analysis.exit_description)

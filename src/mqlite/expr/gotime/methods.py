@@ -2,6 +2,8 @@
 
 They mirror those of Go's `time` package, from which the expression language takes these types. Only
 the methods in these tables are reachable, so an expression cannot call arbitrary Python attributes.
+
+As in Go, a method's *receiver* is the value that it is called on: `t` in `t.Year()`.
 """
 
 from __future__ import annotations

@@ -76,8 +76,8 @@ def build_task_rules(task: base.Task[..., Any], config: BackendOptions) -> TaskR
     own_options = options_of(task.func)
     has_own_retries = "retries" in own_options
     merged: Any = {"retries": config.attempts - 1, "retain": config.retain, **own_options}
-    # Unless the task sets `backoff`, the delay between attempts comes from the queue's settings, or
-    # else from the default backoff of mqlite's tasks. A backoff of 0 selects the queue's delay.
+    # `backoff` defaults to 0, which selects the queue's retry delay. But if the task sets `retries`
+    # and the queue sets no delay, the task gets the default backoff of mqlite's own tasks.
     uses_queue_delay = not has_own_retries or "retry_initial_delay" in config.queue
     if uses_queue_delay:
         merged.setdefault("backoff", 0)

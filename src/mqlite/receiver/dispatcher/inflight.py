@@ -9,8 +9,10 @@ the handler takes a list of messages.
 
 Each batch occupies one *slot*, and the dispatcher receives only for free slots. A `QueueLane`
 counts the slots of one queue in one process, and a `LaneGroup` has all the lanes of that process.
-For example, a lane that may run 4 handlers at once normally has 4 slots. If its handlers are quick,
-the lane gets extra slots, so that it can *prefetch*: receive messages before a handler is free.
+
+A lane may run `lane.concurrency` handlers at once, and the whole process `group.max_running`. A
+lane normally has one slot for each handler. If its handlers are quick, the lane gets extra slots
+beyond both limits, so that it can *prefetch*: receive messages before a handler is free.
 """
 
 from __future__ import annotations
@@ -88,9 +90,9 @@ class InFlight:
     def reserve_slots(self) -> SlotReservation | None:
         """Reserves slots for the next receive request, or returns None if no lane can send one.
 
-        A lane with a partial batch comes first if its queue is ready. It also comes first at the
-        batch's deadline, because the dispatcher starts a batch only after a request. Otherwise the
-        least busy process is preferred.
+        A lane with a partial batch comes first, if its queue is ready or the batch's deadline has
+        come. At the deadline, the dispatcher asks for more messages before it starts the batch.
+        If there is no such lane, the process with the fewest slots in use is tried first.
         """
         with self._lock:
             if self.stopped:
@@ -140,10 +142,8 @@ class InFlight:
                 self._add_slots_in_use(lane, slots)
                 return SlotReservation(lane, slots, min(idle_handlers, slots))
             if lane.slots_in_use < lane.concurrency and group.slots_in_use >= group.max_running:
-                # It is this lane's turn, and it is below its own `concurrency`. But it must wait,
-                # because the process has reached `max_running`, its limit for all queues together.
-                # The later lanes must wait too. Prefetching may exceed `max_running`, so they could
-                # otherwise keep the process full, and this lane would never receive.
+                # This lane has room, but the process is full. Do not try the remaining lanes: they
+                # could keep the process full by prefetching, and this lane would never get a turn.
                 break
         return None
 
@@ -160,13 +160,12 @@ class InFlight:
     ) -> None:
         """Assigns the reserved slots to the received batches, and frees the slots left over.
 
-        A queue gives up on a message after a limited number of deliveries. Suppose that a message
-        on its *last delivery* waits to start, and a newer message overtakes it and crashes the
-        process. The waiting message would never run again.
+        A queue delivers a message only a limited number of times. If this process crashes while a
+        message on its *last delivery* waits for a handler, that message fails without running.
 
-        `protect_last_delivery` prevents that: if the batches may include a last delivery, the lane
-        receives nothing more until they have started. A caller that sets this flag must have
-        limited its request to at most one last delivery.
+        `protect_last_delivery` keeps newer messages from starting first and causing such a crash.
+        If the batches may include a last delivery, the lane receives nothing more until they have
+        started. Set this flag only if the request asked for at most one last delivery.
         """
         lane, reserved_slots, idle_handlers = reservation
         with self._lock:
@@ -174,8 +173,8 @@ class InFlight:
             unused_slots = reserved_slots - len(batches)
             self._add_slots_in_use(lane, -unused_slots)
 
-            # Keep prefetching only if this request tried to prefetch, and got all that it asked
-            # for. Otherwise stop until `end_batches` sees that messages are waiting.
+            # `queue_seems_empty` turns prefetching off, until `end_batches` finds the queue ready.
+            # Keep prefetching on only if this request tried to prefetch, and filled all its slots.
             filled_all_slots = unused_slots <= 0
             tried_to_prefetch = reserved_slots > idle_handlers
             has_backlog = filled_all_slots and tried_to_prefetch
@@ -185,13 +184,12 @@ class InFlight:
                 claim.message.delivery_count for batch in batches for claim in batch.claims
             ]
             lane.last_response_had_redelivery = max(delivery_counts, default=0) > 1
-            # How many deliveries the queue allows is unknown here, so any redelivery may be the
-            # last. A first delivery is the last only in a queue that allows just one. That queue
-            # would return a single message, because the request was limited to one last delivery.
-            queue_may_deliver_only_once = len(batches) == 1
-            may_have_last_delivery = (
-                lane.last_response_had_redelivery or queue_may_deliver_only_once
-            )
+
+            # The queue's delivery limit is unknown here, so suspect a last delivery in two cases:
+            # - A message has been delivered before.
+            # - Only one message arrived. The limit may be 1: every delivery is then a last one,
+            #   and the request asked for at most one of those.
+            may_have_last_delivery = lane.last_response_had_redelivery or len(batches) == 1
             if protect_last_delivery and may_have_last_delivery:
                 # Batches start in order, so waiting for the final one covers them all.
                 lane.batch_to_start_first = batches[-1]
@@ -298,7 +296,7 @@ class InFlight:
         return newly_ended
 
     def forget_claims(self, claims: Iterable[Claim]) -> None:
-        """Forgets claims that need no further work."""
+        """Stops tracking claims that need no further work, usually because they are settled."""
         with self._lock:
             for claim in claims:
                 if claim in self._unsettled:

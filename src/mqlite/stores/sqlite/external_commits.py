@@ -24,7 +24,7 @@ from typing import Final
 
 from mqlite.engine.effects import Effect
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import Operation, OperationSteps, Statement
+from mqlite.engine.steps import Operation, OperationSteps, Row, Statement
 from mqlite.stores.effects import decode
 from mqlite.stores.sqlite.connection import LOG_RESET_WARNING, has_log_reset_bug
 from mqlite.stores.sqlite.connection_state import has_configured_connection
@@ -59,11 +59,10 @@ class ExternalCommitWatcher:
         self.detection_count = 0
         """How many checks have found a new commit. The first check always counts."""
         self.detections_applied_to_due_times = 0
-        """How many of those detections the store's *due times* take into account.
+        """The value of `detection_count` when `WakeupRelay` last reset the store's *due times*.
 
         The due times say when maintenance, such as expiring messages, must next run. Another
-        connection's commit may add such work. So when this count falls behind, `WakeupRelay` makes
-        all maintenance due, and sets this count to `detection_count`.
+        connection's commit may add such work, so they are unreliable while the two counts differ.
         """
         self.has_wal_reset_risk = False
         """Whether this watcher has logged the warning about the WAL-reset bug."""
@@ -81,18 +80,17 @@ class ExternalCommitWatcher:
         return monotonic() < self._last_commit_seen_at + _RECENT_COMMIT_S
 
     def validate_name_cache(self) -> bool:
-        """Checks whether another connection has committed, and whether that has outdated the name
-        cache.
+        """Returns True if the name cache is still current. Otherwise clears it and returns False.
 
-        Returns True if the cache is still current. Otherwise clears the cache and returns False. If
-        there is a new commit, this method also increments `detection_count`.
+        This is also the check that detects commits: it increments `detection_count` if another
+        connection has committed since the last call.
         """
         [(data_version,)] = self._execute(_READ_DATA_VERSION).fetchall()
         cache = self._name_cache
         if data_version == self._data_version and not cache.may_be_stale:
             return True
-        # The catalog version is a value that changes whenever a queue or topic changes. A process
-        # writes a new version to the database, and then announces the change in shared memory.
+        # A process that changes a queue or topic writes a new *catalog version* to the database.
+        # It then copies that version to shared memory, which makes `may_be_stale` true here.
         # Read the shared memory first, so that a change between our two reads is not missed.
         cache.record_shared_version()
         [(catalog_version,)] = self._execute(SELECT_VERSION).fetchall()
@@ -120,24 +118,27 @@ class ExternalCommitWatcher:
             if rows:
                 last_id, _ = rows[-1]
                 yield Statement(_DELETE_EFFECTS, (last_id,))
-                delegates_checkpoints = all(text.startswith(_PREFIX_BYTES) for _, text in rows)
-                if delegates_checkpoints:
-                    self._saw_delegating_connection = True
-                else:
-                    self._warn_once_of_wal_reset_bug()
-            elif is_application_commit and not self._knows_delegating_connection():
-                # The application has committed, but left no row that we could check for the prefix.
-                # We have never seen a connection that delegates checkpoints, so assume that the
-                # application runs its own checkpoints.
-                self._warn_once_of_wal_reset_bug()
+                self._warn_unless_senders_delegate(rows)
+            elif is_application_commit:
+                self._warn_unless_any_connection_delegates()
             for row_id, text in rows:
                 yield from self._decode_or_log(row_id, text.removeprefix(_PREFIX_BYTES))
             return len(rows)
 
         return Operation("collect", steps, try_without_write_lock=True)
 
-    def _knows_delegating_connection(self) -> bool:
-        return self._saw_delegating_connection or has_configured_connection()
+    def _warn_unless_senders_delegate(self, effect_rows: list[Row]) -> None:
+        """Warns if any of the rows came from a connection that does not delegate checkpoints."""
+        if all(text.startswith(_PREFIX_BYTES) for _, text in effect_rows):
+            self._saw_delegating_connection = True
+        else:
+            self._warn_once_of_wal_reset_bug()
+
+    def _warn_unless_any_connection_delegates(self) -> None:
+        """Handles an application's commit that left no row to check for the prefix. The commit is
+        assumed to be safe if at least one connection is known to delegate checkpoints."""
+        if not (self._saw_delegating_connection or has_configured_connection()):
+            self._warn_once_of_wal_reset_bug()
 
     def _warn_once_of_wal_reset_bug(self) -> None:
         if not self.has_wal_reset_risk and has_log_reset_bug(sqlite3.sqlite_version_info):

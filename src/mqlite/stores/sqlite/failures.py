@@ -93,7 +93,6 @@ def as_unavailable_error(
 
 def raise_if_database_failure(error: sqlite3.Error, file: str = "the database file") -> None:
     """Raises Unavailable if `error` is a database failure. For any other error, this function does
-    nothing. The caller then re-raises the error, so that the error does not become its own cause.
-    """
+    nothing, so that the caller can re-raise that error unchanged."""
     if (translated := as_unavailable_error(error, file)) is not None:
         raise translated from error

@@ -9,8 +9,8 @@ whether anything holds the job back:
 - "limited": the job waits for a *slot*: permission to run under a concurrency or rate limit. A
   concurrency limit of 2, for example, has two slots.
 
-The message has a `state` of its own, and workers see only "active" messages. A job that is held
-back in every way normally goes through these combinations:
+The message has a `state` of its own, and workers see only "active" messages. A scheduled job that
+depends on other jobs and also has a limit normally goes through these stages:
 
     the job waits for       phase      state of its message
     its scheduled time      open       scheduled

@@ -6,7 +6,8 @@ application. mqlite can restart an operation, but not an application's transacti
 Some statements need exclusive use of a *key*, such as a deduplication id. PostgreSQL cannot lock a
 text, so the transaction locks a substitute, which `KeyLocks` chooses. Two types matter here:
 
-- A *row lock* locks a row of the table `mqlite_locks` that stands for the key.
+- A *row lock* locks a row of the table `mqlite_locks` that stands for the key. It blocks no other
+  key, so an application's transaction, which may stay open for a long time, can take it too.
 - An *engine lock* is a PostgreSQL advisory lock on the key's hash. Unrelated keys can share an
   engine lock, so only operations, which are short, take engine locks.
 
@@ -16,8 +17,11 @@ There are two rules against deadlocks:
    B's holder might be waiting for A. If B is taken, the operation rolls back and restarts. Its new
    transaction begins by locking A and B together, in an order that all transactions share. These
    are its *initial locks*.
-2. A statement also waits for the rows that it changes. Where that wait might deadlock, the
-   statement gets a short lock timeout. If the timeout expires, the operation is retried.
+2. Apart from keys, a statement locks the ordinary rows that it changes. Where waiting for such a
+   row might deadlock, the statement gets a short lock timeout.
+
+After a lock timeout, an operation is normally retried. It can ask to *fail fast* instead, which
+means to raise Unavailable.
 """
 
 from __future__ import annotations
@@ -80,9 +84,8 @@ class TransactionLocker:
         self._is_writing_operation = operation is not None and not operation.read_only
         """False for a read-only operation, and for an application's transaction."""
         self._fails_fast = operation is not None and operation.fail_fast_if_locked
-        """Whether the operation has asked to raise Unavailable after a lock timeout, instead of
-        being retried."""
         self._full_timeout_ms = timeout_ms
+        """The lock timeout for waits that need no short one."""
         self._current_timeout_ms = timeout_ms
         self._held = initial_locks
         """The key locks that the transaction holds, once `take_initial_locks` has run."""
@@ -102,7 +105,7 @@ class TransactionLocker:
         missing = needed.minus(self._held)
         if missing == NO_LOCKS:
             return
-        may_wait = not self._held.engine_lock_keys  # rule 1
+        may_wait = not self._held.engine_lock_keys  # rule 1 in the module's docstring
         if may_wait:
             self._set_timeout(self._full_timeout_ms)  # undo any short timeout
             self._take(missing)
@@ -114,29 +117,22 @@ class TransactionLocker:
             self._held = self._held.plus(missing)
 
     def set_timeout_for_statement(self, *, uses_jobs_table: bool) -> None:
-        """Applies rule 2 to the next statement. Before a writing operation first uses the jobs
-        table, this also sets the planner options of `_SET_TIMEOUT_AND_PLANNER`.
+        """Shortens the lock timeout if the next statement might deadlock.
 
-        The timeout is short in the two cases where waiting for a row might deadlock:
+        That is possible in two cases:
 
         - The transaction began with initial locks. Another transaction may hold the row, and be
           waiting for one of those locks.
-        - The operation writes, and has used the jobs table. Transactions lock the rows of that
-          table in no fixed order.
+        - The operation writes, and uses the jobs table in this statement or an earlier one.
+          Transactions lock the rows of that table in no fixed order.
         """
-        is_first_use_of_jobs = (
-            uses_jobs_table and self._is_writing_operation and not self._may_hold_job_rows
-        )
-        if is_first_use_of_jobs:
+        if uses_jobs_table and self._is_writing_operation and not self._may_hold_job_rows:
+            # This is the first use of the jobs table, so also set the planner's options for it.
             self._may_hold_job_rows = True
-        timeout_ms = self._current_timeout_ms
-        if self._may_hold_job_rows or self._has_initial_locks:
-            timeout_ms = min(self._full_timeout_ms, _SHORT_TIMEOUT_MS)
-        if is_first_use_of_jobs:
-            self._current_timeout_ms = timeout_ms
-            self._execute(_SET_TIMEOUT_AND_PLANNER, (str(timeout_ms),))
-        else:
-            self._set_timeout(timeout_ms)
+            self._current_timeout_ms = min(self._full_timeout_ms, _SHORT_TIMEOUT_MS)
+            self._execute(_SET_TIMEOUT_AND_PLANNER, (str(self._current_timeout_ms),))
+        elif self._may_hold_job_rows or self._has_initial_locks:
+            self._set_timeout(min(self._full_timeout_ms, _SHORT_TIMEOUT_MS))
 
     @property
     def gives_up_after_timeout(self) -> bool:

@@ -43,9 +43,9 @@ class DiskFullRecovery:
         self._wal = wal
 
     def checkpoint(self) -> None:
-        """Runs a checkpoint, and measures the free space. `for_send=True` keeps the reserve."""
+        """Runs a checkpoint, and measures the free space."""
         if self.reclaimer is not None:
-            self.reclaimer.free_disk_space(for_send=True)
+            self.reclaimer.free_disk_space(for_send=True)  # as for a send, keep the reserve
 
     def recover(self, error: BaseException, *, is_send: bool, failed_attempts: int) -> bool:
         """Frees space after a "disk full" error. Returns whether to retry the operation."""
