@@ -26,6 +26,7 @@ from .types import BOOL
 
 _ARITHMETIC = {"+": add, "-": subtract, "*": multiply, "/": divide, "**": power, "^": power}
 _NUMBER_TYPES = (int, float)
+_EQUALITY_TYPES = (int, str, bool)
 
 
 def fold_constants(source: str, node: Node) -> Node | None:
@@ -45,10 +46,8 @@ def fold_constants(source: str, node: Node) -> Node | None:
         case Binary("==", FoldedConstant(a), FoldedConstant(b)):
             # Both sides are arrays of literals, which the `Array` case below has folded.
             return Literal(equal(Budget(), a, b))
-        case Binary("==", Literal(a), Literal(b)) if type(a) is type(b) and type(a) in (
-            int,
-            str,
-            bool,
+        case Binary("==", Literal(a), Literal(b)) if (
+            type(a) is type(b) and type(a) in _EQUALITY_TYPES
         ):
             return Literal(a == b)
         case Binary("+", Literal(a), Literal(b)) if type(a) is str and type(b) is str:

@@ -38,8 +38,7 @@ def decode(text: bytes) -> Observation:
         raise ValueError(f"the observation is malformed: {problem}") from None
     _check_availability(observed)
     _check_labels(observed)
-    for field, histogram in _named_histograms(observed):
-        _check_histogram(field, histogram)
+    _check_histograms(observed)
     return observed
 
 
@@ -105,20 +104,18 @@ def _check_labels(observed: Observation) -> None:
         _require_complete("http.authentication", outcomes, AUTHENTICATION_OUTCOMES)
 
 
-def _named_histograms(observed: Observation) -> Iterable[tuple[str, Histogram]]:
-    """Yields every histogram, with a name for error messages. Also checks that each storage
-    operation's count agrees with its histogram."""
+def _check_histograms(observed: Observation) -> None:
     for operation in observed.storage.operations:
         name = f"storage.operations[{operation.operation}, {operation.outcome}]"
         _require(
             operation.count == operation.duration_seconds.count,
             f"{name}.count disagrees with its histogram",
         )
-        yield name, operation.duration_seconds
+        _check_histogram(name, operation.duration_seconds)
     for task in observed.maintenance:
-        yield f"maintenance[{task.task}]", task.duration_seconds
+        _check_histogram(f"maintenance[{task.task}]", task.duration_seconds)
     for handler in observed.http.handlers:
-        yield f"http.handlers[{handler.rpc}]", handler.duration_seconds
+        _check_histogram(f"http.handlers[{handler.rpc}]", handler.duration_seconds)
 
 
 def _check_histogram(field: str, histogram: Histogram) -> None:

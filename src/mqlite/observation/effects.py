@@ -57,20 +57,10 @@ class _DeletedQueueCounts:
         self._evict_above = MAX_DELETED_QUEUES
         """Eviction starts when `counts_by_name` has more entries than this."""
 
-    def add(
-        self,
-        name: str,
-        counts: _CountsByEvent,
-        counted_names: Mapping[int, str],
-        live_names: Mapping[int, str],
-    ) -> None:
-        """Adds a deleted queue's counts. An empty `name` means that the name is unknown.
+    def add(self, name: str, counts: _CountsByEvent, names_in_use: Callable[[], set[str]]) -> None:
+        """Adds a deleted queue's counts, and evicts the oldest deleted queues if too many are kept.
 
-        If too many deleted queues are kept, this method evicts the oldest. It never evicts a name
-        that an existing queue has reused, because the metrics of that queue would drop.
-
-        The last two arguments together supply the names of the existing queues. `live_names` dates
-        from the last read of the metrics. `counted_names` adds newer queues that have had events.
+        `name` is empty if it is unknown. `names_in_use` returns the names of the existing queues.
         """
         self.total.update(counts)
         if not name:
@@ -80,14 +70,17 @@ class _DeletedQueueCounts:
             event: previous[event] + count for event, count in counts.items()
         }
         if len(self.counts_by_name) > self._evict_above:
-            names_in_use = {*counted_names.values(), *live_names.values()}
-            evictable = (name for name in self.counts_by_name if name not in names_in_use)
-            eviction_count = len(self.counts_by_name) - MAX_DELETED_QUEUES + _EVICTION_BATCH
-            for oldest in list(islice(evictable, eviction_count)):
-                del self.counts_by_name[oldest]
-            # Reused names were not evicted, so there may still be too many entries. Raise the
-            # threshold in that case, or every further deletion would repeat the scan.
-            self._evict_above = max(MAX_DELETED_QUEUES, len(self.counts_by_name) + _EVICTION_BATCH)
+            self._evict_oldest(names_in_use())
+
+    def _evict_oldest(self, names_in_use: set[str]) -> None:
+        # Keep a name that an existing queue has reused, or the metrics of that queue would drop.
+        evictable = (name for name in self.counts_by_name if name not in names_in_use)
+        eviction_count = len(self.counts_by_name) - MAX_DELETED_QUEUES + _EVICTION_BATCH
+        for oldest in list(islice(evictable, eviction_count)):
+            del self.counts_by_name[oldest]
+        # The reused names alone may exceed the threshold. Raise it in that case, or every further
+        # deletion would repeat the scan.
+        self._evict_above = max(MAX_DELETED_QUEUES, len(self.counts_by_name) + _EVICTION_BATCH)
 
 
 class MessageEventCounter:
@@ -136,7 +129,12 @@ class MessageEventCounter:
                 del self._deleted.names_by_id[oldest_id]
             counts = self._counts_by_queue.pop(queue_id, None)
             if counts is not None:
-                self._deleted.add(name, counts, self._names_by_id, self._live_names)
+                self._deleted.add(name, counts, self._names_in_use)
+
+    def _names_in_use(self) -> set[str]:
+        """Returns the names of the live queues that have had events or were in the last
+        snapshot."""
+        return {*self._names_by_id.values(), *self._live_names.values()}
 
     def snapshot(self, live_names: Mapping[int, str]) -> list[MessageEvents]:
         """Returns the current metrics: one count for each queue name and event.
@@ -147,8 +145,8 @@ class MessageEventCounter:
         totals: dict[str, _CountsByEvent] = {}
         with self._lock:
             self._live_names = live_names
-            # Remember the names that were unknown until now. A concurrent call may pass an older
-            # `live_names` that lacks these queues, but must still report their counts.
+            # Save the names that were unknown until now. Another thread may have listed the queues
+            # before these were created, and call this method next. It must report their counts too.
             newly_named = self._unnamed_ids & live_names.keys()
             self._names_by_id |= {queue_id: live_names[queue_id] for queue_id in newly_named}
             self._unnamed_ids -= newly_named
@@ -199,7 +197,7 @@ class MessageEventCounter:
             deleted_name = self._deleted.names_by_id.get(committed.queue_id)
             if deleted_name is not None:
                 counts |= {committed.event: committed.count}
-                self._deleted.add(deleted_name, counts, self._names_by_id, self._live_names)
+                self._deleted.add(deleted_name, counts, self._names_in_use)
                 return
             name = self._get_cached_queue_name(committed.queue_id)
             if name is None:

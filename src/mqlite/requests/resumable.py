@@ -106,6 +106,8 @@ class ListSteps(Request[StepPage]):
 
 
 class ListChildren(Request[ChildPage]):
+    """Lists one page of the children that the job `id` started in the gather with this `name`."""
+
     id: str = ""
     name: str = ""
     offset: Int64 = 0

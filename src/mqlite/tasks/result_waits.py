@@ -55,8 +55,7 @@ def deadlock_detecting_wait(job_id: str, *, has_no_timeout: bool) -> RequestGene
 
 def _heartbeat_worker_id(message: Any) -> str:
     """Returns the id of the worker that runs this message, or "" if it sends no heartbeats."""
-    # The message leads to the worker through the batch in which the worker handles it, and the
-    # worker's state for that batch's queue (`lane`).
+    # A worker handles each message in a batch. `lane` is the worker's state for the batch's queue.
     batch = message.claim.batch
     return batch.lane.worker_stamp.id if batch else ""
 

@@ -168,7 +168,7 @@ def _search(
     # Load the page's arguments, unless the search had to load them for its filter.
     if not job_filter.arguments:
         loaded_count = yield from loader.load(page.jobs)
-        for job in page.jobs[loaded_count:]:
+        for job in page.jobs[loaded_count:]:  # over the budget: mark the arguments as incomplete
             job.arguments_cut = loader.size_by_seq[job.seq_number] > 0
     if job_filter.queue and not page.jobs:
         yield from _check_queue_is_known(job_filter.queue)

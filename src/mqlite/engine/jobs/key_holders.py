@@ -4,17 +4,17 @@ An application gives a job a unique key, such as "report", to prevent duplicates
 the key until the job ends. A new job with the same key is usually a duplicate, and is not stored.
 The holder is then called the duplicate's *original*.
 
-The column `unique_key` allows each value only once per queue. In two cases, several jobs may hold
-the same key, so the stored value gets a suffix:
+If the new job is *debounced*, it also postpones the holder, so that a burst of enqueues leads to
+one run. It is too late for that once the holder has started or has waited its maximum time. The new
+job is then stored after all, and *supersedes* the holder, which is not retried if it fails.
 
-- "report<newline><digest>" is for a *dependent*: a job that runs after other jobs, its
-  predecessors. The digest is a hash of their ids, because a report that runs after job A is not a
-  duplicate of a report that runs after job B.
-- "report<tab><job id>" is for a job that is stored although "report" is taken. This happens with
-  *debouncing*, where each duplicate postpones the holder. If it is too late for that, because the
-  holder has started or has waited its maximum time, the new job is stored and *supersedes* it.
+Several jobs can thus have the same key, but the column `unique_key` allows each value only once per
+queue. The key is stored in these forms, which sort in this order and can be read as ranges:
 
-All forms of a key sort next to each other, so a query finds them by reading a range of values.
+1. "report", normally.
+2. "report<tab><job id>", if another job already has the value "report".
+3. "report<newline><digest>", for a *dependent*: a job that runs after other jobs, its predecessors.
+   The digest is a hash of their ids, so a report after job A does not duplicate one after job B.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -122,16 +122,18 @@ class KeyHolderLookup:
         if job.debounce_ms:
             holder = self._holder_to_postpone(job, key)
             return holder if holder and holder.seq in self.payload_id_by_unstarted_seq else None
-        newest_holder = max(self._holders.get(key, ()), default=None)
-        return newest_holder or self._ready_dependents.get(key)
+        return self._newest_holder(key) or self._ready_dependents.get(key)
+
+    def _newest_holder(self, key: UniqueKey) -> KeyHolder | None:
+        return max(self._holders.get(key, ()), default=None)  # holders compare by sequence number
 
     def _holder_to_postpone(self, job: OutJob, key: UniqueKey) -> KeyHolder | None:
         """Returns the newest holder of a debounced job's key, or None if the key has no holder.
 
-        Also returns None if the holder has waited its maximum time (`max_debounce_ms`). Such a
-        holder must run now. If every duplicate still locked its message, no worker might get it.
+        Also returns None if the holder has waited its maximum time (`max_debounce_ms`), so that its
+        message is not locked. A stream of new jobs could otherwise keep workers from receiving it.
         """
-        holder = max(self._holders.get(key, ()), default=None)
+        holder = self._newest_holder(key)
         if not holder:
             return None
         allowed_delay_ms = debounce_delay_ms(job, waited_ms=self._now - holder.enqueued_at)
@@ -171,9 +173,9 @@ class KeyHolderLookup:
     ) -> OperationSteps[None]:
         """Reads the holders of these keys, and takes the locks that are needed for writing.
 
-        An ordinary duplicate writes nothing, so it needs no lock. A first read finds these
-        duplicates. The keys of all other jobs are locked: a job without an original will be
-        inserted, and a debounced job is either inserted or postpones its original.
+        1. Read without locks, to find the duplicates that are not debounced. These write nothing.
+        2. Lock the keys of all other jobs, which will be inserted or will postpone a holder.
+        3. Lock the messages of the holders that will be postponed.
         """
         yield from self._read_holders([key for job, key in jobs_with_keys if not job.debounce_ms])
         keys_to_write = [
@@ -208,8 +210,10 @@ class KeyHolderLookup:
             holders = [KeyHolder(*row) for row in rows]
             if any(holder.unique_key == key_text for holder in holders):
                 self.taken_keys.add(key)
-            # A job without predecessors cannot duplicate a superseded job or a waiting dependent.
-            # The range can include dependents, because mqlite 0.2 stored them without a digest.
+            # If the new job has no predecessors, two kinds of holder cannot be its original:
+            # - A superseded job, because a later job has taken its place.
+            # - A dependent that still waits. (mqlite 0.2 stored dependents without a digest, so
+            #   they can be in this range.)
             new_job_has_predecessors = DIGEST_SEPARATOR in key_text
             if not new_job_has_predecessors:
                 holders = [holder for holder in holders if holder.is_ready_and_current]

@@ -9,6 +9,9 @@ A send has these stages:
   within that period.
 - Insert the rows. `insertion.py` does this.
 
+A send that needs only one SQL statement is atomic without a transaction. mqlite may then run it
+without first taking the database's write lock, which is faster.
+
 The generators here do no I/O. They yield *steps*, such as SQL statements. The *store* (the database
 backend) runs each step, and sends the result back into the generator.
 """
@@ -117,8 +120,8 @@ def fits_one_statement(messages: Sequence[OutMessage], size: int) -> bool:
     """Guesses whether one SQL statement can insert all these messages. `size` is the result of
     `estimate_bytes`.
 
-    A single statement is atomic, so the store can run it without first taking the database's write
-    lock, which is faster. A wrong guess is harmless: the store then starts over with the lock.
+    If so, the store tries the send without the write lock. A wrong guess is harmless: the store
+    then starts over with the lock.
 
     One message always fits, because `insert_without_write_lock` can insert any message in one
     statement. Several messages fit only if they have small bodies and no `group_id`. To save time,
@@ -171,10 +174,11 @@ def _send(
     # `store_contents` below writes separate rows.
     contents = content.try_inline_contents(messages)
     if len(messages) == 1:
-        # Without the write lock, a send may use only one statement. The general code below needs
-        # several for a large body or for FIFO ordering, so these cases have a special insert.
-        general_insert_needs_lock = not contents or messages[0].group_id or queue.is_strict_fifo
-        if general_insert_needs_lock and (yield RUNS_WITHOUT_WRITE_LOCK):
+        # The code below needs several statements for large content or for FIFO ordering, and that
+        # requires the write lock. So ask the store whether this send runs without the lock. If it
+        # does, use a special insert that handles those cases in one statement.
+        needs_several_statements = not contents or messages[0].group_id or queue.is_strict_fifo
+        if needs_several_statements and (yield RUNS_WITHOUT_WRITE_LOCK):
             seq = yield from insert_without_write_lock(queue, messages[0], times)
             return SequenceNumbers([seq])
     if not contents:
@@ -236,6 +240,7 @@ def _insert_new_messages(
     )
     content_by_index = dict(zip(stored_indexes, stored_contents, strict=True))
 
+    # Insert the copies. If several queues get a message, the last queue's number is returned.
     seqs = SequenceNumbers([0] * len(messages))
     for queue, dedup_result in dedup_results:
         seq_by_index = dict(dedup_result.duplicates_of_stored)

@@ -114,15 +114,8 @@ class Fetcher:
         while True:
             window.capacity_changed.clear()
             window.update_claim_ahead()  # decides whether tasks are fast enough to claim ahead
-            # A settlement normally wakes this thread only once a large batch fits in the window.
-            # That is enough for a wait with a timeout. A wait without one must end at any
-            # settlement, and `wake_on_next_settlement` arranges that. Set it provisionally before
-            # reading the capacity, or a settlement just after the read would be missed.
-            window.wake_on_next_settlement = True
-            capacity = window.free_capacity  # negative if the window holds too many messages
+            capacity = self._read_capacity_and_request_wakeup()
             is_claiming_ahead = window.claim_ahead_count > 0
-            will_wait_without_timeout = capacity <= 0 and not is_claiming_ahead
-            window.wake_on_next_settlement = will_wait_without_timeout
             if self._stopped.is_set():
                 return 0
             if capacity > 0 and (waited_for_full_batch or capacity >= window.preferred_claim_size):
@@ -138,6 +131,20 @@ class Fetcher:
                 window.capacity_changed.wait(_FULL_BATCH_WAIT_S)
             else:
                 window.capacity_changed.wait()
+
+    def _read_capacity_and_request_wakeup(self) -> int:
+        """Returns the free capacity, which is negative if the window holds too many messages.
+
+        Settlements normally wake this thread only once a large batch fits, which may take long. So
+        if the thread is about to wait without a timeout, the very next settlement must wake it.
+        """
+        window = self._window
+        # Request the wakeup before the read, or a settlement just after the read would be missed.
+        window.wake_on_next_settlement = True
+        capacity = window.free_capacity
+        will_wait_without_timeout = capacity <= 0 and not window.claim_ahead_count
+        window.wake_on_next_settlement = will_wait_without_timeout  # withdraws a needless request
+        return capacity
 
     def _release_surplus(self, count: int) -> None:
         """Gives `count` buffered messages back to their queues, so that other workers can run them.

@@ -111,7 +111,7 @@ def _decode_value(value: _EncodedValue) -> Any:
     if value.type == "blob":
         return b64decode(value.base64 + "=" * (-len(value.base64) % 4))
     if value.type == "float":
-        if value.value is None:  # sqld returns null for both infinities
+        if value.value is None:  # the libSQL server returns null for both infinities
             raise InvalidArgument(
                 "libSQL's protocol cannot return an infinite number: cast it to TEXT"
             )

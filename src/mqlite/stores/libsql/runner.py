@@ -304,7 +304,8 @@ class LibsqlRunner(Driver):
         if self.row_limiter.limit and step.sql not in CLAIM_STATEMENTS and can_be_paged(step.sql):
             return self.row_limiter.fetch_in_pages(query, self._fetch_rows)
         rows = self._fetch_rows(query)
-        if step.sql is claim_sql.DELETE_BATCH:  # an operation's deleting claims share the row limit
+        if step.sql is claim_sql.DELETE_BATCH:
+            # In receive-and-delete mode, the row limit covers all claims of the operation together.
             self.row_limiter.deleted_message_count += len(rows)
         return rows
 

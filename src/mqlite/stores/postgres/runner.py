@@ -11,13 +11,14 @@ save the round trips for BEGIN and COMMIT, the runner sends some statements with
 Such a statement *autocommits*: the server commits it immediately.
 
 Operations look up queues and topics (the *catalog*) in a cache, which becomes stale when another
-process changes them. Each change increments a *catalog version* in the database. If an operation
-turns out to have used the cache of another version, it restarts. The versions are compared:
+process changes them. Each change increments a *catalog version* in the database, and the cache
+remembers the version that it was filled from. An operation restarts if it has used the cache and
+the two versions differ. The runner compares them at three points:
 
-- when a transaction begins;
-- in an autocommitted INSERT, whose SQL has a condition on the version, and so inserts nothing if
-  the cache is stale;
-- after an operation that found no rows or ran no statement, if it had no transaction.
+- The request that begins a transaction also reads the version.
+- An autocommitted INSERT has a condition on the version, and inserts nothing if the cache is stale.
+- If an operation had no transaction and found no rows, or ran no statement at all, a stale cache
+  may be the cause. An extra query then reads the version.
 """
 
 from __future__ import annotations
@@ -75,7 +76,7 @@ class NeedsTransaction(Exception):
 class PostgresRunner(Driver):
     """Runs one operation after another, on a connection that is in autocommit mode."""
 
-    can_combine_writes = True
+    can_combine_writes = True  # one statement can write to several tables
 
     def __init__(
         self,
@@ -108,16 +109,16 @@ class PostgresRunner(Driver):
         if floors_by_queue is None:
             floors_by_queue = ScanFloorsByQueue()
         self._scanner = FloorScanner(floors_by_queue, schema, run_probe=self._query_raw)
-        """Rewrites a search for messages to receive, so that it skips the index entries of deleted
-        messages. It runs any other statement unchanged."""
+        """Makes a search for messages to receive start at a *floor*: a position in the index beyond
+        the leftover entries of deleted messages. Runs any other statement unchanged."""
         self._locker = TransactionLocker(self.execute)
         self._may_autocommit = True
         """Whether statements may autocommit. mqlite's SQL needs the isolation level READ COMMITTED,
         but an autocommitted statement gets the session's default level. So this becomes False if
         the default turns out to be stricter."""
         self._insert_guard_query = CHECK_VERSION
-        """A query that an autocommitted insert embeds to check the catalog version. If the query
-        finds no row, the insert writes nothing."""
+        """A subquery of every autocommitted INSERT. It finds no row if the catalog version has
+        changed or the isolation level is too strict, and the INSERT then writes nothing."""
         if synchronous == "OFF":
             self._insert_guard_query += f" AND {statements.ASYNC_COMMIT_CONDITION}"
         self._leases_wait_for_disk = synchronous not in ("NORMAL", "OFF")
@@ -151,8 +152,8 @@ class PostgresRunner(Driver):
         """
         self.effects.clear()
         self.is_outside_transaction = allow_autocommit_send and self._may_autocommit
-        """`Driver` reports this to a send, which may then yield `InsertSingleMessage`. The value
-        stays the same if a transaction begins later; `in_transaction` has the current state."""
+        """Whether a send may yield `InsertSingleMessage`, a step that autocommits. This is decided
+        once per operation. To learn whether a transaction is open now, use `in_transaction`."""
         self.in_application_transaction = operation is None
         self.is_safe_to_retry = operation is not None and operation.is_safe_to_retry
         self._read_only = operation is not None and operation.read_only
@@ -171,14 +172,16 @@ class PostgresRunner(Driver):
         """The cache that lookups use, at first `_initial_cache`. When the transaction changes the
         catalog, the runner switches to a private cache. Other operations then do not see the
         uncommitted change."""
-        self._has_used_cache = False
         self.has_changed_catalog = False
         """Whether the transaction has changed a queue or topic."""
         self._incremented_version: int | None = None
         """The catalog version that this transaction has written, if any."""
 
+        # These three flags decide whether `run` ends with an extra query for the catalog version.
+        self._has_used_cache = False
         self._has_contacted_server = False
         self._autocommit_found_no_rows = False
+
         self._has_unpublished_autocommit = False
         """Whether a write has autocommitted, and its effects have not been published yet."""
 
@@ -224,7 +227,7 @@ class PostgresRunner(Driver):
             pass
         [(version,)] = self._cursor.fetchall()
         self._has_contacted_server = True
-        self._autocommit_found_no_rows = False  # the check below covers that result too
+        self._autocommit_found_no_rows = False  # `run` need not repeat the version check below
         if version != self._initial_cache.catalog_version:
             if self._has_used_cache:
                 self._shared_cache.latest = VersionedNameCache(version)  # an empty cache
@@ -339,8 +342,8 @@ class PostgresRunner(Driver):
     def _execute_statement(self, step: Statement) -> list[Row]:
         rendered = render(self._schema, step.sql, self._async_lease_commit)
         if rendered.is_exclusive and not self._exclude_other_writers:
-            raise NeedsExclusiveLock
-        if rendered.advisory_key is not None:
+            raise NeedsExclusiveLock  # the operation must run again, with other writers locked out
+        if rendered.advisory_key is not None:  # some of the parameters are keys to lock first
             self._locker.lock_keys(rendered.advisory_key, [step.params])
         self._locker.set_timeout_for_statement(uses_jobs_table=rendered.uses_jobs_table)
         parameters = self._adapt_to_encoding(step.sql, step.params)
@@ -378,16 +381,20 @@ class PostgresRunner(Driver):
         final = step.step
         if self.in_transaction or not self._may_autocommit:
             return super()._execute_final_statement(step)
+
+        # An `Insert` checks the catalog version itself, with `_insert_guard_query`.
         if isinstance(final, Insert):
             if len(final.rows) > _MAX_INSERT_ROWS:
-                return self._insert(final)
+                return self._insert(final)  # several statements, in a transaction
             ids = self._insert_rows(final, final.rows, autocommit=True)
             if not ids:
-                # The guard query found a stale cache, or too strict an isolation level. Before the
-                # restart, `_check_version` replaces the cache or turns autocommit off.
+                # The cache is stale, or the isolation level is too strict. Before the restart,
+                # `_check_version` replaces the cache or turns autocommit off.
                 self._check_version()
                 raise RestartOperation
             return ids
+
+        # Any other statement has no such check. If it finds no rows, `run` checks afterwards.
         rendered = render(self._schema, final.sql, self._async_lease_commit)
         # Use a transaction if the statement may wait for a lock, because `begin_transaction` sets
         # the lock timeout. `ExecuteMany` needs one too, because it can be several statements.
@@ -398,8 +405,8 @@ class PostgresRunner(Driver):
         if not rows:
             self._autocommit_found_no_rows = True
         elif final.sql.lock_mode == "write":
-            # Skip the version check after the operation. A failed check would restart the
-            # operation, and so repeat a write that is already committed.
+            # The write is committed, and a restart would repeat it. So `run` must not check the
+            # version, even if an earlier statement found no rows.
             self._autocommit_found_no_rows = False
             self._has_unpublished_autocommit = True
         return rows

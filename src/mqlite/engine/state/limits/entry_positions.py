@@ -50,7 +50,7 @@ SELECT_QUEUE_FRONT: Final = Sql.no_lock(f"""
 the job's limit, if the job has a limit.
 
 `head = 1` excludes messages that must wait for an earlier message of their FIFO group.
-`sort_at > 0` excludes messages that have no time as their position, and so always come first.
+`sort_at > 0` excludes messages that are ordered by `seq` alone, whose `sort_at` is always 0.
 """
 MOVE_AHEAD: Final = Sql.write(
     "UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE seq IN (SELECT value FROM json_each(?))"

@@ -41,11 +41,13 @@ from mqlite.errors import InvalidArgument
 CHUNK_ROWS: Final = 100
 """The most expired slots that one transaction handles."""
 
-VACATE_SLOTS: Final = Sql.write("""
+_SLOT_OF_LISTED_JOB: Final = "seq IN (SELECT value FROM json_each(?)) AND seq IS NOT NULL"
+"""`seq IS NOT NULL` looks redundant, but lets the query planner use the partial index on `seq`."""
+VACATE_SLOTS: Final = Sql.write(f"""
     UPDATE mqlite_slots SET seq = NULL, free_at = ? + CASE WHEN attempts = (
             SELECT m.delivery_count FROM mqlite_messages AS m WHERE m.seq = mqlite_slots.seq)
         THEN 0 ELSE per_ms END
-     WHERE seq IN (SELECT value FROM json_each(?)) AND seq IS NOT NULL
+     WHERE {_SLOT_OF_LISTED_JOB}
     RETURNING free_at
 """)
 """Vacates the slots of jobs. Parameters: the current time and the sequence numbers.
@@ -57,8 +59,6 @@ job increments `delivery_count`, so equal values mean that the job never started
 The period starts now, and not when the job got its slot. Otherwise, while all workers were down,
 "5 per minute" would admit 5 more jobs every minute, and 300 could start together an hour later.
 """
-_SLOT_OF_LISTED_JOB: Final = "seq IN (SELECT value FROM json_each(?)) AND seq IS NOT NULL"
-"""`seq IS NOT NULL` repeats the condition of the partial index on `seq`, so that it can be used."""
 PUT_SLOTS_ON_HOLD: Final = Sql.write(f"""
     UPDATE mqlite_slots SET free_at = per_ms + (
             SELECT m.locked_until FROM mqlite_messages AS m WHERE m.seq = mqlite_slots.seq)

@@ -1,9 +1,7 @@
 """Reads who holds the slots of a concurrency or rate limit, and which jobs wait for one.
 
-A concurrency limit caps how many jobs run at a time. A rate limit caps how many attempts are made
-in a period. To enforce either limit, mqlite lets a job run only while the job holds a *slot*.
-
-For example, a limit named "email" with a concurrency of 3 has three slots. The name "email" is the
+A job with a limit may run only while it holds a *slot*. For example, a limit named "email" has
+three slots if it allows 3 jobs at a time, or 3 attempts per minute. The name "email" is the
 limit's *key*. Jobs in different queues can share a key. Each job goes through these stages:
 
 1. The job waits for a slot, with the `phase` "limited". Waiting jobs are served by priority, and
@@ -13,6 +11,9 @@ limit's *key*. Jobs in different queues can share a key. Each job goes through t
 3. A worker *claims* (receives) the job's message, and runs the job.
 4. The attempt ends, and the `seq` in the slot's row becomes NULL. The row still counts toward a
    rate limit until the time `free_at`. After that, the row has *expired*.
+
+A slot is wasted on an unstarted job whose workers are all busy. So a worker of another queue may
+try to claim a job that is still waiting, and move that slot to it; see `standbys.py`.
 
 The size of a limit is stored with each job, so jobs with the same key can have different limits.
 
@@ -83,7 +84,7 @@ SELECT_NEXT_WAITING_JOB: Final = Sql.no_lock(f"""
       {_FROM_WAITING} ORDER BY priority DESC, seq LIMIT 1
 """)
 """Selects a key's first waiting job. Two more columns hold the lowest and the highest queue id
-among all the key's waiting jobs."""
+among all the key's waiting jobs, to show whether these are in several queues."""
 SELECT_WAITING: Final = Sql.no_lock(
     f"SELECT {_WAITING_COLUMNS} {_FROM_WAITING} ORDER BY priority DESC, seq LIMIT ?2"
 )
@@ -145,7 +146,8 @@ class WaitingJob(NamedTuple):
     """How many attempts are allowed in `per_ms`; 0 means unlimited."""
     per_ms: int
     missed_claim: int
-    """1 if a worker tried to claim the job while the job had no slot, and otherwise 0."""
+    """1 if a worker tried to claim the job but could not get it a slot, and otherwise 0. The job's
+    next slot is then reserved; see `UnstartedJob.reserved_until_ms`."""
 
 
 class UnstartedJob(NamedTuple):
@@ -160,9 +162,9 @@ class UnstartedJob(NamedTuple):
     queue_id: int
     queue_name: str
     reserved_until_ms: int
-    """Until this time, a worker can move the slot to another queue only if it serves this one."""
+    """Until this time, workers that do not serve `queue_name` cannot take the job's slot away."""
     has_standby_flag: int
-    """1 if the job's message is flagged to show that a job in another queue wants the slot."""
+    """The message's column `standby`: 1 if a job in another queue wants this job's slot."""
 
     @property
     def seq(self) -> int:
@@ -173,7 +175,7 @@ class LimitKeyState:
     """The slots of one limit key, and the next job that waits for one."""
 
     def __init__(self, name: str, usage_row: Row, next_waiting_row: Row) -> None:
-        """Takes a row of `SELECT_USAGE` and a row of `SELECT_NEXT_WAITING_JOB`."""
+        """Takes the key, and its rows from `SELECT_USAGE` and `SELECT_NEXT_WAITING_JOB`."""
         occupied_slots, all_slots, lowest_priority, *holder_queue_ids = usage_row
         *job_columns, min_waiting_queue_id, max_waiting_queue_id = next_waiting_row
         # The lowest and highest ids are enough to show whether more than one queue is involved.

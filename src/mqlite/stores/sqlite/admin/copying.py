@@ -168,7 +168,7 @@ def _exclusive_access(path: Path) -> Iterator[ExitStack]:
     with ExitStack() as resources:
         access = FileAccess(path, SharedMemoryState(), share=False)
         resources.callback(access.release)
-        access.register_process(now=0)
+        access.register_process(now=0)  # records this process as a user of the file
         try:
             yield resources
         except sqlite3.Error as error:
