@@ -253,7 +253,7 @@ def _to_exact_ms(value: Duration) -> Decimal:
         return parse_duration(value)
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise ValueError(value)
-    exact_ms = Decimal(repr(float(value))) if isinstance(value, float) else Decimal(value)
-    if not exact_ms.is_finite():
+    seconds = Decimal(repr(float(value))) if isinstance(value, float) else Decimal(value)
+    if not seconds.is_finite():
         raise ValueError(value)
-    return exact_ms * 1000
+    return seconds * 1000

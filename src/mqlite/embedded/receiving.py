@@ -111,38 +111,34 @@ class MessageClaimer:
         cleanup = _ReceiveCleanup(self)
         operation = self._build_claim(request, on_claimed=cleanup.record_claim)
         try:
-            deadline = self._deadline(min(request.wait_time_ms, MAX_WAIT_MS))
-            # `deadline` is 0 if the request does not wait. A long poll has three steps:
-            # 1. Claim. Even an empty result has the queue's id.
-            # 2. Register a waiter under that id, and claim again, in case a message has arrived in
-            #    between.
-            # 3. Sleep and claim in turn, until there are messages or the time is up.
-            #
-            # Skip step 1 if the previous long poll left this queue empty. The id is then known, and
-            # the claim would probably find nothing.
-            known_queue_id = self._last_emptied_queue.pop(request.queue, 0) if deadline else 0
-            skipped_first_claim = known_queue_id != 0
-            if skipped_first_claim:
-                claimed = receive.ClaimedMessages(queue_id=known_queue_id)  # No messages.
-            else:
+            deadline = self._deadline(min(request.wait_time_ms, MAX_WAIT_MS))  # 0 for no wait
+            # Step 1: claim. Even an empty result has the queue's id, which a waiter needs. A long
+            # poll skips this step if the previous one left this queue empty. The id is then known,
+            # and the claim would probably find nothing.
+            queue_id = self._last_emptied_queue.pop(request.queue, None) if deadline else None
+            if not queue_id:
                 # If this thread is interrupted while the store runs the claim, the store passes the
                 # claimed messages to `on_abandoned` instead of returning them.
                 claimed = self.store.run(operation, on_abandoned=cleanup.undo_claim_once)
+                if (
+                    not deadline
+                    or self._ms_to_wait(claimed, deadline) <= 0
+                    or long_polls.is_stopped
+                ):
+                    return deliver(set_visible_times(request, claimed))
+                queue_id = claimed.queue_id
 
-            # Step 2. If step 1 was skipped, this step must run even after the deadline, so that the
-            # receive claims at least once. The loop repeats only if the queue's id changes, because
-            # the queue was deleted and created again.
-            while skipped_first_claim or (
-                deadline and self._remaining_ms(claimed, deadline) > 0 and not long_polls.is_stopped
-            ):
-                skipped_first_claim = False
-                waiter = ThreadWaiter(self.store.waiters, self._clock, claimed.queue_id)
+            while True:
+                # Step 2: register a waiter, and claim before sleeping. A message that arrived
+                # before the registration would not wake the waiter.
+                waiter = ThreadWaiter(self.store.waiters, self._clock, queue_id)
                 cleanup.waiter = waiter
                 self.store.waiters.add_receiver(waiter)
                 long_polls.add(waiter.event)
                 claimed = self.store.run(operation, on_abandoned=cleanup.undo_claim_once)
-                # Step 3.
-                while (remaining_ms := self._remaining_ms(claimed, deadline)) > 0:
+
+                # Step 3: sleep and claim in turn, until there are messages or the time is up.
+                while (remaining_ms := self._ms_to_wait(claimed, deadline)) > 0:
                     if claimed.queue_id != waiter.queue_id or long_polls.is_stopped:
                         break
                     waiter.wait(self._clock.now() + remaining_ms)
@@ -151,10 +147,14 @@ class MessageClaimer:
                 self.store.waiters.unregister(waiter)
                 if not claimed.has_more:
                     self._last_emptied_queue = {request.queue: claimed.queue_id}
-            return deliver(set_visible_times(request, claimed))
+                if self._ms_to_wait(claimed, deadline) <= 0 or long_polls.is_stopped:
+                    return deliver(set_visible_times(request, claimed))
+                # The queue was deleted and created again. Repeat from step 2 with its new id.
+                queue_id = claimed.queue_id
         except BaseException:
             if cleanup.waiter is not None or cleanup.claimed:
                 # Clean up in another thread, where a second interrupt cannot stop the work.
+                # Unlike `Thread.start`, this C call cannot be interrupted halfway.
                 _thread.start_new_thread(run_in_new_thread, (cleanup.run,))
                 try_acquire(cleanup.finished, CLEANUP_TIMEOUT_S)
             if cleanup.waiter is not None:
@@ -212,13 +212,13 @@ class MessageClaimer:
         deadline = self._deadline(wait_ms)
         claimed = await claim()
         # These loops are steps 2 and 3 of `receive`.
-        while deadline and self._remaining_ms(claimed, deadline) > 0 and not long_polls.is_stopped:
+        while deadline and self._ms_to_wait(claimed, deadline) > 0 and not long_polls.is_stopped:
             with (
                 self.store.waiters.register_task(claimed.queue_id) as waiter,
                 long_polls.waiting(waiter.event),
             ):
                 claimed = await claim()
-                while (remaining_ms := self._remaining_ms(claimed, deadline)) > 0:
+                while (remaining_ms := self._ms_to_wait(claimed, deadline)) > 0:
                     if long_polls.is_stopped or claimed.queue_id != waiter.queue_id:
                         break
                     await waiter.wait(self._clock.now() + remaining_ms)
@@ -236,11 +236,11 @@ class MessageClaimer:
         """Returns the deadline of a wait in milliseconds of `Clock.elapsed`, or 0 for no wait."""
         return self._clock.elapsed() + wait_ms if wait_ms > 0 else 0
 
-    def _remaining_ms(self, claimed: ClaimedMessages, deadline: int) -> int:
-        """Returns the time until `deadline`, or 0 if `claimed` should be returned immediately.
+    def _ms_to_wait(self, claimed: ClaimedMessages, deadline: int) -> int:
+        """Returns how much longer a long poll may wait, given the result of its latest claim.
 
-        That is so if `claimed` has messages, or is `replayed`: the client has retried a receive,
-        and gets the earlier result again.
+        There is nothing to wait for if `claimed` has messages, or is `replayed`: the client has
+        retried a receive, and gets the earlier result again.
         """
         return 0 if claimed or claimed.replayed else deadline - self._clock.elapsed()
 

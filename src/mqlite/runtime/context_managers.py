@@ -20,7 +20,7 @@ T = TypeVar("T")
 class _ExitDescriptor:
     """Serves as `__exit__`, so that merely looking up that method creates the generator.
 
-    A `with` statement then goes through these steps:
+    This works because a `with` statement looks up `__exit__` before it calls `__enter__`:
 
     1. It looks up `__exit__`. `__get__` creates the generator, and returns an exit function that
        holds the only strong reference to it.
@@ -32,6 +32,8 @@ class _ExitDescriptor:
     def __get__(
         self, manager: InterruptSafeContextManager[Any] | None, _: type
     ) -> Callable[..., None]:
+        # The first two cases are for use without a `with` statement. `__enter__` then creates the
+        # generator and appends it to `_explicitly_entered`, and the exit function pops it.
         if manager is None:
             # An ExitStack looks `__exit__` up on the class, and passes the instance later.
             return lambda manager, *exc_info: _finish_generator(
@@ -40,12 +42,12 @@ class _ExitDescriptor:
         if manager._explicitly_entered:
             # `__enter__` was called by hand, and has already started a generator.
             return partial(_finish_generator, manager._explicitly_entered.pop)
-        # A `with` statement is about to call `__enter__`.
+        # The normal case: step 1 above.
         generator = manager._enter_and_exit()
         manager._pending_generator = ref(generator)
         exit_function: Any = partial(_finish_generator, manager._pending_generator)
-        # The strong reference must be an attribute of the exit function. If it were an argument, an
-        # interrupt's traceback would keep the generator alive, and so delay the cleanup.
+        # Keep the generator alive for exactly as long as the exit function. Do not pass it as an
+        # argument: an interrupt's traceback would keep arguments alive, and so delay the cleanup.
         exit_function.generator = generator
         return exit_function  # type: ignore[no-any-return]
 
@@ -92,7 +94,10 @@ def _finish_generator(
     traceback: TracebackType | None,
 ) -> None:
     """Does the work of `__exit__`: resumes the generator after its `yield`. If the `with` body has
-    raised an exception, that is thrown into the generator."""
+    raised an exception, that is thrown into the generator.
+
+    `get_generator` is either a weak reference to the generator, or `_explicitly_entered.pop`.
+    """
     generator = get_generator()
     assert generator is not None
     try:

@@ -2,7 +2,7 @@
 
 The child's parent process is the *supervisor*. The two processes exchange *frames* (see `protocol`)
 over a socket, which `SupervisorLink` wraps. A *batch* consists of the queue messages that go to one
-call of a handler. Each batch passes through these steps:
+call of a handler. That call is an *attempt*. Each batch passes through these steps:
 
 1. The supervisor takes the messages from their queue, and sends them here. It gives the batch a
    *slot*: a small record in shared memory, whose index identifies the batch.
@@ -108,8 +108,8 @@ class Child:
         self._executor.listener = self
         self._executor.link = self._link
         self._workers.attach(self)
-        # A child that joins a running worker may not write cron schedules while it loads the
-        # application, because it could overwrite those of a newer release. Loading is over now.
+        # Allow writing cron schedules again. A child that joins a running worker suspends that
+        # while it loads the application, so that it cannot overwrite a newer release's schedules.
         reconciler.set_suspended(suspended=False)
         self._last_measured_memory_bytes = processes.resident_memory_bytes(os.getpid())
         descriptions = [
@@ -174,10 +174,9 @@ class Child:
                 if batch := batches.get(slot_index):
                     self._interrupt_after_timeout(batch)
             case protocol.DecideOutcome(queue_name, slot_index, messages, error):
-                # An *attempt* (one call of a handler) has failed in another child, for example by a
-                # crash. The application's retry rules must choose the outcome, but the supervisor
-                # does not have the application's code. So this child applies the rules to the
-                # error, without calling the handler.
+                # An attempt has failed in another child, which may have crashed. The application's
+                # retry rules must choose the outcome, but the supervisor does not have that code.
+                # So this child applies the rules to the error, without calling the handler.
                 batch = self._add_batch(queue_name, slot_index, messages)
                 errors = [decode_error(error)] * len(messages)
                 _run_in_new_thread(partial(self._executor.finish_attempt, batch, errors))
@@ -264,9 +263,9 @@ class Child:
         batch.ended_at = _clock.elapsed()
         timed_out = batch.forced_error is not None
         if timed_out:
-            # The executor is about to log the timeout error or pass it to `on_error`, but it skips
-            # lost claims. These claims look lost, because the timeout took them from the handler to
-            # keep it from settling them. So undo that until `submit_outcomes`.
+            # The timeout marked the claims as "taken", so that the handler could not settle them.
+            # Remove that mark until `submit_outcomes`. Otherwise the executor would treat the
+            # claims as lost, and would not log the timeout or pass it to `on_error`.
             for claim in batch.claims:
                 claim.set_taken_from_handler(taken=False)
         return True
@@ -291,7 +290,7 @@ class Child:
 
         timed_out = batch.forced_error is not None
         for claim in batch.claims:
-            claim.set_taken_from_handler(taken=timed_out)  # restores what `end_attempt` undid
+            claim.set_taken_from_handler(taken=timed_out)  # `end_attempt` removed this mark
             # From now on, only the supervisor may settle the message. A thread that the handler
             # left running must not, because the slot will be reused for another batch.
             claim.hand_over_to_supervisor()

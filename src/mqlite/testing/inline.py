@@ -128,5 +128,5 @@ class InlineRunner:
 
 
 def _has_async_handler(batch: Batch) -> bool:
-    """Only an async handler gets its messages as `AsyncDelivery` objects."""
+    # Only an async handler gets its messages as `AsyncDelivery` objects.
     return isinstance(batch.claims[0].message, AsyncDelivery)

@@ -40,7 +40,7 @@ this error."""
 
 MAX_JOBS_PER_ENQUEUE: Final = 10_000
 MAX_DEPENDENCIES: Final = 100_000
-"""The most ids in all `after` lists of one request."""
+"""The limit on the combined length of the `after` lists in one request."""
 MAX_CONCURRENCY_OR_RATE: Final = 10_000
 """The largest `concurrency` or `rate` of a `Limit`."""
 DEFAULT_MAX_RESULT_BYTES: Final = 64 * 1024
@@ -131,7 +131,7 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     """How many of the jobs in `after` have not finished."""
     step: int = 0
     """The job's depth in its workflow, the graph of jobs that `after` links together. It is
-    unrelated to the steps that a task stores."""
+    unrelated to the steps in which a running task saves its progress."""
     after: list[str] = []
     """The ids of the jobs that it runs after. Only `get_job`, `cancel_job` and `retry_job` return
     them."""

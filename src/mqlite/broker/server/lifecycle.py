@@ -198,11 +198,16 @@ def bind(addr: str) -> socket.socket:
 
 def _parse_address(addr: str) -> tuple[str, int]:
     host, separator, port = addr.rpartition(":")
-    if host.startswith("[") and host.endswith("]"):
+    has_brackets = host.startswith("[") and host.endswith("]")
+    is_bare_ipv6 = not has_brackets and ":" in host
+    if has_brackets:
         host = host[1:-1]
-    elif ":" in host:
-        separator = ""  # An IPv6 address without brackets is rejected below.
-    if not separator or not (port.isascii() and port.isdigit()) or int(port) > 65535:
+    if (
+        is_bare_ipv6
+        or not separator
+        or not (port.isascii() and port.isdigit())
+        or int(port) > 65535
+    ):
         raise InvalidArgument(f"addr must be host:port or :port, got {addr!r}")
     return host, int(port)
 

@@ -51,7 +51,7 @@ def compute_routes(
     budget: Budget | None = None,
 ) -> Routes:
     """Runs the topic's filters on the messages; `visible_at` has one time for each. A filter that
-    raises does not match. Raises MessageTooLarge if there would be too many deliveries."""
+    raises does not match. Raises MessageTooLarge if there would be too many copies."""
     subscriptions, filters = topic.subscriptions, topic.filters
     if not topic.has_filters:
         check_fan_out(len(messages) * len(subscriptions))

@@ -12,7 +12,7 @@ claim:
 
 An attempt id makes a receive safe to retry. The claim records its batch under that id, as a
 `ReceiveAttempt`. If the client sends the id again, the batch is *replayed*: the client gets the
-same messages again.
+same messages again, and the record's flag `repeated` is set.
 
 A replayed batch is not undone automatically. Even if one response was lost, the other response may
 have reached the receiver, which could be processing the messages.

@@ -174,8 +174,8 @@ def _forget_inherited_databases() -> None:
     forks.reset_if_forked_and_get_pid()
 
 
-# A forked child opens its own databases, because it must not renew, settle or delete what its
-# parent holds.
+# A forked child opens its own databases, because it must not touch the leases, messages or
+# temporary queues that its parent holds.
 forks.on_fork(_databases.clear)
 # Close the databases before gevent patches the standard library.
 forks.before_gevent_patch(close_databases)

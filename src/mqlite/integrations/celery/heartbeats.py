@@ -90,7 +90,7 @@ class QueueHeartbeats:
 
     def _interval_s(self, first_lease_ms: int) -> float:
         """Returns the pause between two rounds of refreshing, based on the shortest lease duration.
-        `first_lease_ms` is that of the queue for which the thread was started."""
+        `first_lease_ms` is the lease duration of the queue for which the thread was started."""
         leases_ms = [first_lease_ms, *(queue.lease_ms for queue in self._consumed_queues)]
         return min(leases_ms) / 1000 / _HEARTBEATS_PER_LEASE
 

@@ -5,7 +5,7 @@ Threads and tasks in this process (*waiters*) wait on numbered *channels*. There
 - A queue's channel is the queue's id. Each poll checks whether the queue has a message to receive.
   So a poll also finds messages whose wake-up was lost in an outage or a crash.
 - Any other channel stands for an event, such as the end of a job. The process that causes the event
-  stores a *signal* in the database, and each poll reads the new signals.
+  stores a notice, called a *signal*, in the database. Each poll reads the new signals.
 
 At regular intervals, a poll also includes a *refresh*. It reads the server's time, whether any
 queue or topic has changed, and when background maintenance is next due.

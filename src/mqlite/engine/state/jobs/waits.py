@@ -7,8 +7,9 @@ application, or the end of the child jobs that it has enqueued. A parked job is 
   table's other rows (*checkpoints*) hold the job's saved progress, and the signals sent to it.
 - If the wait has a deadline, the job's message is scheduled for that time. Otherwise the job's
   `phase` is "blocked". There is no phase "parked", which mqlite 0.2 would not understand.
-- Each child has a row in `mqlite_dependencies`, with the parent in `job_id`, the child in
-  `after_id`, and a negative number in `place`. Rows with `place >= 0` do not concern children.
+- Each child has a row in `mqlite_dependencies`, with the parent in `job_id` and the child in
+  `after_id`. The column `place` numbers a job's rows. Children get negative places, because the
+  places from 0 up list the jobs that must end before the job can start.
 
 A job and its message have the same sequence number, `seq`. To resume or cancel a job, a transaction
 must lock the message. If it cannot, it records a *follow-up*: a row that asks background
@@ -35,6 +36,8 @@ from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE
 #
 # `forget_at` is the time at which to delete a finished job. So `forget_at + 0 = 0` means that the
 # job is unfinished.
+#
+# Table aliases: `c` is a wait's checkpoint, `a` is a child job, and `d` links it to its parent.
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 _ID_IN_LIST: Final = "job_id IN (SELECT value FROM json_each(?))"
 
@@ -48,8 +51,8 @@ _CHILDREN_OF_WAIT: Final = f"""
     mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
     WHERE d.job_id = c.job_id
       AND d.place >= {_FIRST_CHILD_PLACE} AND d.place < {_FIRST_CHILD_PLACE} + c.children"""
-"""The FROM and WHERE parts of a query for the children of the wait `c`. `a` is a child job, `d` is
-the link to that child, and `c.children` is the number of children."""
+"""The FROM and WHERE parts of a query for the children of the wait `c`. The column `c.children`
+is the number of children."""
 WAIT_IS_OVER_SQL: Final = f"""CASE c.kind
     WHEN 'wait' THEN (
         SELECT s.id FROM mqlite_checkpoints AS s
@@ -95,10 +98,12 @@ The query checks for one of these instead:
 DEFER_RESUMED_MESSAGES: Final = Sql.write(
     f"UPDATE mqlite_messages SET state = 'deferred', visible_at = ?, sort_at = 0 WHERE {_SEQ_IN_LIST}"
 )
-"""Makes the messages of resuming jobs look like those of blocked jobs: due now, but "deferred"
-(hidden from workers). The usual code for unblocking jobs can then take over. That code can only
-raise `sort_at`, the position in the queue, so it is reset here. Parameters: the current time and
-the sequence numbers."""
+"""Prepares the messages of resuming jobs for `job_phases.unblock_jobs`, which expects them to be
+due and "deferred" (hidden from workers). Parameters: the current time and the sequence numbers.
+
+`sort_at` is a message's position in the queue, as a time, and may still hold the wait's deadline.
+Unblocking never lowers that value, so this statement resets it.
+"""
 CLEAR_TTL: Final = Sql.write(f"""
     UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE {_SEQ_IN_LIST} AND {HAS_CHECKPOINTS_SQL}
 """)
@@ -155,6 +160,10 @@ def prepare_to_resume(job_ids: Collection[str]) -> OperationSteps[list[int]]:
     """Returns the sequence numbers of the given jobs that are parked in a wait that is over.
 
     It locks and defers their messages. The caller must then unblock the jobs.
+
+    It also clears the time to live of each given job that has a checkpoint. Saving a checkpoint
+    normally does that, but an application's transaction leaves it to a follow-up, which calls this
+    function.
     """
     if not job_ids:
         return []
@@ -171,8 +180,6 @@ def prepare_to_resume(job_ids: Collection[str]) -> OperationSteps[list[int]]:
     if not messages:
         return []
     if seqs_with_ttl := [message.ref.seq for message in messages if message.expires_at]:
-        # Saving a checkpoint normally clears the job's time to live. An application's transaction
-        # must not lock the message, so it leaves that to a follow-up, which runs this function.
         yield ExecuteMany(CLEAR_TTL, [(json.dumps(seqs_with_ttl),)])
     locked_seqs = [message.ref.seq for message in messages]
     rows = yield Statement(SELECT_WITH_ENDED_WAIT, (json.dumps(locked_seqs),))
@@ -205,22 +212,22 @@ def delete_orphaned_checkpoints(job_ids: Collection[str]) -> OperationSteps[None
 
 
 def _lock_messages_or_retry_later(
-    job_id_by_seq: dict[int, str],
+    job_to_recheck_by_seq: dict[int, str],
 ) -> OperationSteps[list[_LockedJobMessage]]:
-    """Locks and returns the messages whose sequence numbers are the keys of `job_id_by_seq`.
+    """Locks and returns the messages whose sequence numbers are the keys of the dict.
 
-    A message that another transaction has locked is skipped. Its value in the mapping names the job
-    that a follow-up must then check: the message's own job, or that job's canceled parent.
+    If another transaction has locked the message `seq`, this function skips it, and records a
+    follow-up for the job whose id is `job_to_recheck_by_seq[seq]`.
     """
-    if not job_id_by_seq:
+    if not job_to_recheck_by_seq:
         return []
-    rows = yield Statement(LOCK_MESSAGES, (json.dumps([*job_id_by_seq]),))
+    rows = yield Statement(LOCK_MESSAGES, (json.dumps([*job_to_recheck_by_seq]),))
     messages = [
         _LockedJobMessage(queue_id, expires_at, MessageRef(*ref_columns))
         for queue_id, expires_at, *ref_columns in rows
     ]
-    skipped_seqs = job_id_by_seq.keys() - {message.ref.seq for message in messages}
+    skipped_seqs = job_to_recheck_by_seq.keys() - {message.ref.seq for message in messages}
     yield from follow_ups.record_retry(
-        follow_ups.CHECK_WAITS, [job_id_by_seq[seq] for seq in sorted(skipped_seqs)]
+        follow_ups.CHECK_WAITS, [job_to_recheck_by_seq[seq] for seq in sorted(skipped_seqs)]
     )
     return messages

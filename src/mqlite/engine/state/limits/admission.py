@@ -80,8 +80,8 @@ def _fill_free_slots(
     offers the slot to a later job.
     """
     while True:
-        # Read one job for each free slot, and one more to become `next_waiting_job`. The skipped
-        # jobs are still waiting and show up in the query too, so read that many extra rows.
+        # For example, with 3 free slots and 2 skipped jobs, read 6 rows: 3 jobs for the slots, the
+        # 2 skipped jobs (the query returns them too), and 1 job to become `next_waiting_job`.
         rows_to_read: dict[LimitKeyState, int] = {}
         for key in keys:
             free_slots = key.free_slot_count(key.next_waiting_job) if key.next_waiting_job else 0
@@ -95,8 +95,8 @@ def _fill_free_slots(
         chosen: list[tuple[LimitKeyState, WaitingJob]] = []
         for key, rows in zip(rows_to_read, row_lists, strict=True):
             jobs = [job for job in starmap(WaitingJob, rows) if job.seq not in key.skipped_seqs]
-            # If the query filled its row limit, more jobs may be waiting. Keep the last job back in
-            # that case. Otherwise `next_waiting_job` could become None, which means "no job waits".
+            # If the query returned as many rows as requested, more jobs may be waiting. Then save
+            # the last job for `next_waiting_job`, because None there would mean that no job waits.
             more_may_wait = len(rows) == rows_to_read[key]
             admitted = key.jobs_that_fit(jobs[:-1] if more_may_wait else jobs)
             chosen += [(key, job) for job in admitted]
@@ -146,11 +146,11 @@ def _offer_slots_to_other_queues(
     """Lets the workers of other queues take over the slots of unstarted holders.
 
     Suppose that the only slot belongs to a job in queue A, whose worker is busy. The worker of
-    queue B is idle, but B's jobs have no slot. The slot would sit unused. So this function:
+    queue B is idle, but B's jobs have no slot. The slot would sit unused.
 
-    1. Makes B's first waiting job a *standby*: workers can see it although it has no slot.
-    2. Sets the `standby` flag on the messages of both jobs. The flag means "this job's slot is
-       contested". A claim that finds the flag first decides which of the jobs gets the slot.
+    So this function makes B's first waiting job a *standby*: workers can see it although it has no
+    slot. It also marks both jobs as competing for a slot, by setting the `standby` flag of their
+    messages. A claim that finds a marked job first decides which job gets the slot.
     """
     unstarted_lists = yield from slot_queries.select_unstarted_jobs(keys)
     holders_by_key = {key: jobs for key, jobs in zip(keys, unstarted_lists, strict=True) if jobs}
@@ -161,22 +161,22 @@ def _offer_slots_to_other_queues(
     standbys = []
     for key, job in first_waiting:
         slots_in_other_queues = len(holders_by_key[key]) - holder_counts[key, job.queue_id]
-        # Taking those slots may not be enough, because each job has its own value for the limit.
-        # If this job's limit is 1 and 3 slots are taken, `free_slot_count` is -2: it needs all 3.
+        # The job becomes a standby only if it could run once those slots are freed. Each job has
+        # its own value for the limit, so even all of them may not be enough. For example, a job
+        # with a concurrency limit of 1 cannot run while any other job of its key is running.
         if slots_in_other_queues and key.free_slot_count(job) + slots_in_other_queues > 0:
             standbys.append((key, job))
     yield from slot_changes.activate_messages(standbys, newly_due_seqs, as_standbys=True)
 
-    # `activate_messages` has flagged the standbys. Now flag the holders, for a worker that serves
-    # both queues and prefers B. Without the flag, it could claim A's job while B's job waits.
-    #
-    # Holders in `claiming_queue_id` need no flag, because the current claim is about to take them.
+    # `activate_messages` has marked the standbys. Now mark the holders too. Otherwise a worker that
+    # serves both queues could start A's job without noticing B's job, even if it prefers queue B.
+    # Holders in `claiming_queue_id` need no mark, because the current claim is about to take them.
     keys_with_standby = {key for key, _ in standbys}
-    seqs_to_flag = [
+    seqs_to_mark = [
         job.seq
         for key in keys_with_standby
         for job in holders_by_key[key]
         if not job.has_standby_flag and job.queue_id != claiming_queue_id
     ]
-    if seqs_to_flag:
-        yield from slot_changes.set_standby_flag_if_active(seqs_to_flag)
+    if seqs_to_mark:
+        yield from slot_changes.set_standby_flag_if_active(seqs_to_mark)
