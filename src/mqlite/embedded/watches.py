@@ -78,14 +78,14 @@ class _QueueCondition(_Condition):
         - `request.known` has a *marker* for each queue, which identifies its first ready message.
         - `request.missing` lists the queues that did not exist.
 
-        News is a different marker, or another missing queue.
+        News is a different marker, or a missing queue that is not in that list.
         """
         # An empty list would mean "not known yet", so use a dummy channel if no queue exists.
         self.channels = [state.id for state in states] or [_NO_QUEUE]
         current = self.to_response(states)
         # Once the poll has slept, ignore the client's markers, so that any ready message is news.
-        # Suppose that the client knows of message A, and the arrival of message B wakes the poll. A
-        # is still first, so the marker is unchanged, and the client would not hear of B.
+        # Suppose that the client knows of message A, and the arrival of message B wakes the poll.
+        # The marker still identifies A, so the client would not hear of B.
         known_markers = {} if self.has_waited else self._request.known
         has_new_message = any(
             known_markers.get(queue) != marker for queue, marker in current.ready.items()

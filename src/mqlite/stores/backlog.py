@@ -146,8 +146,8 @@ class Backlog:
 
     def _append(self, ticket: Ticket) -> None:
         now = monotonic()
-        # Python can run a signal handler at any call. If the handler raised after the ticket was
-        # added but before `release`, the store's thread would stay asleep. So make no call between.
+        # Call no function between adding the ticket and `release`. Python can run a signal handler
+        # at any call, and if the handler raised, the store's thread would stay asleep.
         self._tickets[ticket] = now
         self._total_bytes += ticket.size_bytes
         if self._thread_is_asleep:

@@ -66,8 +66,8 @@ class ChildHealthChecker:
             )
         ]
         self._sync_starts_and_leases(child, old_assignments, now)
-        # To save time, look at the running handlers only if an assignment is old enough, or if the
-        # child has stopped taking new work.
+        # To save time, list the running handlers only if an assignment is old enough, or if the
+        # child has stopped taking new work. Otherwise the checks below act as if none were running.
         needs_handler_checks = old_assignments or not child.available
         running = child.running_assignments() if needs_handler_checks else []
         self._check_overdue_handlers(child, running, now)
@@ -125,28 +125,31 @@ class ChildHealthChecker:
     ) -> None:
         """Decides when to kill a child, which is the only way to stop its overdue handlers.
 
-        Each check calls this method again, and the earliest scheduled time applies.
+        The kill also ends the child's other work, so it is immediate only if there is none. Each
+        check calls this method again, and the earliest scheduled time applies.
         """
-        # A kill also ends the child's other handlers. Record whether any of them is healthy. If so,
-        # a job that timed out here gets an isolated child for its retries.
+        # Record whether the kill endangers a healthy handler. If so, a job that timed out here gets
+        # an isolated child for its retries.
         child.overdue_handler_affected_others |= any(
             _runs_normally(assignment, now) for assignment in other_running
         )
-        if other_running:
-            # Give the other handlers as long to finish as a shutdown would (`drain_ms`), unless the
-            # database is locked. Testing the lock can take seconds, so do it once, on another
-            # thread.
-            was_overdue_at_last_check = child.has_overdue_handler
-            if not was_overdue_at_last_check:
-                self._pool.dispatcher.loop.call_soon(
-                    partial(self._kill_if_database_locked, child, reason)
-                )
-            drain_ms = max(assignment.batch.lane.settings.drain_ms for assignment in other_running)
-            child.schedule_kill(now + drain_ms, reason)
-        elif len(child.assignments) == len(overdue):  # the kill would end no other work
-            child.schedule_kill(now, reason)
-        # Otherwise the child has an assignment that could not be taken back, for example because
-        # its handler has just started. A later check decides.
+        if not other_running:
+            # The child may have an assignment that `retire` could not take back, for example
+            # because its handler has just started. In that case, a later check decides.
+            has_only_overdue_work = len(child.assignments) == len(overdue)
+            if has_only_overdue_work:
+                child.schedule_kill(now, reason)
+            return
+        # Waiting for the other handlers is useless if the overdue one has locked the database.
+        # Finding that out can take seconds, so do it only once, and on another thread.
+        was_overdue_at_last_check = child.has_overdue_handler
+        if not was_overdue_at_last_check:
+            self._pool.dispatcher.loop.call_soon(
+                partial(self._kill_if_database_locked, child, reason)
+            )
+        # Give the other handlers as long to finish as a shutdown would.
+        drain_ms = max(assignment.batch.lane.settings.drain_ms for assignment in other_running)
+        child.schedule_kill(now + drain_ms, reason)
 
     def _kill_if_database_locked(self, child: ChildHandle, reason: str) -> None:
         """Kills a child with an overdue handler immediately if the database is locked.
@@ -192,7 +195,7 @@ class ChildHealthChecker:
         ]
         if batches := self._pool.revoke_unstarted(late):
             child.record_stall(now)  # the child gets no new work until it responds
-            self._child_control.update_receive_pause()
+            self._child_control.update_receive_pause()  # stop receiving messages for it
             self._pool.dispatcher.release_batches(batches)
 
     def _is_unneeded_isolated_child(self, child: ChildHandle, now: int) -> bool:

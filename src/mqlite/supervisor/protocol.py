@@ -33,7 +33,8 @@ EncodedError = tuple[str, str]
 
 
 class _Frame(msgspec.Struct, tag=True, array_like=True, gc=False):
-    """A frame is encoded as an array: its `tag` (by default the class name), then its fields."""
+    """A frame is encoded as an array: its `tag`, then its fields. The tag names the frame's type on
+    the socket, and defaults to the class name."""
 
 
 # Frames from the supervisor to a child

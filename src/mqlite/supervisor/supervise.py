@@ -127,7 +127,7 @@ class Supervisor:
     """Receives messages, and keeps child processes running to handle them."""
 
     def __init__(self, options: ChildOptions, process_count: int | None, relay: LogRelay) -> None:
-        """`process_count` is the value of `--processes`. Without that option there is one pool."""
+        """`process_count` is the value of `--processes`, or None if that option was not given."""
         self._relay = relay
         self._options = options
         self._process_count = process_count

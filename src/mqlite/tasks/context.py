@@ -317,7 +317,7 @@ class TaskContext:
         return self._cached_job_run.park_outcome if self._cached_job_run else None
 
     def _mark_records_that_caused(self, error: BaseException) -> None:
-        """If a *record*, the stored outcome of a wait, caused `error`, marks it as replaceable.
+        """Marks the stored outcome (the *record*) of a wait as replaceable, if it caused `error`.
 
         For example, `wait_signal` times out, and the task does not catch the error. Every later run
         would read the stored timeout, and fail in the same way. The mark allows a manual retry of

@@ -13,9 +13,9 @@ In this module, `run` is the current run. Each wait starts with `run.begin`, whi
 record that an earlier run stored for the wait, or None. A record is a `JobStep`, identified by a
 kind and a name. `run.records` caches the job's records.
 
-A wait that ends badly, as in a timeout, raises its error through `run.errors.raise_and_remember`.
-That method notes which record the error came from. If the error then fails the job, the worker
-flags that record as replaceable, so that a manual retry need not hit the same error.
+A timeout or a failed child is stored in the record too, so every later run raises the same error.
+`run.errors.raise_and_remember` raises it, and notes its record. If the task does not catch the
+error, the worker sets that record's `fatal` flag. A manual retry of the job restarts such a wait.
 
 The functions are generators that yield database requests, so sync and async tasks can share them.
 """
@@ -23,7 +23,7 @@ The functions are generators that yield database requests, so sync and async tas
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Final, cast
+from typing import Any, Final, NoReturn, cast
 
 import msgspec
 
@@ -66,16 +66,24 @@ def wait_signal(run: JobRun, name: str, timeout: Duration | None) -> RequestGene
     # If the cache was loaded before this call, it may lack a signal that has arrived since.
     cache_may_be_stale = run.records.is_loaded
     wait_record = yield from run.begin("wait", name)
-    if wait_record is None or run.timeouts_raised[name] >= _stored_timeout_count(wait_record):
-        # No timeouts are left to replay, so look for the signal. If the wait has a record, refresh
-        # even a fresh cache: that also reads the database's clock, for checking the deadline.
-        needs_refresh = cache_may_be_stale or wait_record is not None
-        signal = yield from _find_signal_or_park(run, name, timeout_ms, refresh=needs_refresh)
-        if signal is not None:
-            return signal
-        # The wait has just timed out.
-        timeout_count = run.timeouts_raised[name] + 1
-        wait_record = yield from _store_failure(run, "wait", name, timeout_count)
+    if wait_record is not None and run.timeouts_raised[name] < _stored_timeout_count(wait_record):
+        _raise_timeout(run, name, wait_record)  # replays an earlier run's timeout
+
+    # A stored deadline must be compared with the database's time, which only a refresh returns.
+    may_have_stored_deadline = wait_record is not None
+    signal = yield from _find_signal_or_park(
+        run, name, timeout_ms, refresh=cache_may_be_stale or may_have_stored_deadline
+    )
+    if signal is not None:
+        return signal
+
+    # This timeout is new. Store it, so that later runs replay it.
+    timeout_count = run.timeouts_raised[name] + 1
+    wait_record = yield from _store_failure(run, "wait", name, timeout_count)
+    _raise_timeout(run, name, wait_record)
+
+
+def _raise_timeout(run: JobRun, name: str, wait_record: JobStep) -> NoReturn:
     run.timeouts_raised[name] += 1
     error = TimeoutError(f"signal {name!r} did not arrive in time")
     run.errors.raise_and_remember(error, wait_record)
@@ -95,17 +103,18 @@ def _find_signal_or_park(
 ) -> RequestGenerator[JobStep | None]:
     """Returns the signal's record, returns None if the wait has timed out, or parks the job.
 
-    With `refresh`, a signal that is not in the run's cache is looked up in the database.
+    With `refresh`, a signal that is not in the run's cache is looked up in the database. If an
+    earlier run began this wait, the deadline that it stored then applies instead of `timeout_ms`.
     """
-    # A wait that begins now has timed out only if the task asked not to wait at all.
-    has_timed_out = timeout_ms == 0
+    has_timed_out = timeout_ms == 0  # a new wait times out only if the task asked not to wait
     signal = yield from run.records.find("signal", name)
     if signal is None and refresh:
         now_ms = yield from run.records.refresh(name)
         wait_record = yield from run.records.find("wait", name)
         signal = yield from run.records.find("signal", name)
-        if wait_record and not _is_from_previous_wait(wait_record):
-            # This call continues a wait that an earlier run began, so the stored deadline applies.
+        # Use the stored deadline, unless it belongs to a previous wait for this name. The state
+        # "timed_out" shows that: it is set when TimeoutError is raised, not at the deadline.
+        if wait_record and wait_record.state != "timed_out":
             has_deadline = wait_record.due_at_ms > _NO_DEADLINE
             has_timed_out = has_deadline and wait_record.due_at_ms <= now_ms
     if signal is None and not has_timed_out:
@@ -115,21 +124,11 @@ def _find_signal_or_park(
     return signal
 
 
-def _is_from_previous_wait(wait_record: JobStep) -> bool:
-    """Returns whether the record is left over from a wait whose timeout the task has caught.
-
-    A record does not become "timed_out" when its deadline passes, but only when `wait_signal`
-    raises the TimeoutError. It keeps that state until the job is parked for the same signal again.
-    """
-    return wait_record.state == "timed_out"
-
-
 def decode_signal(run: JobRun, signal: JobStep, value_type: Any) -> RequestGenerator[Any]:
     """Returns the signal's value as a `value_type`. Raises InvalidArgument if it does not fit."""
-    # A signal's value normally never changes. But if the value was *fatal*, that is, an earlier run
-    # failed because it could not decode the value, then the sender may replace it.
-    is_replaceable = signal.fatal
-    if is_replaceable:
+    # A signal's value normally never changes. But `fatal` means that an earlier run failed because
+    # it could not decode the value. While that flag is set, the sender may replace the value.
+    if signal.fatal:
         # Later runs must see the same value as this run, so make the value final again. Saving a
         # signal's record does that: it resets `fatal`, and ignores `value`.
         yield run.build_save_request("signal", signal.name, value=None)
@@ -173,7 +172,7 @@ def gather(run: JobRun, name: str, calls: Iterable[OutJob]) -> RequestGenerator[
         record = yield from _store_failure(
             run, "gather", name, msgspec.to_builtins(unsuccessful_child)
         )
-    # The record of a failed gather holds the unsuccessful child as its value.
+    # The gather has failed, in this run or an earlier one. Its record holds the child to report.
     run.errors.raise_and_remember(JobFailed(msgspec.convert(record.value, Job)), record)
 
 

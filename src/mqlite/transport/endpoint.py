@@ -15,10 +15,13 @@ _HTTP_SCHEMES: Final = ("http", "https")
 _MQLITE_SCHEMES: Final = {"mqlite": "http", "mqlites": "https"}
 _TLS_OPTIONS: Final = ("tls=true", "tls=false")
 _TOKEN: Final = re.compile(r"mqk_\w+")  # a token given by mistake instead of an endpoint
-_SECRETS: Final = re.compile(r"(?<=://)(?:[^?#]*[?#].*@.*|.*@)|[?#].*", re.DOTALL)
-"""Matches the parts of a URL that may be secret: the credentials, query and fragment. If an "@"
-follows a "?" or "#", it is unclear where the credentials end. Everything after "://" then
-matches."""
+_SECRETS: Final = re.compile(
+    r"(?<=://)(?:[^?#]*[?#].*@.*|.*@)"  # the credentials
+    r"|[?#].*",  # the query and fragment
+    re.DOTALL,
+)
+"""Matches the parts of a URL that may be secret. If an "@" follows a "?" or "#", it is unclear
+where the credentials end. Everything after "://" then matches."""
 _HARMLESS_NAME: Final = re.compile(r"(?!mqk_)[A-Za-z_]{1,16}")
 """Matches an option name that an error may quote: a short word that does not start like a token."""
 _EXAMPLES: Final = "http://127.0.0.1:6754, https://mq.example.com or mqlite://token@host"

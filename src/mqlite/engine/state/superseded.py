@@ -37,9 +37,9 @@ SELECT_SUCCESSORS: Final = Sql.no_lock("""
 """)
 """Selects the id of each given job `j`, and the id of its successor `n` (NULL if there is none).
 
-The successor is the next job in the same queue whose `debounce_key` equals the key of `j`. A
-debounced job also replaces a job that has the same key but is not debounced. The key of that job is
-only in `unique_key`, hence the CASE. The last condition skips jobs that have neither key.
+The successor is the next job in the same queue whose `debounce_key` equals the key of `j`. That
+key is `j.debounce_key`, or `j.unique_key` if `j` is not debounced: a debounced job replaces both
+kinds of job. The last condition skips jobs that have neither key.
 """
 SELECT_UNFINISHED: Final = Sql.no_lock("""
     SELECT seq, job_id FROM mqlite_jobs

@@ -123,13 +123,17 @@ class Renewer:
             return min(next_due, now + _SUSPEND_CHECK_MS)
         return next_due
 
-    def _retry_partial_renewals(self, now: int) -> None:
-        """Makes the partially renewed leases due again.
+    def _schedule_partial_retry(self, claim: Claim, requested_at: int, granted_ms: int) -> None:
+        pause_ms = min(_MAX_PARTIAL_RETRY_MS, granted_ms // 4)
+        claim.renew_at = requested_at + pause_ms
+        self._partially_renewed.append(claim)
+        self._timer.schedule_by(claim.renew_at)
+        # `_timer` follows `mq.clock`, which a test may have frozen. The other writer still unlocks
+        # the database in real time, so also set a timer that follows real time.
+        self._partial_retry_timer.schedule_within_seconds(pause_ms / 1000)
 
-        `renew` schedules each retry on two timers. `_timer` follows `mq.clock`, and so never fires
-        if a test has frozen that clock. The other writer still unlocks the database in real time.
-        So `_partial_retry_timer`, which calls this method, follows real time.
-        """
+    def _retry_partial_renewals(self, now: int) -> None:
+        """Makes the partially renewed leases due again, when `_partial_retry_timer` fires."""
         while self._partially_renewed:
             claim = self._partially_renewed.pop()
             claim.renew_at = min(claim.renew_at, now)
@@ -161,11 +165,7 @@ class Renewer:
             min_full_lease_ms = claim.lease_ms * (1 - _EARLIEST_RENEWAL_FRACTION)
             is_partial = 0 < result.lease_ms < min_full_lease_ms
             if is_partial:
-                pause_ms = min(_MAX_PARTIAL_RETRY_MS, result.lease_ms // 4)
-                claim.renew_at = requested_at + pause_ms
-                self._partially_renewed.append(claim)
-                self._timer.schedule_by(claim.renew_at)
-                self._partial_retry_timer.schedule_within_seconds(pause_ms / 1000)
+                self._schedule_partial_retry(claim, requested_at, granted_ms=result.lease_ms)
             else:
                 renewed.append(claim)
         self.schedule_renewals(renewed)

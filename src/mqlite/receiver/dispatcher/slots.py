@@ -29,7 +29,7 @@ stops receiving when it has about this many unsettled messages."""
 PREFETCH_WINDOW_MS: Final = 50
 """A lane that prefetches gets one slot for each handler call that ended in the last
 `PREFETCH_WINDOW_MS`. So the lane holds only as many batches as it can finish in about that time.
-The `prefetch` setting limits the number of extra slots."""
+The `prefetch` setting caps the extra slots, through the `maxlen` of `lane.recent_end_times`."""
 
 
 def count_idle_handlers(lane: QueueLane) -> int:
@@ -48,8 +48,8 @@ def refresh_capacity(lane: QueueLane, clock: Clock) -> int:
     capacity = lane.concurrency
     must_not_prefetch = (
         # A *redelivery* is a message that was received before, but not completed. Such a message
-        # may have crashed the process last time. If it does so again, every prefetched message
-        # uses up one of its limited deliveries too.
+        # may have crashed the process last time. If it does so again, the prefetched messages lose
+        # a delivery too, and a queue delivers each message only a limited number of times.
         lane.last_response_had_redelivery
         # Prefetched messages would delay messages that arrive later in a queue of higher priority.
         or lane.group.has_queue_priorities
@@ -69,9 +69,9 @@ def count_reservable_slots(lane: QueueLane, capacity: int, idle_handlers: int) -
     """Returns how many of the lane's `capacity` slots the next receive request may fill."""
     if lane.slots_in_use > lane.refill_threshold:
         return 0
-    # A queue gives up on a message after a limited number of deliveries. `batch_to_start_first` is
-    # set if the last response may have held a message on its last delivery. Receive nothing until
-    # that batch has started, or a newer message could overtake it and crash the process.
+    # Receive nothing while a message that may be on its last allowed delivery waits to start. If a
+    # newer message started first and crashed the process, the queue would give up on the waiting
+    # message, although that delivery never reached a handler.
     batch_to_start_first = lane.batch_to_start_first
     if batch_to_start_first and batch_to_start_first.began_at is None:
         return 0
@@ -87,9 +87,8 @@ def count_reservable_slots(lane: QueueLane, capacity: int, idle_handlers: int) -
 def has_prefetched(lane: QueueLane) -> bool:
     """Returns whether the lane has batches that wait for a handler."""
     group = lane.group
-    # `slots_in_use` alone can be misleading: it includes empty slots that are reserved for a
-    # receive request in progress. So also check that the process really holds more batches than the
-    # lane can run at once.
+    # Batches wait if the lane or the process uses more slots than it has handlers. But a slot also
+    # counts as in use while it is only reserved for a receive request. So count the batches too.
     has_more_batches_than_handlers = len(group.batches) > min(lane.concurrency, group.max_running)
     return has_more_batches_than_handlers and (
         lane.slots_in_use > lane.concurrency or group.slots_in_use > group.max_running

@@ -69,8 +69,8 @@ KEEP_MESSAGES: Final = Sql.write(f"""
 """)
 """Copies messages to `mqlite_finished`. Parameters: the time and the sequence numbers.
 
-A separate table for the copies would be unsafe while older versions of mqlite share the database.
-A large body has a row of its own, which they delete once no table that they know refers to it.
+The copies have no table of their own, because older versions of mqlite may share the database. They
+would not look in a new table, and so would delete a copy's separately stored large body as unused.
 """
 DELETE_KEPT_MESSAGES: Final = Sql.write(
     f"DELETE FROM mqlite_finished WHERE {_SEQ_IN_LIST} AND queue_id + 0 = 0 RETURNING payload_id"
@@ -91,7 +91,7 @@ SELECT_RETRYABLE: Final = Sql.no_lock(f"""
 """Returns a row if the workflow `?1` has a job that the user may retry, now or later.
 
 `dead_lettered_at` is set on a job's message when the job fails. The job can be retried for as long
-as that message exists. The column stays set during a retry, which is intended: it may fail too.
+as that message exists. A job that is being retried still matches, because it may fail again.
 """
 SELECT_ORPHANS: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_finished AS f

@@ -75,10 +75,10 @@ def _key_locking_sql(kind: LockKind, key_expression: str) -> str:
     application's transaction.
     """
     key = f"target.id || E'\\n' || {key_expression}"
-    # The two locking statements take one array of keys for each of mqlite's three types of lock:
-    # - A legacy lock keeps out processes of mqlite 0.2, which may still run during an upgrade.
-    # - An engine lock is shared by many unrelated keys. The sender's transaction may stay open for
-    #   a long time and must not block those keys, so the function takes no engine lock.
+    # `key_locks` has three types of lock, and its SQL takes one array of keys for each:
+    # - A legacy lock is an advisory lock that keeps out processes of mqlite 0.2 during an upgrade.
+    # - An engine lock is an advisory lock that also blocks unrelated keys. The sender's transaction
+    #   may stay open for a long time, so the function takes none.
     # - A row lock, on a row of `mqlite_locks`, blocks only this key.
     legacy_lock_keys = f"ARRAY[{key}]"
     engine_lock_keys = "ARRAY[]::text[]"
@@ -193,9 +193,9 @@ _REQUIRE_GROUP_ID: Final = """
         RAISE 'queue % requires a group_id', quote_literal(queue) USING ERRCODE = 'invalid_parameter_value';
     END IF;"""
 
-# Skips a duplicate message. If an earlier send used the same deduplication key within the queue's
-# deduplication window, the function returns the sequence number of the earlier message. If the two
-# bodies differ, the function raises an error instead.
+# Skips a duplicate message. If an earlier send (`known`) used the same deduplication key
+# (`identity`) within the queue's deduplication window, the function returns the sequence number of
+# the earlier message. If the two bodies differ, the function raises an error instead.
 _SELECT_EARLIER_SEND: Final = _inline_parameters(
     dedup.SELECT_STORED_KEY, "target.id", "identity", "sent_at - target.dedup_window_ms"
 )
@@ -212,15 +212,14 @@ _RETURN_IF_DUPLICATE: Final = f"""
         END LOOP;
     END IF;"""
 
-# Puts the message into its FIFO group. In a `strict_fifo` queue, all messages belong to one group,
-# whose name is the empty string. If the group already has messages, the new message is blocked
-# until they have finished, and `first` becomes 0.
+# Sets `place` to the message's FIFO group. In a `strict_fifo` queue, all messages belong to one
+# group, whose name is ''. If the group already has messages, the new message is blocked until they
+# have finished, and `first` becomes 0.
 #
 # Normally, finishing a message unblocks the next message of its group. But the new message is
 # invisible until this transaction commits. If the earlier messages finished before the commit, the
 # new message would stay blocked forever. So the function stores a *follow-up*: a row that asks
-# mqlite's background maintenance to check the group again. The last argument, "0", makes the
-# follow-up due immediately.
+# mqlite's background maintenance to check the group again. Its due time, 0, means immediately.
 _JOIN_FIFO_GROUP: Final = f"""
     place := CASE target.ordering_mode WHEN 'strict_fifo' THEN '' ELSE nullif(group_id, '') END;
     IF place IS NOT NULL THEN
@@ -266,8 +265,9 @@ _INSERT_MESSAGE: Final = f"""
     RETURNING seq INTO number;
 """
 
-# Inserts the message, and sets `number` to its sequence number. A large body goes into a separate
-# row, whose id is `payload`.
+# Inserts the message, and sets `number` to its sequence number. If the body and the properties
+# (`described`) are large, they go into a separate row, whose id is `payload`. The queue's default
+# time to live also caps the message's own (`life`).
 _STORE_MESSAGE: Final = f"""
     IF length(body) + octet_length(described) > {content.MAX_INLINE_BYTES} THEN
         {content.INSERT_PAYLOADS_PREFIX.text} (body, described) RETURNING id INTO payload;

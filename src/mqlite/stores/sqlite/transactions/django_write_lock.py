@@ -55,8 +55,8 @@ class AliasContext(NamedTuple):
     file: Path
     """This alias's database file."""
     is_queue_alias: bool
-    """Whether mqlite's queues use this alias. Its transactions are likely to write, so they take
-    the lock away from other aliases at their first read, and not only at their first write."""
+    """Whether mqlite's queues use this alias. Other aliases normally give up the lock only before
+    this one writes. If this flag is set, a write is likely, so they do so at its first read."""
     list_thread_connections: Callable[[], Iterable[Any]]
     """Returns the current thread's Django connections."""
 
@@ -120,23 +120,23 @@ class WriteLockWrapper:
             if self.alias_context and not self.took_lock and (is_for_update or _needs_lock(sql)):
                 self.make_other_aliases_give_up_lock()
 
-            # In the mode "first_query", take the lock before the transaction's first query.
-            if in_transaction and mode == "first_query":
-                if self._must_try_lock:
-                    self._try_take_lock(raw_connection, sql)
-                # Keep track of whether the transaction could still be restarted without the lock.
-                if self._can_give_up_lock and not only_reads(sql):
-                    if TRANSACTION_CONTROL_PATTERN.match(sql):
-                        # A savepoint statement writes nothing, but a restart must repeat it.
-                        result = execute(sql, parameters, many, context)
-                        self._savepoints_to_replay.append(sql)
-                        return result
-                    self._can_give_up_lock = False  # the statement may write
+            locks_at_first_query = in_transaction and mode == "first_query"
+            if locks_at_first_query and self._must_try_lock:
+                self._try_take_lock(raw_connection, sql)
 
-        # In the mode "first_write", send the delayed BEGIN before the first write. Django turns its
-        # `autocommit` off while it considers a transaction open.
-        begin_is_delayed = mode == "first_write" and not (
-            in_transaction or django_connection.autocommit
+            # Another alias may restart this transaction later, to get the lock. The restart must
+            # repeat each savepoint statement, and is impossible once a statement may have written.
+            if locks_at_first_query and self._can_give_up_lock and not only_reads(sql):
+                if TRANSACTION_CONTROL_PATTERN.match(sql):  # such as SAVEPOINT or RELEASE
+                    result = execute(sql, parameters, many, context)
+                    self._savepoints_to_replay.append(sql)  # only if it has succeeded
+                    return result
+                self._can_give_up_lock = False
+
+        # In the mode "first_write", the BEGIN is still delayed if SQLite has no transaction, but
+        # Django considers one open (`autocommit` is off). Send it before the first write.
+        begin_is_delayed = (
+            mode == "first_write" and not in_transaction and not django_connection.autocommit
         )
         if begin_is_delayed and (is_for_update or _must_follow_begin(sql)):
             execute("BEGIN IMMEDIATE", None, False, context)  # no parameters, and not `many`
@@ -152,7 +152,7 @@ class WriteLockWrapper:
         self.took_lock = False
         self._can_give_up_lock = False
         if mode == "first_query" and self.alias_context and sql == "BEGIN":
-            # A plain BEGIN asks for no lock, so the transaction may lose ours to another alias.
+            # A transaction may give up the lock only if its BEGIN did not ask for the lock.
             self._schema_version_at_begin = _read_schema_version(raw_connection)
             self._savepoints_to_replay = []
             self._can_give_up_lock = True
@@ -165,7 +165,8 @@ class WriteLockWrapper:
         another connection has committed in between.
         """
         if TRANSACTION_CONTROL_PATTERN.match(sql):
-            return  # not a query, so the next statement tries again
+            return  # a statement such as SAVEPOINT needs no lock; try at the next statement
+        # Before a read, check whether another alias holds the lock. For a write, `__call__` did.
         if self.alias_context and not WRITE_STATEMENT_PATTERN.match(sql):
             if self.alias_context.is_queue_alias:
                 self.make_other_aliases_give_up_lock()

@@ -112,7 +112,7 @@ class SqliteTransaction(BackendTransaction):
         return self.connection.executemany(sql, rows)
 
     def _commit(self, collect_effects: Operation[None] | None) -> Sequence[Effect]:
-        """Commits, and publishes the effects. So it returns none for the base class to publish.
+        """Commits, and publishes the effects. Returns (), since none are left for the base class.
 
         Effects are normally kept in memory. If the application uses savepoints, they are kept in a
         table instead, so that a rollback to a savepoint discards them too. In that case the base
