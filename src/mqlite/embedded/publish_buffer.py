@@ -205,6 +205,7 @@ class BackgroundPublisher:
             old_count = self.pending_messages
             new_count = old_count + len(messages)
             new_bytes = self.pending_bytes + size_bytes
+            # An empty buffer accepts a request of any size; see `BufferLimits`.
             if old_count and (new_count > limits.max_messages or new_bytes > limits.max_bytes):
                 raise Unavailable(
                     f"{old_count} messages are already waiting to be written",

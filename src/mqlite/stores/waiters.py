@@ -134,7 +134,7 @@ class Waiters:
     def rearm(self, waiter: _BaseWaiter) -> None:
         """Lets a woken waiter be woken again. A receiver keeps its place in the FIFO order."""
         with self._lock:
-            # After `close`, leave `woken` set in both cases, so that the waiter cannot sleep again.
+            # After `close`, `woken` stays set, so that the waiter cannot sleep again.
             if waiter.watched_channels:  # a watcher, which stays listed when it is woken
                 waiter.woken = self.closed
             elif waiter.woken and not self.closed:

@@ -227,8 +227,8 @@ def _apply_to_page_of_messages(
     action: str, selection: BulkFilter, cursor: BulkCursor, dry_run: bool
 ) -> TransactionPlan[BulkProgress]:
     """Applies the action to the next page of a queue's messages. If that page is the queue's last,
-    the same call may continue with the next queue. The call continues only if it has changed
-    nothing and has examined fewer than `PAGE_SIZE` messages."""
+    continues with the next queue, unless the call has already changed a message or examined
+    `PAGE_SIZE` messages."""
     queues: list[tuple[int, str]] = yield _queues_from(cursor.queue_id, selection.queue)
     states = selection.message_states_among(_MESSAGE_STATES_BY_ACTION[action])
     tally = _ProgressTally()
@@ -237,6 +237,7 @@ def _apply_to_page_of_messages(
     # `with_diagnostics` makes `peek` report each message's latest failure, and why the message is
     # not being delivered. `_matching_seqs` filters by those details.
     criteria = replace(selection.peek_filter, states=states, with_diagnostics=True)
+    restore = selection.restore_dependents
     for queues_visited, (queue_id, queue_name) in enumerate(queues):
         has_done_enough = tally.changed > 0 or tally.examined >= PAGE_SIZE
         if has_done_enough or queues_visited == _MAX_QUEUES_PER_CALL:
@@ -244,30 +245,46 @@ def _apply_to_page_of_messages(
         # Find the matching messages on this queue's next page.
         from_seq = cursor.resume_seq if queue_id == cursor.queue_id else 0
         page: PeekedMessages = yield from browse.peek(queue_name, criteria, from_seq, PAGE_SIZE)
-        tally.examined += page.examined or len(page)
+        tally.examined += page.examined or len(page)  # `peek` counts only in a search
         seqs = yield from _matching_seqs(page, action, selection, cursor.highest_seq)
-        # Apply the action to them, or in a dry run only count them.
-        restore = selection.restore_dependents
-        if dry_run:
-            tally.changed += len(seqs)
-            if seqs and action == "retry":
-                tally.restore_outcomes.append((yield _preview_dependents(seqs, restore)))
+        if seqs and dry_run:
+            yield from _preview_action(action, seqs, restore, tally)
         elif seqs:
-            if restore:
-                # When a job fails, canceling its dependents may be postponed as background work,
-                # called a follow-up. Run that work now, because the retry can restore only
-                # dependents that are already canceled.
-                yield job_retry.run_pending_follow_ups()
-            change = partial(
-                _apply_to_messages, action, queue_id, states, restore_dependents=restore
-            )
-            for changed, restore_outcome in (yield from _run_in_chunks(change, seqs)):
-                tally.changed += changed
-                tally.restore_outcomes.append(restore_outcome)
+            yield from _perform_action(action, queue_id, states, seqs, restore, tally)
         queue_has_more_pages = 0 < page.next_from_seq <= cursor.highest_seq
         if queue_has_more_pages:
             return tally.to_progress(cursor.at_queue(queue_id, resume_seq=page.next_from_seq))
     return tally.to_progress(next_cursor=None)
+
+
+def _preview_action(
+    action: str, seqs: list[int], restore_dependents: bool, tally: _ProgressTally
+) -> TransactionPlan[None]:
+    """For a dry run: adds to `tally` what the action would do to these messages."""
+    tally.changed += len(seqs)
+    if action == "retry":
+        tally.restore_outcomes.append((yield _preview_dependents(seqs, restore_dependents)))
+
+
+def _perform_action(
+    action: str,
+    queue_id: int,
+    states: Sequence[str],
+    seqs: list[int],
+    restore_dependents: bool,
+    tally: _ProgressTally,
+) -> TransactionPlan[None]:
+    """Applies the action to these messages, and adds the results to `tally`."""
+    if restore_dependents:
+        # A retry can restore only dependents that are already canceled. Their cancellation may
+        # still be waiting as background work (a follow-up), so run that work first.
+        yield job_retry.run_pending_follow_ups()
+    change = partial(
+        _apply_to_messages, action, queue_id, states, restore_dependents=restore_dependents
+    )
+    for changed, restore_outcome in (yield from _run_in_chunks(change, seqs)):
+        tally.changed += changed
+        tally.restore_outcomes.append(restore_outcome)
 
 
 @operation(read_only=True)
@@ -394,19 +411,20 @@ def _run_in_chunks(
 ) -> TransactionPlan[list[T]]:
     """Applies `change` to a page's `seqs`, in chunks that each fit into one transaction. Returns
     the result of each chunk."""
+    remaining_seqs = seqs
 
     def make_chunk(size: int) -> Operation[tuple[int, T]]:
-        return bulk_chunk(change, seqs[:size])
+        return bulk_chunk(change, remaining_seqs[:size])
 
     results = []
     chunk_size = len(seqs)
-    while seqs:
+    while remaining_seqs:
         count_and_result, chunk_size = yield from chunks.run_chunk_shrinking_on_full_disk(
             make_chunk, chunk_size
         )
         handled_count, result = count_and_result
         results.append(result)
-        seqs = seqs[handled_count:]
+        remaining_seqs = remaining_seqs[handled_count:]
     return results
 
 

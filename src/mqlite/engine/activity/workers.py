@@ -74,7 +74,7 @@ DETACH_FROM_INVALID_KEY: Final = Sql.write("""
 SET_LAST_COUNTED_BATCH: Final = Sql.write(
     "UPDATE mqlite_workers SET counted = ? WHERE worker_id = ?"
 )
-"""`counted` is the number of the last batch of samples that was added to the statistics."""
+"""`counted` holds the `batch_number` of the last samples that were added to the statistics."""
 SELECT_WORKERS: Final = Sql.no_lock("""
     SELECT started_at, seen_at, drain | draining, report FROM mqlite_workers
      WHERE stopped = 0 AND seen_at > ? ORDER BY seen_at DESC LIMIT ?

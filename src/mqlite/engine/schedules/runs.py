@@ -134,8 +134,8 @@ def run_due_schedules() -> TransactionPlan[None]:
 
 
 def run_now(ref: ScheduleRef, *, force: bool = False) -> TransactionPlan[ScheduleRun]:
-    """Starts an extra run immediately, even of a paused schedule, without changing the regular
-    times. With `force`, it starts even if the previous run is unfinished.
+    """Starts an extra run immediately, even of a paused schedule, without affecting the regular
+    runs. With `force`, it starts even if the previous run is unfinished.
 
     Raises NotFound. If the send fails permanently, it records a failed run and raises the send's
     error.
@@ -370,7 +370,7 @@ def _record_and_send(
 ) -> OperationSteps[ScheduleRun]:
     """Records the run as running, and sends its message: to a topic, as a job, or to a queue.
 
-    Each of the three ways is an operation, which would normally be a separate transaction.
+    `publish`, `enqueue` and `send` each return an operation, normally a separate transaction.
     `create_steps` runs the operation's SQL in the current transaction instead.
     """
     target: Queue | Topic | None = yield ResolveName(schedule.queue)

@@ -15,8 +15,8 @@ messages one at a time, so they form a single group, whose name is the empty str
 
 On PostgreSQL, two transactions could change the same group concurrently. To prevent that, a
 statement made with `Sql.with_advisory_lock` first locks the groups that it touches. Its
-`LockKeySpec` says which parameters hold the queue id and the group names. Its `kind` says whether
-an application's long transaction may hold the lock ("group_send"), or only mqlite's ("engine").
+`LockKeySpec` says which parameters hold the queue id and group names. Its `kind` is "group_send"
+if an application's long transaction may hold the lock, and "engine" if only mqlite's own can.
 
 The generators here yield SQL statements to the store (the database backend), which runs each
 statement and sends back the rows.

@@ -17,6 +17,9 @@ The worker keeps the settings and state of each queue in an object called a *lan
 
 Most handlers take one message, so their batches have one claim. A batch handler takes a list, and
 filling that list can take several requests. Until then, the list is a *partial batch*.
+
+A queue delivers a message only a limited number of times. A message on its *last delivery* should
+not wait for a handler: if the worker crashed meanwhile, the message would fail without running.
 """
 
 from __future__ import annotations
@@ -81,14 +84,12 @@ class _PendingReceive:
         self.handlers_run_here = lane.group.executor.runs_in_dispatcher_process
         """Whether the handlers run in this process, and not in child processes."""
 
-        # A queue gives up on a message after a limited number of deliveries. If this process dies
-        # while a message on its *last delivery* waits for a handler, that message never runs again.
-        # So the request accepts only as many last deliveries as can start immediately.
+        # Accept only as many messages on their last delivery as can start immediately.
         if batch_size:
             # All the messages go to one call, for which a handler is already idle.
             self.max_last_deliveries = self.max_messages
         elif self.handlers_run_here:
-            # Only one, because its handler could crash this process before a second has started.
+            # At most one: the first handler could crash this process before the second starts.
             self.max_last_deliveries = min(idle_handlers, 1)
         else:
             self.max_last_deliveries = idle_handlers
@@ -192,7 +193,7 @@ class Claimer:
             self._start_or_release(self._inflight.take_partial_batches())
         if request_finished and self._inflight.has_ready_queues:
             return 0
-        # A new message or a freed slot wakes the timer, so only a partial batch needs a set time.
+        # Sleep until a partial batch must start. A new message or a freed slot ends the sleep.
         return self._inflight.earliest_partial_batch_deadline()
 
     def _receive_and_start(self, pending: _PendingReceive) -> bool:
@@ -220,7 +221,8 @@ class Claimer:
         """Starts one handler call for each claim."""
         now = self._now()
         batches = [Batch(pending.lane, [claim], now) for claim in claims]
-        # If a handler can crash this process, a later request must not overtake a last delivery.
+        # `protect_last_delivery` pauses receiving until a message on its last delivery has started.
+        # Otherwise a newer message's handler could start first, and crash this process.
         self._inflight.assign_slots(
             pending.reservation, batches, protect_last_delivery=pending.handlers_run_here
         )
@@ -276,15 +278,15 @@ class Claimer:
             lane.reporter.write_log(logging.WARNING, "receiving from %r again", lane.queue)
         self._queue_hints.on_queue_found(lane)
 
-        # Reserving the slots has removed the queue's ready mark. Restore it if another request
-        # should follow without waiting for a notification.
+        # Reserving the slots marked the queue as not ready. Decide whether to mark it as ready
+        # again, so that the next request does not wait for a notification.
         #
-        # A full response suggests that the queue has more messages. A single message from a local
-        # database does not count, because that database notifies a worker if messages remain.
+        # A full response suggests that the queue has more messages. The exception is a request for
+        # one message from a local database, which notifies a worker anyway if messages remain.
         got_full_response = len(messages) == pending.max_messages
         more_are_likely = got_full_response and (self._remote or pending.max_messages > 1)
-        # If the request accepted no last delivery, the response stopped at the first one. So even
-        # an empty response does not show that the queue is empty.
+        # With `max_last_deliveries` at 0, the database stops when it reaches a message on its last
+        # delivery. The response can then be empty although the queue is not.
         may_have_skipped_messages = pending.max_last_deliveries == 0
         if self._uses_long_polls or more_are_likely or may_have_skipped_messages:
             self._inflight.mark_queues_ready([lane.queue])

@@ -73,7 +73,8 @@ def copy_permissions(database: Path, file: Path | int) -> None:
             except PermissionError:
                 # The file could not be given the database's group. The file's own group must not
                 # gain access, so keep only the group permissions that all other users have too.
-                mode &= 0o606 | (mode & 0o006) << 3
+                allowed_group_bits = (mode & stat.S_IRWXO) << 3
+                mode &= stat.S_IRWXU | allowed_group_bits | stat.S_IRWXO
                 os.chmod(file, mode)
                 return
         if stat.S_IMODE(file_stat.st_mode) != mode:

@@ -169,8 +169,8 @@ class ProcessWatcher:
                 self._logger.exception("could not check for other processes' commits")
 
     def _handle_wakeups(self) -> None:
-        # Each wake-up sets a flag in shared memory. The flag's *bucket* says what the wake-up is
-        # about. `OUTBOX_BUCKET` means that an outbox send has announced a commit.
+        # A *bucket* is a number that says what a wake-up is about. `OUTBOX_BUCKET` means that an
+        # outbox send has announced a commit.
         signaled_buckets = self._listener.take_signaled_buckets()
         if signaled_buckets:
             self._relay.relay(signaled_buckets)
@@ -179,7 +179,7 @@ class ProcessWatcher:
 
     def _run_scheduled_poll(self, now: float) -> None:
         # Each poll checks that the database file was not moved or deleted. While polls are
-        # frequent, writes need not check that too.
+        # frequent, turn off the same check in the committer's writes.
         self._committer.next_file_check_at_s = inf
         self.poll(_POLL_LOCK_TIMEOUT_S, force_all_checks=False)
         self._schedule.update_is_idle(
@@ -208,6 +208,7 @@ class ProcessWatcher:
             if detection_count != self._handled_detection_count:
                 self._publish_outbox_effects(deadline)
                 self._handled_detection_count = detection_count
+        # A process that cannot receive wake-ups needs the fallback at every poll.
         fallback_wake_is_due = now >= self._next_fallback_wake_at or not self._listener.is_listening
         if force_all_checks or fallback_wake_is_due:
             self._next_fallback_wake_at = now + FALLBACK_WAKE_INTERVAL_S
@@ -223,17 +224,17 @@ class ProcessWatcher:
         send returns before the commit, so the send stores its effects as a row in the database.
         This method removes those rows, and carries out the effects.
         """
-        # `collect` also warns of a SQLite bug that matters only if the application writes to the
-        # file. Another connection's commit proves that it does, provided that no other mqlite
-        # process could have made the commit.
+        # `is_application_commit` only controls a warning: some SQLite versions can lose data if the
+        # application also writes to the file (see `external_commits.py`). If there is no other
+        # mqlite process, another connection's commit must be the application's.
         is_only_process = not self._coordinator.shared_state.numbers[OTHER_PROCESS_JOINED]
-        # The first check always counts as a detection, so only a count above 1 proves a commit.
+        # The first check sets `detection_count` to 1 even if nothing was committed.
         saw_commit = self._external_commits.detection_count > 1
         collect = self._external_commits.collect_effects_operation(
             is_application_commit=is_only_process and saw_commit
         )
         row_count = self._committer.run_in_own_transaction(collect, deadline)
-        while row_count >= MAX_EFFECT_ROWS:
+        while row_count >= MAX_EFFECT_ROWS:  # a full batch, so more rows may remain
             row_count = self._committer.run_in_own_transaction(collect, deadline)
         if row_count:
             self._schedule.on_outbox_commit_found()

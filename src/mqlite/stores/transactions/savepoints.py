@@ -121,7 +121,7 @@ class SavepointTracker:
     def collect_effects(self) -> Operation[None]:
         """Returns an operation to run just before the commit. The operation yields the stored
         effects that were not rolled back, and deletes their rows."""
-        return Operation("tell", self._read_back_effects)
+        return Operation(name="tell", create_steps=self._read_back_effects)
 
     def _read_back_effects(self) -> OperationSteps[None]:
         for row_id in sorted(self._row_ids):

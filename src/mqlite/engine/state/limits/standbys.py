@@ -8,14 +8,14 @@ Suppose that there is only one slot:
 
 1. A job in queue A has the slot, but has not started. A job in queue B waits for the slot. Like any
    waiting job, it is hidden from workers, in the state "deferred".
-2. The `admission` module makes B's job a *standby*: workers can see it although it has no slot. The
-   messages of both jobs get the `standby` flag, which means "this job's slot is contested".
-3. B's worker claims first. The claim finds the flag and calls `reassign_slots`, which moves the
-   slot from A's job to B's job.
+2. The `admission` module makes B's job a *standby*: workers can see it although it has no slot. It
+   sets the `standby` flag on B's message, and also on A's, because both jobs compete for the slot.
+3. B's worker claims first. The claim finds the flag and calls `reassign_slots`, which *revokes*
+   (takes away) the slot of A's job, and gives it to B's job.
 
-A's worker could win that race every time, and B's job would never run. So if B's worker fails to
-claim the job, the next slot that the job gets is *reserved*: for a short time, workers that do not
-serve queue B cannot take it away.
+A's worker could claim first every time, and B's job would never run. So if B's worker tries to
+claim the job but cannot get it a slot, the job's next slot is *reserved*: for a short time, workers
+that do not serve queue B cannot revoke that slot.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
 sequence number of its message.
@@ -88,14 +88,8 @@ def reassign_slots(
         else:
             # The claimant prefers another queue, so take the slots from the jobs in `queue`.
             revocable = [job for job in unstarted_jobs if job.queue_id == queue.id]
-        if candidates := candidates_by_key[key]:
-            # Each job has its own value for the limit, so this count can be negative. If the
-            # candidate's limit is 1 and 3 slots are taken, it is -2, and revoking 2 is useless.
-            free_slots = key.free_slot_count(candidates[0])
-            revoking_can_help = free_slots + len(revocable) > 0
-            if revoking_can_help:
-                shortage = max(len(candidates) - free_slots, 0)
-                to_revoke += [(key, job) for job in revocable[:shortage]]
+        revoke_count = _count_slots_to_revoke(key, candidates_by_key[key], len(revocable))
+        to_revoke += [(key, job) for job in revocable[:revoke_count]]
     yield from slot_changes.revoke_slots(to_revoke, make_standbys=True)
 
     # Give slots to as many candidates as the limit now allows. Their messages keep their positions
@@ -112,14 +106,36 @@ def reassign_slots(
     yield from admission.assign_slots(changed_key_names, claiming_queue_id=queue.id)
 
     key_names_still_waiting = yield from _clear_flags_and_defer_waiting(flagged_seqs, claimant)
+    yield from _schedule_later_assignments(unstarted_by_key, key_names_still_waiting, now)
 
-    # In two cases, background maintenance must assign a key's slots again later. First, the steps
-    # above skipped a job, because another transaction has locked its message.
+
+def _count_slots_to_revoke(
+    key: LimitKeyState, candidates: Sequence[WaitingJob], revocable_count: int
+) -> int:
+    """Returns how many slots to take from other jobs, so that the candidates can have them."""
+    if not candidates:
+        return 0
+    # Jobs with the same key can be enqueued with different limits. So `free_slots` is negative if
+    # other jobs already hold more slots than the first candidate's limit allows.
+    free_slots = key.free_slot_count(candidates[0])
+    if free_slots + revocable_count <= 0:
+        return 0  # Even with all these slots revoked, no candidate could run.
+    missing_slots = max(len(candidates) - free_slots, 0)
+    return min(missing_slots, revocable_count)
+
+
+def _schedule_later_assignments(
+    unstarted_by_key: dict[LimitKeyState, list[UnstartedJob]],
+    key_names_still_waiting: set[str],
+    now: int,
+) -> OperationSteps[None]:
+    """Makes background maintenance assign the slots that this claim could not assign."""
+    # Retry soon if the claim skipped a job, for example because another transaction has locked it.
     yield from follow_ups.record_retry(
-        follow_ups.ASSIGN_SLOTS, [key.name for key in keys if key.skipped_seqs]
+        follow_ups.ASSIGN_SLOTS, [key.name for key in unstarted_by_key if key.skipped_seqs]
     )
-    # Second, a job got no slot although an unstarted job has one. That slot may be reserved, and
-    # its job might never start, so try again once any reservation has ended.
+    # A job may still be waiting because an unstarted job has a reserved slot. The unstarted job
+    # might never start, so try again once the reservation has ended.
     key_names_with_unstarted = {
         key.name for key, unstarted_jobs in unstarted_by_key.items() if unstarted_jobs
     }
@@ -196,8 +212,8 @@ def _clear_flags_and_defer_waiting(
         seqs_json = json.dumps([*key_by_waiting_seq])
         yield ExecuteMany(slot_changes.DEFER, [(seqs_json,)])
         if claimant.is_worker:
-            # Record that a worker failed to claim these jobs, to have their next slots reserved.
-            # `SET_PHASE` writes both columns; the phase itself stays the same.
+            # Mark these jobs, so that their next slots are reserved. `SET_PHASE` writes that mark
+            # together with the phase, which stays "limited".
             missed_claim = 1
             yield ExecuteMany(slot_changes.SET_PHASE, [("limited", missed_claim, seqs_json)])
     return {*key_by_waiting_seq.values()}

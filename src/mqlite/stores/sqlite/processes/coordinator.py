@@ -124,7 +124,7 @@ class ProcessCoordinator:
         One CLI command can then receive a message, and a later command can complete the message.
 
         This is for a command that runs next to an application. So it does nothing in the process
-        that opened the database first, whose leases end when it closes.
+        that opened the database first (`is_only_process`), whose leases end when it closes.
         """
         if self.access is not None and not self.access.is_only_process:
             self.access.registry.let_leases_outlive_process()

@@ -12,9 +12,10 @@ between stages 2 and 3. So the `Committer` records how far each attempt got, and
 `finish_interrupted_attempt` completes stage 3 if the commit succeeded, and otherwise rolls back.
 
 Operations look up queues and topics in an in-memory *name cache*, which becomes stale when another
-process changes a queue or topic. Each such change stores a new *catalog version* in the database.
-`validate_name_cache` compares that version with the one that the cache was filled from. If they
-differ, it clears the cache and returns False.
+process changes a queue or topic. If the cache is stale, `validate_name_cache` clears it and returns
+False.
+
+SQLite appends commits to its write-ahead log (WAL). A *checkpoint* copies them into the main file.
 """
 
 from __future__ import annotations
@@ -116,8 +117,8 @@ class Committer:
         def earliest_due_time(kind: str) -> int:
             """Returns when timed work of this kind is next due. For example, a receive skips its
             search for expired messages if no message is due to expire yet."""
-            # `due_times` is kept in memory, and may lack work that another connection has added.
-            # So it can be trusted only once it has been updated for every such commit.
+            # Another connection's commit may add work that our in-memory `due_times` lacks. The two
+            # counts differ from when we detect such a commit until `due_times` is refreshed.
             is_up_to_date = (
                 external_commits.detections_applied_to_due_times == external_commits.detection_count
             )
@@ -140,6 +141,7 @@ class Committer:
         # Waiting for SQLite's write lock, and holding it.
         self.lock_wait = LockWait(coordinator.shared_state, connection)
         self._gil_switch_interval = ShortSwitchInterval()
+        """See `_try_begin`. Its `saved_interval_s` is nonzero while the interval is shortened."""
         self.is_write_lock_contended = False
         """Set when a wait for the lock exceeds `BUSY_TIMEOUT_S`, until the lock is acquired."""
         self.on_retry: Callable[[], None] = lambda: None
@@ -162,9 +164,9 @@ class Committer:
         if an operation fails and its writes are not undone."""
         self._has_savepoint = False
         self._cache_invalidations_at_start = name_cache.version
-        """`name_cache.version` is not the catalog version: it counts how often entries were dropped
-        from the cache. If it grows during an attempt, the attempt may have changed a queue and
-        cached the new settings. A rollback must then clear the cache."""
+        """`name_cache.version` counts how often entries were dropped from the cache. If it grows
+        during an attempt, the attempt may have changed a queue and cached the uncommitted settings.
+        A rollback must then clear the cache."""
         self._publish_failures_in_a_row = 0
 
     @property
@@ -213,9 +215,7 @@ class Committer:
     def run_nonblocking(self, operation: Operation[T]) -> T:
         """Runs and commits one operation. Raises WouldWait if the operation would have to wait for
         the write lock or for the disk."""
-        # SQLite appends commits to its write-ahead log (WAL), and a *checkpoint* copies them into
-        # the database file. The first commit after a checkpoint starts the WAL again from the
-        # beginning, and must wait for the disk to do so.
+        # The first commit after a checkpoint restarts the WAL, which involves waiting for the disk.
         commit_restarts_wal = self.wal.commit_count == self.wal.commit_count_at_checkpoint
         if commit_restarts_wal or self.wal.is_syncing or self._reserve.needs_checkpoint:
             raise WouldWait
@@ -240,13 +240,11 @@ class Committer:
         # On a nearly full disk a send needs a transaction, so that it can be rolled back if it has
         # used too much space.
         needs_space_check = operation.estimated_bytes and self._reserve.is_disk_low
-        if (
-            operation.try_without_write_lock
-            and not needs_space_check
-            # Only a receive has a `claim_queue_name`. If that queue probably has messages, the
-            # receive will need a transaction to lease them, so do not try without one.
-            and not (operation.claim_queue_name and self._consume_messages_expected_hint(operation))
-        ):
+        try_autocommit = operation.try_without_write_lock and not needs_space_check
+        if try_autocommit and operation.claim_queue_name:
+            # This is a receive. If its queue has messages, leasing them will need a transaction.
+            try_autocommit = not self._consume_messages_expected_hint(operation)
+        if try_autocommit:
             result = self._run_without_transaction(operation)
             if result is not NEEDS_TRANSACTION:
                 return result
@@ -275,10 +273,11 @@ class Committer:
     def _run_without_transaction(self, operation: Operation[T]) -> T:
         """Runs the operation in autocommit mode. Returns its result, `BUSY` or `NEEDS_TRANSACTION`.
 
-        Validating the name cache costs a query, which a send normally saves. Its statement has the
-        form `INSERT ... WHERE <the database's catalog version> = <the cache's version>`. If the
-        cache is stale, no row is inserted, and the runner raises `StaleNameCache`. This method then
-        clears the cache and runs the send again.
+        The operation must not rely on a stale name cache. An operation that is not a send validates
+        the cache first, which costs a query. A send normally skips that query, because its INSERT
+        does the check: `INSERT ... WHERE <version in the database> = <version in the cache>`.
+        If that inserts no row, the runner raises `StaleNameCache`, and the loop runs the send again
+        with an empty cache.
         """
         is_send = operation.estimated_bytes != 0
         # A send's INSERT takes the write lock, so give way to a process that has waited longer.
@@ -296,13 +295,13 @@ class Committer:
                 try:
                     result = self._autocommit_runner.run(operation)
                 except MqliteError:
-                    # The send did not reach its INSERT, so the versions were not compared. Do that
-                    # now, because outdated queue settings might have caused the error.
+                    # A send that fails before its INSERT has not checked the cache. Check it now,
+                    # because outdated queue settings might have caused the error.
                     if is_send and not self.external_commits.validate_name_cache():
                         raise StaleNameCache from None
                     raise
                 wrote = self._connection.total_changes != changes_before
-                # The same goes for a send that returned without running an INSERT.
+                # A send that returns without an INSERT has not checked the cache either.
                 if is_send and not wrote and not self.external_commits.validate_name_cache():
                     raise StaleNameCache
             except StaleNameCache:
@@ -342,8 +341,8 @@ class Committer:
         """Runs an operation in a transaction that it may share with others. If the operation fails,
         only its own writes are undone.
 
-        To that end, the runner opens a savepoint before the operation's first write. It omits the
-        savepoint if that write is also the last, because SQLite undoes a failed statement itself.
+        Before the operation's first write, the runner opens a savepoint named `member`. A single
+        write that ends the operation needs no savepoint, because SQLite undoes a failed statement.
 
         Raises TransactionLost if the operation cannot be undone separately: SQLite has ended the
         transaction, or the operation has failed after starting a write without a savepoint. The
@@ -405,7 +404,8 @@ class Committer:
         # If rows have changed outside a transaction, the statement has autocommitted.
         if changes_before is not None and self._connection.total_changes != changes_before:
             self._commit_started = True
-        if self._commit_started and not self._connection.in_transaction:
+        has_committed = self._commit_started and not self._connection.in_transaction
+        if has_committed:
             try:
                 self.publish_effects()
             except Exception:
@@ -446,19 +446,23 @@ class Committer:
             self._gil_switch_interval.restore()
         effects = self.runner.effects
         if effects:
-            needs_broadcast = False
+            concerns_all_processes = False
             for effect in effects:
                 if type(effect) is MessagesReady:
                     self._name_cache.ready_queue_ids.add(effect.queue_id)  # as in `expect_messages`
                 elif type(effect) is CatalogChanged:  # a queue or topic has changed
                     self._name_cache.publish_shared_version()
                 elif type(effect) is not CountMessageEvent:  # such an event only updates metrics
-                    needs_broadcast = True
+                    concerns_all_processes = True
             # Wake this process's waiters. A new message needs only one receiver, so `publish`
             # passes its wake-up on to other processes only if too few receivers wait here.
             self._publisher.publish(effects)
             # Other changes, such as a deleted queue, concern the waiters of every process.
-            if wrote and needs_broadcast and self._shared_state.numbers[OTHER_PROCESS_JOINED]:
+            if (
+                wrote
+                and concerns_all_processes
+                and self._shared_state.numbers[OTHER_PROCESS_JOINED]
+            ):
                 self._coordinator.wake_other_processes(effects)
             effects.clear()
         self._changes_before_autocommit = None
@@ -514,7 +518,8 @@ class Committer:
     def _retry_while_busy(
         self, attempt: Callable[[], T], deadline: float, is_wanted: Callable[[], bool]
     ) -> T:
-        """Retries `attempt` while it returns `BUSY`. Raises Unavailable at the deadline."""
+        """Retries `attempt` while it returns `BUSY`. Raises Unavailable at the deadline, but not
+        before it has tried for `BUSY_TIMEOUT_S`."""
         contended_from = monotonic() + BUSY_TIMEOUT_S
         if not self.is_write_lock_contended:
             self.lock_wait.resume_quick_polling()
