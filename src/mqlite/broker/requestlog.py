@@ -35,7 +35,8 @@ LogFields = tuple[str | int, ...]
 
 
 class RequestRecord(msgspec.Struct, frozen=True, gc=False):
-    """One finished request. `time` is in epoch seconds, and `path` omits the API's prefix."""
+    """One finished request. `time` is in epoch seconds, and `path` omits the API's prefix. `notes`
+    holds the `fields` that were passed to `RequestLog.add`, and `seconds` is the duration."""
 
     time: float
     level: int

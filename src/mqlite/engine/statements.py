@@ -22,7 +22,7 @@ LockMode = Literal[
     "no_lock", "write", "for_update", "skip_locked", "try_update", "keep", "advisory", "exclusive"
 ]
 """How a statement locks on PostgreSQL. Each class method of `Sql` sets one of these modes, and
-explains that mode."""
+explains that mode. For "keep", see `for_key_share`; for "try_update", `skip_locked_no_delete`."""
 
 LockKind = Literal[
     # An application can call mqlite inside its own transaction, and so hold a lock of the following

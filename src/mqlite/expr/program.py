@@ -93,6 +93,7 @@ def compile(
     if expect_bool and type.kind not in ("bool", "unknown"):
         raise ExprTypeError(f"expected bool, but got {type}")
     tree = optimise(tree, source)
+    # `lower` turns the tree into Python functions, and counts the local variables that they need.
     executable, local_count = lower(tree, env)
     names = frozenset(node.name for node in descendants(tree) if isinstance(node, Name))
     return Program(source, type, names, executable.evaluator, local_count, expect_bool)

@@ -142,7 +142,7 @@ def receive(
     mode: ReceiveMode = "peek_lock",
     attempt_id: str = "",
 ) -> Request[Received]:
-    """Claim up to 256 messages, waiting up to 20 s for the first.
+    """Claim up to `max_messages` (at most 256), waiting up to `wait` (at most 20 s) for the first.
 
     The mode `peek_lock` leases the messages, which gives at-least-once delivery. The mode
     `receive_and_delete` deletes them immediately, which gives at-most-once delivery.

@@ -23,7 +23,7 @@ class SupervisorLink:
     """The child's end of the socket to the supervisor.
 
     If the socket closes, the child kills itself, because the supervisor can then no longer renew
-    its leases or store its outcomes.
+    the leases of the child's messages, or store their outcomes.
     """
 
     def __init__(self) -> None:

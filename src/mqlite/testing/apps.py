@@ -75,8 +75,8 @@ def clear_app_queues(app: App, mq: Embedded) -> None:
     """Deletes the jobs, messages and schedules of the app's queues."""
     app._import_tasks()
     for queue in {*app.queues} & {each.name for each in mq.list_queues()}:
-        mq.delete_matching(queue=queue, jobs_only=True)
-        mq.delete_matching(queue=queue)
+        mq.delete_matching(queue=queue, jobs_only=True)  # all jobs, even finished ones
+        mq.delete_matching(queue=queue)  # the messages that are not jobs
     for schedule in mq.list_schedules():
         if schedule.queue in app.queues:
             mq.delete_schedule(schedule.name, queue=schedule.queue)
@@ -119,7 +119,7 @@ def _awaited_child_ids(mq: Embedded, blocked_job: Job) -> list[str]:
     """Returns the ids of the unfinished child jobs for which this job waits."""
     if blocked_job.waiting_for:  # the job waits for its dependencies, not for children
         return []
-    # `waiting` is the stored record of the job's current wait. Its name identifies the children.
+    # A job starts children in a named step, `gather`. Find the step at which the job is waiting.
     waiting_step = mq.do(ListSteps(id=blocked_job.id, limit=1)).waiting
     if not waiting_step:
         return []
@@ -145,14 +145,14 @@ class InlineConnection(AppConnection):
 
     An application can enqueue a job or send a signal inside its own database transaction. The
     methods of this class receive that transaction as the parameter `on`, which is otherwise None.
+    In some tests, mqlite cannot write in that transaction, for example because its own database is
+    in memory. `held_jobs` then *holds* the jobs and signals until the transaction commits.
     """
 
     def __init__(self, app: App, mq: Embedded, *, raise_errors: bool, run_hooks: bool) -> None:
         super().__init__(mq)
         self.embedded = mq
         self.held_jobs = HeldJobs(mq)
-        """Keeps the jobs that the test enqueues in a SQLAlchemy transaction. They normally reach
-        their queues only when that transaction commits."""
         self._app = app
         self._raise_errors = raise_errors
         self._run_lifecycle_hooks = run_hooks
@@ -314,15 +314,16 @@ class InlineConnection(AppConnection):
             _inside_async_hooks.reset(token)
 
     def _enqueue_or_warn_of_uncommitted_jobs(self) -> None:
-        """Enqueues the held jobs that the test expects to see before any commit, such as those in a
-        fixture's transaction. Warns if other jobs are still held."""
+        """Enqueues some held jobs without waiting for a commit: those of a plain SQLAlchemy
+        connection, and those of a fixture that rolls back after the test. The jobs of an ordinary
+        session stay held, and cause a warning."""
         self.held_jobs.send_calls_early()
         if held_ids := self.held_jobs.held_job_ids():
             log.warning("%d jobs are not enqueued until their session commits", len(held_ids))
 
     def _begin_wait(self, job_id: str, timeout: Duration | None) -> int:
         """Returns the wait's deadline. Raises NotFound if the job is not committed yet."""
-        self.held_jobs.send_calls_early()
+        self.held_jobs.send_calls_early()  # as in `_enqueue_or_warn_of_uncommitted_jobs`
         if job_id in self.held_jobs.held_job_ids():
             raise NotFound(f"job {job_id} does not exist until its session commits")
         return MAX_MS if timeout is None else self.embedded.clock.now() + to_ms(timeout, "timeout")

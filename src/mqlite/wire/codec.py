@@ -31,6 +31,12 @@ _SCAN_ABOVE_BYTES: Final = 1024 * 1024
 _MAX_OBJECTS: Final = 400_000
 _MAX_VALUES: Final = 2_000_000
 
+_BROKER_FIELDS: Final = frozenset(PeekedMessage.__struct_fields__) - set(
+    OutMessage.__struct_fields__
+)
+"""The fields that only a broker sets: those that a peeked message has, and a message to send has
+not."""
+
 _UNKNOWN_FIELD_ERROR: Final = re.compile(
     r"Object contains unknown field `.*?`(?: - at `\$(.*)`)?", re.DOTALL
 )
@@ -135,13 +141,6 @@ def _message_to_strict_form(normalized: dict[str, Any], types: dict[str, Any]) -
         normalized["properties"] = {
             key: "" if value is None else value for key, value in properties.items()
         }
-
-
-_BROKER_FIELDS: Final = frozenset(PeekedMessage.__struct_fields__) - set(
-    OutMessage.__struct_fields__
-)
-"""The fields that only a broker sets: those that a peeked message has, and a message to send has
-not."""
 
 
 def _with_known_fields(error_text: str, target_type: Any) -> str:

@@ -41,8 +41,8 @@ def set_up_logging(arguments: WorkerArguments) -> None:
 
 @contextmanager
 def relay_logs_to_child(arguments: WorkerArguments) -> Iterator[LogRelay]:
-    """Relays the supervisor's log records to a child process, which has the application's logging
-    configuration.
+    """Relays the log records of the supervisor (the worker's parent process) to a child process,
+    which has the application's logging configuration.
 
     If this process already has log handlers, as under Django's `manage.py`, they are used instead.
     """

@@ -238,8 +238,8 @@ def _check_empty(queue: Queue) -> OperationSteps[None]:
     """Raises QueueNotEmpty if the queue has messages. The error says how to get rid of them."""
     rows = yield Statement(COUNT_UP_TO_LIMIT, (queue.id,) * len(INDEX_RANGE_CONDITIONS))
     count_by_state = dict(rows)
-    # The query counts active messages in two rows, "active" and "aside", because two different
-    # indexes cover them.
+    # Some active messages, such as those with a priority, are in a second index. The query counts
+    # them in the extra row "aside".
     count_by_state["active"] += count_by_state.pop("aside")
     descriptions = [
         _describe_count(state, count) for state, count in count_by_state.items() if count

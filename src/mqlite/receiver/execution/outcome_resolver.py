@@ -53,9 +53,13 @@ class OutcomeResolver:
     def resolve(
         self, claims: Sequence[Claim], results: Sequence[HandlerResult]
     ) -> list[tuple[Claim, Outcome]]:
-        """Returns the outcome of each message, given the handler's result for it."""
-        # If a handler fails for a whole list of messages, each of them has the same exception
-        # object. Describe that exception only once.
+        """Returns the outcome of each message, given the handler's result for it.
+
+        If a handler takes a list of messages and raises, each message's result is the same
+        exception object. `previous_result` detects that, so that the exception is described and
+        reported only once.
+        """
+        # 1. Store the details of each failure on its claim.
         previous_result = error_details = None
         for claim, result in zip(claims, results, strict=False):
             if not isinstance(result, Complete):
@@ -66,7 +70,7 @@ class OutcomeResolver:
                 claim.exception_details = error_details
             previous_result = result
 
-        # Likewise, report a shared exception only once.
+        # 2. Choose the outcomes, and report the errors.
         outcomes = []
         previous_result = None
         for claim, result in zip(claims, results, strict=False):
@@ -74,7 +78,8 @@ class OutcomeResolver:
             outcomes.append((claim, outcome))
             previous_result = result
 
-        for result in results:  # an `Outcome` is an exception too, so it can have a traceback
+        # 3. Free the tracebacks. An `Outcome` has one too, if the handler raised it.
+        for result in results:
             if result.__traceback__ is not None and not self._keeps_traceback_objects:
                 _drop_tracebacks(result)
         return outcomes
@@ -82,31 +87,40 @@ class OutcomeResolver:
     def _resolve_one(
         self, claim: Claim, result: HandlerResult, *, already_reported: bool
     ) -> Outcome:
+        """Returns one message's outcome. For a completed message, it also stores the job's return
+        value and the reply on the claim."""
         message = claim.message
-        # Suppose that the handler called `message.complete()`, which raised because the database
-        # was locked. `blocked_settlement` then has that error and the intended outcome. If the
-        # handler ended with this same error, its work has not failed, so use the intended outcome.
+
+        # The handler may have ended only because a call such as `message.complete()` found the
+        # database locked, and raised. Its work has not failed, so use the outcome of that call.
         blocked = claim.blocked_settlement
         if blocked is not None and result is blocked.error:
             result = blocked.outcome
+
+        # A job stores its handler's return value (`answer`). If that value cannot be encoded, the
+        # success becomes a failure.
         if message.job_id and isinstance(result, Complete):
             try:
-                # Encode `answer`, the handler's return value, so that the job can store it.
                 claim.result = encode_result(message, result.answer)
             except Unavailable as error:  # transient, so the job is retried
                 result = error
             except Exception as error:  # encoding can run application code, which may raise
                 result = Reject("InvalidResult", str(error))  # a retry would fail the same way
+
+        # Reply with a success, unless the message already has another outcome: for example, the
+        # handler may have called `message.reject()` and then returned normally.
         if message.reply_to and isinstance(result, Complete) and claim.is_unsettled_or_completed:
             claim.reply = build_reply(message, result)
+
         if isinstance(result, InvalidPayload):
             # This outcome rejects a message whose body is invalid. The worker logs the rejection
             # later, so only the `on_error` callback is called here.
             self._reporter.call_on_error(result, message)
         if isinstance(result, Outcome):
             return result
-        # `claim.lost` means that the message is no longer reserved for this worker. An error is
-        # expected in that case, so do not report it.
+
+        # The result is an error. An error is expected, and so not reported, if the message is no
+        # longer reserved for this worker (`claim.lost`).
         if not (already_reported or claim.lost):
             self._reporter.report_message_error(HANDLER_FAILED, result, message)
         return self._outcome_for_exception(claim, result)

@@ -7,17 +7,20 @@ first, and then by time.
 PostgreSQL keeps the index entry of a finished message for as long as any open transaction might
 still see the message. These *dead entries* pile up in front of the ready messages of each priority,
 and every claim would visit them all. To skip the dead entries, each priority can have a *floor*:
-the position in the index at which claims start to scan.
+the position in the index at which claims start to scan. For one priority:
+
+    dead dead dead dead dead ready ready ready
+    <--- below the floor --> ^ floor
 
 1. After a slow claim, a *probe* query counts the dead entries, and finds the first ready message of
    each priority.
 2. If there are many dead entries, each priority gets a floor at or before its first ready message.
 3. Further probes move the floors. Once the dead entries are gone, the floors are dropped.
 
-A message can become ready below (that is, before) a floor, if it is retried or if its sender
-commits late. Claims then miss the message until the next probe lowers the floor, and later messages
-overtake it. That cannot happen among messages that must stay in order (a FIFO group), because only
-the first of them is ever ready. In the SQL, "ready" is `state = 'active' AND head = 1`.
+A message can become ready below a floor, if it is retried or if its sender commits late. Claims
+then miss the message until the next probe lowers the floor, and later messages overtake it. That
+cannot happen among messages that must stay in order (a FIFO group), because only the first of them
+is ever ready. In the SQL, "ready" is `state = 'active' AND head = 1`.
 """
 
 from __future__ import annotations
@@ -48,6 +51,7 @@ QUEUE_ID_INDEX_BY_STATEMENT: Final = {
 """Maps each statement that scans the index of ready messages to the position of the queue's id
 among its parameters."""
 _SCANS_THAT_CLAIM_NOTHING: Final = (claim_sql.SELECT_BATCH_BYTES, claim_sql.SELECT_OBSTACLES)
+"""These statements only inspect the ready messages. They use the floors, but return no messages."""
 
 SLOW_CLAIM_SECONDS: Final = 0.001
 """A claim that takes this long triggers a probe."""
@@ -59,7 +63,8 @@ _IDLE_PAUSE_S: Final = 1.0
 _MIN_PAUSE_S: Final = 0.1
 """The minimum pause between regular probes while there are floors."""
 _PROBE_PAUSE_FACTOR: Final = 20
-"""While there are floors, the pause after a probe is this many times as long as the probe took."""
+"""While there are floors, the pause after a probe is this many times as long as the probe took. So
+regular probes take at most about 5% of the time."""
 _PROBE_PAUSE_FACTOR_IF_EMPTY: Final = 4
 """Replaces `_PROBE_PAUSE_FACTOR` after a claim that found nothing. Such a claim may have missed a
 message below a floor, so the next probe comes sooner."""
@@ -202,17 +207,21 @@ class ScanFloors:
             started = monotonic()
             [(visited_before, first_messages, visited_after)] = run_probe_query()
             dead_entry_count = visited_after - visited_before
-        # A priority's floor is the earlier of two positions: its first ready message, and the last
-        # message that this process claimed. Using the last claimed message gives a priority a floor
-        # even while that priority has no ready message.
-        floor_by_priority = self._last_claimed.copy()
-        for priority, sort_at, seq in first_messages:
-            position = (sort_at, seq)
-            floor_by_priority[priority] = min(position, floor_by_priority.get(priority, position))
+        floor_by_priority = self._choose_floors(first_messages)
         needs_floors = dead_entry_count >= _MANY_DEAD_ENTRIES
         self.ranges = ScanRanges.from_floors(floor_by_priority) if needs_floors else None
         self._probed_at = monotonic()
         self._probe_duration_s = self._probed_at - started
+
+    def _choose_floors(self, first_messages: Sequence[Sequence[int]]) -> dict[int, Position]:
+        """Returns each priority's floor: its first ready message or the last message that this
+        process claimed, whichever is earlier. So even a priority without ready messages can have a
+        floor."""
+        floor_by_priority = self._last_claimed.copy()
+        for priority, sort_at, seq in first_messages:
+            position = (sort_at, seq)
+            floor_by_priority[priority] = min(position, floor_by_priority.get(priority, position))
+        return floor_by_priority
 
     def record_claim(self, claimed_rows: Sequence[Row], duration_s: float) -> None:
         """Remembers whether a claim was slow, and the position of its last message."""
@@ -268,7 +277,7 @@ class FloorScanner:
         has_probed = floors.is_probe_due()
         if has_probed:
             floors.probe(run_probe_query)
-        while True:
+        while True:  # at most two scans, because a call probes at most once
             started = monotonic()
             ranges = floors.ranges
             if ranges is None:
@@ -278,11 +287,11 @@ class FloorScanner:
                 rows = run_query(sql_with_floors, (*parameters, *ranges))
             if statement not in _SCANS_THAT_CLAIM_NOTHING:
                 floors.record_claim(rows, monotonic() - started)
-            # A scan from the floors that finds nothing may have missed a message below a floor.
-            # A probe would lower that floor, so probe and scan again, but probe at most once.
-            may_have_missed = not rows and ranges is not None and not has_probed
-            should_rescan = may_have_missed and floors.is_probe_due(after_empty_claim=True)
-            if not should_rescan:
+            if rows or ranges is None:
+                return rows
+            # The scan started at the floors and found nothing, but a message may be below a floor.
+            # If a probe is allowed now, let it lower the floors, and scan again.
+            if has_probed or not floors.is_probe_due(after_empty_claim=True):
                 return rows
             floors.probe(run_probe_query)
             has_probed = True

@@ -161,7 +161,7 @@ def _check_ledger(connection: sqlite3.Connection, path: Path) -> None:
     _check_schema_version(connection, path)
     actual_schema = migration_ledger.read_schema(connection)
     recorded_digest = _rows_or_empty(connection, migration_ledger.SELECT_DIGEST)
-    # If the stored digest matches, the slow comparison is not needed.
+    # Each upgrade stores a digest of the schema. Only a mismatch needs the slow comparison.
     if recorded_digest != [(migration_ledger.schema_digest(actual_schema, len(applied)),)]:
         _check_definitions(actual_schema, len(applied), path)
 

@@ -5,8 +5,9 @@ A process takes three locks:
 - It locks the *lock file*, `<database>.lock`, in shared or exclusive mode as the caller requests.
   Earlier versions of mqlite always lock this file exclusively. That keeps this version from
   migrating a database while an earlier version is using the database.
-- It takes a lock in the *process registry*, which tracks the processes that have the database open.
-  The registry shows whether a process is the first to open the database, or the last to close it.
+- It locks the *state file*, `<database>-state`, through `ProcessRegistration` (the *registry*).
+  This lock shows whether a process is the first to open the database, or the last to close it.
+  The processes also map the state file into memory, as `shared_state`.
 - It locks the database's inode, so that no process opens the file under another name, such as a
   hard link.
 
@@ -92,6 +93,7 @@ class FileAccess:
         self.registry = ProcessRegistration(database, self._shared_state)
         cleanup.callback(self._unregister)
         self._inode_number = database.stat().st_ino % 2**63  # to fit a signed 64-bit integer
+        # `attach` maps the state file, in which other processes have recorded the database's inode.
         if not self.registry.is_first_process and self._shared_state.attach(database):
             self._check_same_file_as_other_processes(was_created=was_created)
 
@@ -106,7 +108,8 @@ class FileAccess:
         self.is_only_process = self.registry.is_first_process and not (
             self.inode_lock and self.inode_lock.has_other_holders()
         )
-        owner_file.check_not_open_on_other_machine(database, is_locked=not self.is_only_process)
+        is_locked_by_others = not self.is_only_process
+        owner_file.check_not_open_on_other_machine(database, is_locked=is_locked_by_others)
         _record_opened_path(database)
 
     def _check_same_file_as_other_processes(self, *, was_created: bool) -> None:
@@ -167,10 +170,11 @@ class FileAccess:
     def _unregister(self) -> None:
         if self._is_last:
             remove_companion(self._database, owner_file.OWNER_FILE_SUFFIX)
-        # If opening the database failed, `_is_last` is still None. The first process makes all
-        # others wait while it opens the database. So if the first process fails, it is also the
-        # last.
-        is_last = self.registry.is_first_process if self._is_last is None else self._is_last
+        is_last = self._is_last
+        if is_last is None:
+            # `__init__` has failed. The first process makes all others wait while it opens the
+            # database, so if this process was the first, it is also the last.
+            is_last = self.registry.is_first_process
         self.registry.unregister(is_last_process=is_last)
 
 
@@ -196,7 +200,7 @@ def _acquire_lock_file(database: Path, *, share: bool) -> CompanionFile:
             lock_file = CompanionFile(database, _LOCK_FILE_SUFFIX)
         except PermissionError:
             # Another user may have created the lock file with an earlier version of mqlite, which
-            # gave other users no access to it.
+            # gave other users no access to it. As a last resort, delete the file and try again.
             if timed_out and not _remove_unreadable_lock_file(database):
                 raise
         else:
@@ -205,7 +209,10 @@ def _acquire_lock_file(database: Path, *, share: bool) -> CompanionFile:
                 if lock_file.try_lock(shared=share):
                     cleanup.pop_all()
                     return lock_file
-                _raise_unless_worth_waiting(database, lock_file, share=share, timed_out=timed_out)
+                by_this_version = _is_locked_by_this_version(database, lock_file, share=share)
+                # A request for exclusive access waits only for a process of an earlier version.
+                if timed_out or (by_this_version and not share):
+                    raise _lock_file_error(database, share=share, by_this_version=by_this_version)
         time.sleep(_RETRY_PAUSE_S)
 
 
@@ -220,27 +227,13 @@ def _remove_unreadable_lock_file(database: Path) -> bool:
     return False
 
 
-def _raise_unless_worth_waiting(
-    database: Path, lock_file: CompanionFile, *, share: bool, timed_out: bool
-) -> None:
-    """Raises DatabaseLocked if the caller should stop trying to lock `lock_file`.
-
-    The caller normally keeps trying until it has `timed_out`, in case the lock's holder is about to
-    exit. A request for exclusive access does not wait for a holder that runs this mqlite version.
-    """
-    wants_exclusive = not share
-    # If an exclusive lock has failed but a shared one succeeds, the holder's lock is shared.
-    is_held_shared = wants_exclusive and lock_file.try_lock(shared=True)
-    # Earlier versions never take a shared lock, and never join the process registry.
-    held_by_this_version = is_held_shared or _has_registered_process(database)
-    must_fail_at_once = held_by_this_version and wants_exclusive
-    if timed_out or must_fail_at_once:
-        if held_by_this_version:
-            error = _in_use_error(database, share=share)
-        else:
-            error = _older_version_error(database)
-        error.by_same_name = True  # the other process has opened the file by the same path
-        raise error
+def _is_locked_by_this_version(database: Path, lock_file: CompanionFile, *, share: bool) -> bool:
+    """After a failed attempt to lock `lock_file`, returns whether its holder runs this version of
+    mqlite. Earlier versions never take a shared lock, and never join the registry."""
+    # If an exclusive lock has failed but a shared one succeeds, the holder's lock is shared. The
+    # caller releases this trial lock by closing the file.
+    holder_has_shared_lock = not share and lock_file.try_lock(shared=True)
+    return holder_has_shared_lock or _has_registered_process(database)
 
 
 def _has_registered_process(database: Path) -> bool:
@@ -248,6 +241,15 @@ def _has_registered_process(database: Path) -> bool:
     with suppress(OSError), CompanionFile(database, STATE_FILE_SUFFIX, create=False) as state:
         return not state.try_lock()
     return False
+
+
+def _lock_file_error(database: Path, *, share: bool, by_this_version: bool) -> DatabaseLocked:
+    if by_this_version:
+        error = _in_use_error(database, share=share)
+    else:
+        error = _older_version_error(database)
+    error.by_same_name = True  # the other process has opened the file by the same path
+    return error
 
 
 def _in_use_error(database: Path, *, share: bool) -> DatabaseLocked:
@@ -264,8 +266,8 @@ def _in_use_error(database: Path, *, share: bool) -> DatabaseLocked:
 
 def _older_version_error(database: Path) -> DatabaseLocked:
     owner = owner_file.read(database)
-    # Only a record that an earlier version wrote can name the right process. This version always
-    # sets the field `alone`, so a record with that field is a leftover.
+    # This version always writes `alone=True` to the owner file. Such a record may be left over from
+    # a process that has ended, so name the owner only if `alone` is false.
     where = f", in {owner}" if owner and not owner.alone else ""
     return DatabaseLocked(
         f"an older version of mqlite has {database} open{where}: stop all of its processes before "

@@ -1,11 +1,13 @@
 """Hooks mqlite into a Django connection to SQLite, and reports on that connection's write lock.
 
-SQLite lets only one connection write at a time: the connection that holds the *write lock*. mqlite
-controls when a Django `atomic` block takes that lock. It does so with a `WriteLockWrapper`, which
+SQLite lets only one connection write at a time: the connection that holds the *write lock*. Django
+begins an `atomic` block without that lock. If the block reads, and an mqlite worker then commits,
+SQLite refuses the block's writes. To prevent that, mqlite installs a `WriteLockWrapper`, which
 Django calls for every SQL statement. The wrapper has two modes:
 
 - "first_query": the block takes the lock before its first statement.
-- "first_write": the block takes the lock only before its first write or `select_for_update`.
+- "first_write": the block delays its BEGIN until its first write or `select_for_update`, and takes
+  the lock then.
 
 Neither mode applies if the project has set Django's own `transaction_mode` option.
 
@@ -57,6 +59,7 @@ def install_lock_wrapper(
     if wrapper.effective_mode(django_connection) == "first_write":
         # Suppress Django's own BEGIN. The wrapper sends one before the first write.
         django_connection._start_transaction_under_autocommit = lambda: None
+        # Let the wrapper detect `select_for_update`, which needs the lock as a write does.
         django_connection.ops.compiler = partial(_get_compiler_class, django_connection.ops)
     else:
         # An earlier call may have suppressed Django's own BEGIN. Undo that.
@@ -87,7 +90,7 @@ def holds_write_lock(django_connection: Any) -> bool:
     return (
         begin_took_lock
         or wrapper.took_lock
-        or raw_connection.total_changes != wrapper.total_changes_at_begin
+        or raw_connection.total_changes != wrapper.total_changes_at_begin  # it has written
     )
 
 
@@ -115,8 +118,8 @@ def _create_buffered_cursor(
 ) -> BufferedCursor:
     """Replaces Django's `create_cursor`.
 
-    The wrapper must finish any open query before a write. A `BufferedCursor` allows that, because
-    it can load the query's unread rows into a buffer.
+    SQLite can refuse a write while a query on the same connection has unread rows. With a
+    `BufferedCursor`, the wrapper can load those rows into a buffer before the write.
     """
     return BufferedCursor(create_cursor(name), strip_tracing_proxies(django_connection.connection))
 

@@ -1,4 +1,4 @@
-"""Refuses commits that would fill the disk so far that even deleting data becomes impossible.
+"""Refuses commits that would leave the disk so full that even deleting data becomes impossible.
 
 A commit only appends to SQLite's write-ahead log. The database file grows later, when a
 *checkpoint* copies the log into the file. If the disk has no space for that growth, the checkpoint
