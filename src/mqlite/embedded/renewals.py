@@ -22,9 +22,6 @@ from mqlite.stores.store import Store
 from mqlite.types.messages import Lease
 
 _POSTPONE_MS: Final = 3000
-_KEEP_POSTPONEMENT: Final = 0
-"""A time in the past. Given this time, `Store.postpone_expiry` changes nothing, and only returns
-the end of the current postponement."""
 _LOCK_TIMEOUT_S: Final = 0.1
 _LOCK_TIMEOUT_WHILE_POSTPONED_S: Final = 0.01
 
@@ -66,7 +63,8 @@ def _lock_timeout_s(store: Store) -> float:
     A worker renews the leases of each queue separately, so its waits add up. During a postponement,
     each wait is kept short, so that all queues get their turn before the postponement ends.
     """
-    postponed_until = store.postpone_expiry(until=_KEEP_POSTPONEMENT)
+    # A time in the past changes nothing, so this only reads the end of the current postponement.
+    postponed_until = store.postpone_expiry(until=0)
     return (
         _LOCK_TIMEOUT_WHILE_POSTPONED_S if postponed_until > store.clock.now() else _LOCK_TIMEOUT_S
     )

@@ -29,7 +29,7 @@ _SURROGATE_ESCAPE = re.compile(
 # Matches everything except the brackets and braces that are outside strings.
 _ALL_BUT_BRACKETS = re.compile(r'(?:"(?:[^"\\]++|\\.)*+"|[^"\[\]{}]++)++')
 _DEPTH_CHANGES = {"[": 1, "{": 1, "]": -1, "}": -1}
-# Text that is nested more deeply is parsed again by `json_reader`, which enforces Go's limit.
+# Deeper text is parsed again by `json_reader`, which enforces Go's limit of 10,000 levels.
 _MAX_STDLIB_DEPTH = 1000
 
 

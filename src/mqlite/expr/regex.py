@@ -172,10 +172,9 @@ def _refuse_non_go_syntax(pattern: str) -> None:
                 position += 1
         elif pattern[position] == "[":
             in_brackets = True
-            # Skip the `[`, and a `^` if one follows. A `]` directly after them is a literal
-            # character, so skip that too. Each `startswith` adds 1 if it is true.
-            position += 1 + pattern.startswith("^", position + 1)
-            position += pattern.startswith("]", position)
+            position += 2 if pattern.startswith("[^", position) else 1
+            if pattern.startswith("]", position):  # directly after `[` or `[^`, a `]` is literal
+                position += 1
         else:
             _check_group_name(pattern, position)
             position += 1

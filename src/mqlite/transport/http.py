@@ -58,7 +58,7 @@ TIMED_OUT: Final = ResponseNotReceived("timed out waiting for the response")
 
 
 class Origin:
-    """A server's address, and the fixed part of the head of every request to it."""
+    """A server's address, and the base path and headers that all requests to it share."""
 
     def __init__(
         self, base_url: str, headers: Mapping[str, str], tls: ssl.SSLContext | None

@@ -106,7 +106,8 @@ def open_application_mq(application: LoadedApplication, arguments: WorkerArgumen
         else:
             mq = open_embedded()
     # Async handlers need an `AsyncMQ`, so convert a sync `MQ` for them. The exception is an `MQ` on
-    # which the handlers were declared, which is never replaced.
+    # which the handlers were declared, which is never replaced. (`mq.workers` is a cached
+    # property, so reading it through `__dict__` avoids creating it.)
     declared_on_mq = mq.__dict__.get("workers") is application.workers
     if not declared_on_mq and not isinstance(mq, AsyncMQ) and application.workers.needs_loop:
         return _to_async(mq)

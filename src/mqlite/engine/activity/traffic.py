@@ -66,48 +66,40 @@ SELECT_FAILURES: Final = Sql.no_lock(f"""
 """Like `SELECT_JOBS`, for failed attempts, with the row's id in place of a sequence number.
 
 `mqlite_failures` also records attempts that did not fail, such as an attempt that postponed its
-job. The column `rejected` tells them apart: only 0 (an error) and 1 (the handler rejected the
+job. The column `rejected` is a code for how the attempt ended. Only 0 (an error) and 1 (a rejected
 message) are failures. The queue id is 0 if both the message and its job have been deleted.
 """
 
+# The parameters of `SELECT_RECEIPTS`.
+_MIN_EXPIRY: Final = "?1"
+_MAX_EXPIRY: Final = "?2"
+_HIGHEST_COUNTED_SEQ: Final = "?3"  # earlier reads have counted the sends up to this `seq`
+_MAX_RECEIPTS: Final = "?4"
+_SPACE: Final = "?5"  # always b" "
+
 # A receipt has no column for the queue id. But in the receipt of a completion, the column `digest`
 # starts with the queue id and a space, as in "42 abc...". These branches of an SQL CASE extract the
-# id: the first branch handles an id of one digit, the second an id of two digits, and so on. The
-# parameter ?5 is the space.
+# id: the first branch handles an id of one digit, the second an id of two digits, and so on.
 _QUEUE_ID_CASES: Final = " ".join(
-    f"WHEN substr(digest, {digits + 1}, 1) = ?5 THEN substr(digest, 1, {digits})"
+    f"WHEN substr(digest, {digits + 1}, 1) = {_SPACE} THEN substr(digest, 1, {digits})"
     for digits in range(1, 13)
 )
-SELECT_RECEIPTS: Final = Sql.no_lock(f"""
-    SELECT queue, (expires_at - {RECEIPT_LIFETIME_MS}) / {MINUTE_MS}, count(*),
-           count(CASE WHEN expires_at = ?2 THEN 1 END),
-           count(CASE WHEN seq > ?3 AND job IS NULL THEN 1 END), max(seq) FROM (
+_COMPLETION_RECEIPTS: Final = f"""
         SELECT seq, expires_at, CASE {_QUEUE_ID_CASES} END AS queue,
                (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = newest.seq) AS job
           FROM (SELECT seq, digest, expires_at FROM mqlite_receipts
-                 ORDER BY seq DESC LIMIT ?4) AS newest
-         WHERE expires_at BETWEEN ?1 AND ?2 AND length(digest) > 16) AS completions
+                 ORDER BY seq DESC LIMIT {_MAX_RECEIPTS}) AS newest
+         WHERE expires_at BETWEEN {_MIN_EXPIRY} AND {_MAX_EXPIRY} AND length(digest) > 16"""
+"""Selects the receipts of the completions in a time range. Other operations leave receipts too, but
+their `digest` is only 16 bytes long. `job` is NULL if the message did not belong to a job."""
+SELECT_RECEIPTS: Final = Sql.no_lock(f"""
+    SELECT queue, (expires_at - {RECEIPT_LIFETIME_MS}) / {MINUTE_MS}, count(*),
+           count(CASE WHEN expires_at = {_MAX_EXPIRY} THEN 1 END),
+           count(CASE WHEN seq > {_HIGHEST_COUNTED_SEQ} AND job IS NULL THEN 1 END), max(seq) FROM ({_COMPLETION_RECEIPTS}) AS completions
      GROUP BY 1, 2
 """)
-"""Counts completions by queue and minute. `_CompletionRow` describes the resulting rows.
-
-Read it from the inside out:
-
-1. `newest` takes the newest receipts.
-2. `completions` keeps the receipts of completions in the time range. Other operations leave
-   receipts too, but their `digest` is only 16 bytes long. This query also adds the columns `queue`
-   (the queue id) and `job` (1 if the message belonged to a job, otherwise NULL).
-3. The outer query counts the receipts.
-
-Parameters:
-
-- `?1` and `?2`: the start and end of the time range. A receipt stores only its expiry time, so
-  `RECEIPT_LIFETIME_MS` must be added to both times.
-- `?3`: the sequence number of the newest message that earlier reads have seen. The send of a
-  message with a higher number has not been counted yet.
-- `?4`: the maximum number of receipts to read.
-- `?5`: a space, as bytes.
-"""
+"""Counts completions by queue and minute. `_CompletionRow` names the six columns. A receipt stores
+only its expiry time, so the time of the completion is that minus the receipt's lifetime."""
 
 
 class _CompletionRow(NamedTuple):
@@ -200,11 +192,7 @@ def read_traffic_since(
     sent, highest_seq = _sum_by_minute([*sent_and_completed_rows, *job_rows, *message_rows])
     failed, highest_failure_id = _sum_by_minute(failure_rows)
 
-    # `create_steps` runs the query for the totals within the current transaction.
-    attempt_totals = {
-        (each.queue, each.task): AttemptTotals(each.succeeded, each.failed)
-        for each in (yield from task_history.totals().create_steps())
-    }
+    attempt_totals = yield from _read_attempt_totals()
     if previous:
         attempts = _attempts_since(previous, attempt_totals, now)
     else:
@@ -250,11 +238,18 @@ def _sum_by_minute(rows: list[Row]) -> tuple[CountsByMinute, int]:
     """Adds up rows of the shape that `SELECT_JOBS` returns. Also returns the highest sequence
     number or id that they count, or 0 if there are no rows."""
     counts: CountsByMinute = defaultdict(Counter)
-    highest_key = 0
-    for queue_id, minute, count, highest_key_of_row in rows:
+    highest_seq_or_id = 0
+    for queue_id, minute, count, highest_in_row in rows:
         counts[minute * MINUTE_MS][queue_id] += count
-        highest_key = max(highest_key, highest_key_of_row)
-    return counts, highest_key
+        highest_seq_or_id = max(highest_seq_or_id, highest_in_row)
+    return counts, highest_seq_or_id
+
+
+def _read_attempt_totals() -> OperationSteps[dict[task_history.TaskKey, AttemptTotals]]:
+    """Returns the totals that workers have reported, by queue name and task name."""
+    # `totals()` normally gets a transaction of its own. `create_steps` lets it run in this one.
+    tasks = yield from task_history.totals().create_steps()
+    return {(each.queue, each.task): AttemptTotals(each.succeeded, each.failed) for each in tasks}
 
 
 def _attempts_since(

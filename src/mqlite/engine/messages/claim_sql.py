@@ -10,12 +10,13 @@ its FIFO group. A FIFO group is a set of messages that are delivered one at a ti
 A claim chooses its batch in three steps:
 
 1. List the first ready messages, as many as the receiver wants. These are the *candidates*. The
-   order is: highest priority, then `sort_at` (a time), then `seq` (the sequence number).
+   highest priority comes first. Ties go to the lowest `sort_at` (usually 0, or the time at which
+   the message became due), and then to the lowest `seq` (the sequence number).
 2. End the batch with the candidate that reaches the byte limit. With a limit of 100 bytes and sizes
    of 60, 60 and 60, the batch has two messages.
-3. Take nothing if any candidate has `standby = 1`. That flag marks a job that competes with a job
-   of another queue under a shared concurrency or rate limit. The caller must decide which job may
-   run, clear the flag, and claim again.
+3. Take nothing if any candidate has `standby = 1`. Jobs in different queues can share a limit, such
+   as "one at a time". The flag means that it is still undecided which of them runs next. The caller
+   must decide that, and then claim again.
 
 Statements are in SQLite's dialect. `postgres=` gives a separate version for PostgreSQL, where
 concurrent claims must skip each other's rows. Fragments of those versions are named `_PG_...`.
@@ -49,8 +50,8 @@ MORE_READY_INDEX: Final = -1
 """The position of the column that says whether more messages are ready. `LEASE_ONE`, `LEASE_BATCH`
 and `DELETE_BATCH` return this column.
 
-Combine the rows of a batch with `all`. SQLite computes the column while it takes the messages one
-by one. So if it takes a queue's last three messages, the values are true, true and false.
+More messages are ready only if the column is true in every row of the batch. SQLite takes the
+messages one by one, so in an early row, the rest of the batch still counts as ready.
 """
 
 
@@ -79,28 +80,29 @@ _MORE_READY: Final = """
 """An expression for a RETURNING clause: whether the queue has another ready message. Expiry is not
 checked, so an expired message can count too."""
 
+_CANDIDATES_TEMPLATE: Final = f"""SELECT seq, {{size}} AS size, standby FROM mqlite_messages AS this
+                 WHERE {_READY_IN_ORDER} LIMIT ?"""
+"""Lists the candidates (step 1). `{size}` is later replaced with the SQL for a message's size. That
+SQL can refer to the message's row as `this`."""
+
 _BATCH_TEMPLATE: Final = f"""(
     SELECT seq, size FROM (
         SELECT seq, size, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS before,
                max(standby) OVER () AS obstructed
-          FROM (SELECT seq, {{size}} AS size, standby FROM mqlite_messages AS this
-                 WHERE {_READY_IN_ORDER} LIMIT ?) AS ready
+          FROM ({_CANDIDATES_TEMPLATE}) AS ready
         ) AS summed
      WHERE before < ? AND obstructed = 0) AS fit
 """
-"""A subquery that chooses a batch. `{size}` stands for the SQL that measures the message `this`.
-From the inside out:
+"""A subquery that keeps the candidates that fit into the batch. It computes two columns for that:
 
-- `ready` lists the candidates.
-- `summed` adds two columns. `before` is the total size of the earlier candidates, such as 0, 60 and
-  120. `obstructed` is 1 in every row if any candidate has `standby = 1`.
-- `fit` is the batch: the rows whose `before` is under the byte limit, unless they are `obstructed`.
+- `before` is the total size of the earlier candidates. It must be under the byte limit (step 2).
+- `obstructed` is 1 in every row if any candidate has `standby = 1` (step 3).
 
 Parameters: the queue id, the current time, the message limit and the byte limit.
 """
 _BATCH: Final = _BATCH_TEMPLATE.format(size=MESSAGE_SIZE_SQL)
 
-# On PostgreSQL, a batch claim has this outline:
+# Choosing a batch on PostgreSQL. The fragments below go into statements with this outline:
 #
 #   WITH next AS (lock the candidates, skipping rows that other transactions have locked),
 #        fit AS (the candidates that form the batch)
@@ -128,8 +130,8 @@ _PG_FIT_TABLE: Final = """
               FROM next) AS summed
          WHERE before < {byte_limit} AND NOT EXISTS (SELECT FROM next WHERE standby = 1))
 """
-"""Defines `fit`, by the same rules as `_BATCH_TEMPLATE`. Its only column is the sequence number,
-under the name `place`."""
+"""Applies steps 2 and 3 to the candidates in `next`, as `_BATCH_TEMPLATE` does. The result, `fit`,
+has the sequence numbers of the batch, in a column named `place`."""
 
 _PG_IN_FIT_TABLE: Final = "seq = ANY (ARRAY(SELECT place FROM fit))"
 """Whether a message is in `fit`. This uses an array instead of a join. The query planner cannot
@@ -137,8 +139,8 @@ know how few rows `fit` has, so for a join it might scan all messages."""
 
 _PG_MORE_READY: Final = """
     (SELECT count(*) FROM (
-        SELECT 1 FROM mqlite_messages WHERE {queue} AND state = 'active' AND head = 1
-         ORDER BY priority DESC, sort_at, seq LIMIT {limit} + 1) AS ready)
+        SELECT 1 FROM mqlite_messages WHERE queue_id = {queue_id} AND state = 'active' AND head = 1
+         ORDER BY priority DESC, sort_at, seq LIMIT {message_limit} + 1) AS ready)
     > (SELECT count(*) FROM fit)
 """
 """Like `_MORE_READY`. On PostgreSQL, a subquery does not see its own statement's changes, so the
@@ -160,7 +162,7 @@ LEASE_ONE: Final = Sql.write(
     UPDATE mqlite_messages
        SET state = 'locked', locked_until = $1, lock_token = $2, delivery_count = delivery_count + 1
      WHERE {_PG_IN_FIT_TABLE} AND standby = 0
-    RETURNING {_LEASED_COLUMNS}, {_PG_MORE_READY.format(queue="queue_id = $3", limit="1")}
+    RETURNING {_LEASED_COLUMNS}, {_PG_MORE_READY.format(queue_id="$3", message_limit="1")}
     """,
     only_changes_leases=True,
 )
@@ -171,9 +173,11 @@ TOKEN_SUFFIX_CHARS: Final = 8
 """How many hex digits of a message's sequence number end its lock token.
 
 A lock token proves that a client holds a message's lease. A batch needs one token for each message,
-so the caller passes one random prefix, and the SQL appends these digits. Only a client that has
-another token of the same batch could guess a token.
+so the caller passes one random prefix, and the SQL appends these digits. The digits are easy to
+guess, but the prefix is known only to a client that has a token of the same batch.
 """
+
+_LAST_8_HEX_DIGITS: Final = 0xFFFFFFFF
 
 _SET_LEASE: Final = """
        SET state = 'locked', locked_until = ?, lock_token = ? || printf('%08x', seq & 0xffffffff),
@@ -192,10 +196,10 @@ LEASE_BATCH: Final = Sql.write(
          WHERE {_PG_READY_IN_ORDER} LIMIT $5 FOR UPDATE SKIP LOCKED),
     {_PG_FIT_TABLE.format(byte_limit="$6")}
     UPDATE mqlite_messages
-       SET state = 'locked', locked_until = $1, lock_token = $2 || lpad(to_hex(seq & 4294967295), 8, '0'),
+       SET state = 'locked', locked_until = $1, lock_token = $2 || lpad(to_hex(seq & {_LAST_8_HEX_DIGITS}), 8, '0'),
            delivery_count = delivery_count + 1
      WHERE {_PG_IN_FIT_TABLE}
-    RETURNING {_LEASED_COLUMNS}, {_PG_MORE_READY.format(queue="queue_id = $3", limit="$5")}
+    RETURNING {_LEASED_COLUMNS}, {_PG_MORE_READY.format(queue_id="$3", message_limit="$5")}
     """,
     only_changes_leases=True,
 )
@@ -214,12 +218,13 @@ numbers."""
 
 # Deleting messages, for receive-and-delete.
 
+_SIZE_THAT_ENDS_BATCH: Final = 2**40
 _SIZE_FOR_DELETE: Final = f"""
     CASE WHEN line IS NOT NULL AND (
             SELECT next.seq FROM mqlite_messages AS next
              WHERE next.queue_id = this.queue_id AND next.line = this.line AND next.seq > this.seq
              ORDER BY next.seq LIMIT 1) IS NOT NULL
-         THEN {2**40} ELSE {MESSAGE_SIZE_SQL} END
+         THEN {_SIZE_THAT_ENDS_BATCH} ELSE {MESSAGE_SIZE_SQL} END
 """
 """SQL for the size of the message `this`, but with a huge value if its FIFO group (the column
 `line`) has a later message. The huge size reaches the byte limit, so the batch ends with `this`.
@@ -244,7 +249,7 @@ DELETE_BATCH: Final = Sql.write(
          WHERE {_PG_READY_IN_ORDER_FOR_DELETE} LIMIT $3 FOR UPDATE SKIP LOCKED),
     {_PG_FIT_TABLE.format(byte_limit="$4")}
     DELETE FROM mqlite_messages WHERE {_PG_IN_FIT_TABLE}
-    RETURNING {DELETED_MESSAGE_COLUMNS}, {MESSAGE_REF_COLUMNS}, {_PG_MORE_READY.format(queue="queue_id = $1", limit="$3")}
+    RETURNING {DELETED_MESSAGE_COLUMNS}, {MESSAGE_REF_COLUMNS}, {_PG_MORE_READY.format(queue_id="$1", message_limit="$3")}
     """,
 )
 """Deletes and returns a batch. Parameters: the queue id, the current time, the message limit and

@@ -37,7 +37,7 @@ SELECT_ATTEMPT: Final = Sql.with_advisory_lock(
 )
 """Finds an unexpired record.
 
-On PostgreSQL, the store first locks the first two parameters: the queue id and the attempt id. A
+On PostgreSQL, the store first takes a lock that is named after the queue id and attempt id. A
 retry therefore waits until the original receive has finished. `kind="engine"` says that only
 mqlite's own transactions take this lock, and never an application's transaction.
 """

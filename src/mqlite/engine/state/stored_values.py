@@ -6,7 +6,7 @@ In `mqlite_values`, the `items` column is the length of the key's list. In `mqli
 A read returns one *page* of data, which ends once it has reached `PAGE_BYTES`. So it first selects
 only the sizes, and then the data of the entries that belong on the page.
 
-The generators here yield SQL for the store to run; see `engine/steps.py`.
+The generators here yield SQL for the database backend to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -215,7 +215,7 @@ def list_items(key: str, offset: int) -> OperationSteps[list[bytes]]:
     if not any(expires_at > now for *_, expires_at in value_rows):
         return []
     sizes = yield Statement(SELECT_ITEM_SIZES, (_encode_key(key), offset, PAGE_ITEMS))
-    count = len(_first_page((None, size) for (size,) in sizes))
+    count = len(_first_page(enumerate(size for (size,) in sizes)))  # how many items fill the page
     rows = yield Statement(SELECT_ITEMS, (_encode_key(key), offset, count))
     return [bytes(data) for (data,) in rows]
 
@@ -232,7 +232,7 @@ def _first_page(entries_with_sizes: Iterable[tuple[T, int]]) -> list[T]:
     return page
 
 
-# `is_settlement` lets the store retry this operation, and run it even when a flood of sends has
+# `is_settlement` lets the backend retry this operation, and run it even when a flood of sends has
 # used up the ordinary write capacity.
 @operation(is_settlement=True)
 def delete_values(keys: Sequence[str]) -> OperationSteps[None]:

@@ -19,7 +19,7 @@ STRING_LAYOUT = "2006-01-02 15:04:05.999999999 -0700 MST"
 
 def format_time(time: Time, layout: str) -> str:
     """Formats a time in its own zone."""
-    civil = time.civil()
+    civil = time.civil()  # the year, month, day and time of day in that zone
     parts: list[str] = []
     for literal, token in split_layout(layout):
         parts.append(literal)

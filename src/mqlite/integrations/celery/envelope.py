@@ -1,4 +1,4 @@
-"""Converts between kombu's messages and mqlite's.
+"""Converts between mqlite's messages and those of kombu, Celery's messaging library.
 
 kombu's content encoding, headers and properties are stored as a JSON array in one message property,
 whose name is `ENVELOPE_PROPERTY`.
@@ -44,8 +44,8 @@ def to_send_arguments(message: dict[str, Any], *, low_priority_first: bool) -> d
 
 
 def _ms_until(eta: Any) -> int:
-    """Returns the milliseconds until `eta`, or 0 if it is in a form that only the worker can
-    interpret."""
+    """Returns the milliseconds until `eta`, a task's earliest start. Returns 0 unless `eta` is an
+    ISO 8601 time with a UTC offset, which leaves other forms for Celery's worker to interpret."""
     try:
         return math.ceil((datetime.fromisoformat(eta) - datetime.now(UTC)).total_seconds() * 1000)
     except (TypeError, ValueError):

@@ -64,8 +64,8 @@ class Reader:
         clock: Clock,
         get_expiry_postponed_until: Callable[[], int],
     ) -> None:
-        """Workers cannot renew their leases while the database is locked, so the store gives them
-        extra time. `get_expiry_postponed_until` returns when that extra time ends."""
+        """`get_expiry_postponed_until` returns a time before which no worker's lease on a message
+        expires. Workers get that extra time when a locked database keeps them from renewing."""
         self.connection = connection
         self._file_monitor = file_monitor
         self._runner = _SnapshotRunner(connection.cursor(), clock)

@@ -7,10 +7,10 @@ Every job has a message in a queue, and `seq` is that message's sequence number.
 (receive) only messages in the state "active". So while a job waits for a slot, its message is
 normally in the state "deferred". Giving the job a slot makes the message active.
 
-A key's jobs can be in several queues. A slot could then sit unused in a queue whose workers are all
-busy. To avoid that, a waiting job in another queue becomes a *standby*: its message is active and
-has the `standby` flag, although the job has no slot. When a worker tries to claim a standby, the
-unused slot can move to that job.
+A key's jobs can be in several queues. Suppose that a job in queue A has the only slot, but A's
+workers are all busy. So that the slot is not wasted, a waiting job in queue B becomes a *standby*:
+its message is made active, although the job has no slot. Both jobs' messages get the `standby`
+flag. When a worker tries to claim a flagged message, mqlite first decides which job gets the slot.
 
 Other modules choose which jobs gain or lose a slot. This module writes those changes to the
 database, and to the `LimitKeyState` object that describes each key in memory. The generators here
@@ -74,7 +74,7 @@ INSERT_SLOT: Final = Sql.write("""
 """Records that a job has a slot.
 
 - `per_ms` is the period of the job's rate limit, or 0 for none.
-- `attempts` is the message's current delivery count. A higher count later shows that it started.
+- `attempts` is the message's delivery count now. Once that count rises, the job has started.
 - `kept_until` is the end of the slot's reservation, or 0 for none.
 """
 DELETE_SLOTS: Final = Sql.write(
@@ -122,7 +122,8 @@ def activate_messages(
     """Lets workers see these waiting jobs, either as standbys or because they are getting slots.
     Returns each message's delivery count, by sequence number.
 
-    A deferred message gets a new position in its queue, unless it is in `keep_position_seqs`.
+    A deferred message is placed behind a few jobs that have no limit, so that one key's backlog
+    cannot delay all newer jobs. Messages in `keep_position_seqs` keep their positions instead.
 
     A message that another transaction has locked is left out of the result, and is added to its
     key's `skipped_seqs`.
@@ -148,6 +149,19 @@ def activate_messages(
         else:
             to_reposition[job.queue_id, job.priority][job.seq] = sort_at
 
+    yield from _write_active_state(to_reposition, unmoved_seqs, as_standbys=as_standbys)
+    for queue_id, count in ready_by_queue.items():
+        yield MessagesReady(queue_id, count)  # wakes the queue's workers after the commit
+    return {seq: delivery_count for seq, _, _, delivery_count in rows}
+
+
+def _write_active_state(
+    to_reposition: dict[QueueIdAndPriority, SortAtBySeq],
+    unmoved_seqs: list[int],
+    *,
+    as_standbys: bool,
+) -> OperationSteps[None]:
+    """Makes both sets of messages active, and gives the first set new positions in their queues."""
     # `ACTIVATE` raises each message's `sort_at` to a minimum. A minimum of 0 keeps its position.
     seqs_by_min_sort_at = yield from choose_entry_positions(to_reposition)
     if unmoved_seqs:
@@ -160,9 +174,6 @@ def activate_messages(
                 for min_sort_at, seqs in seqs_by_min_sort_at.items()
             ],
         )
-    for queue_id, count in ready_by_queue.items():
-        yield MessagesReady(queue_id, count)
-    return {seq: delivery_count for seq, _, _, delivery_count in rows}
 
 
 def revoke_slots(
@@ -197,8 +208,7 @@ def revoke_slots(
 
 
 def set_standby_flag_if_active(seqs: Sequence[int]) -> OperationSteps[None]:
-    """Sets the `standby` flag for jobs that do have slots, but compete for them with a standby. A
-    claim of such a job then first decides which of the two gets the slot.
+    """Sets the `standby` flag for jobs whose slots a standby in another queue may take.
 
     Skips a message that is not active, or that another transaction has locked.
     """

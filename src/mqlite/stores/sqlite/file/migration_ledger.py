@@ -112,9 +112,9 @@ def apply_missing_migrations(connection: sqlite3.Connection, now: int) -> tuple[
 def _build_migration_script(missing: tuple[Migration, ...]) -> str:
     """Returns the SQL that applies these migrations.
 
-    A new database gets the final tables directly. A process derives them once, by running the
-    migrations in memory, and then creates databases about three times as fast. That matters to test
-    suites that create a database for each test.
+    For a new database, the SQL creates the final tables directly, which is about three times as
+    fast. That matters to test suites that create a database for each test. To learn the final
+    definitions, each process runs the migrations once in memory.
     """
     if missing[0].version == 1:
         # Leave out the ledger's own tables, which the caller creates.

@@ -29,8 +29,8 @@ class CheckpointSchedule:
         self._commits_at_last_tick = 0
         self._own_commits_at_last_tick = 0
         self._checkpoints_at_last_commit = 0
-        """How many checkpoints all processes together had finished at the last tick that found a
-        new commit."""
+        """All processes share a counter of finished checkpoints. This is the counter's value when
+        a tick last found a new commit."""
 
     def checkpoint_if_due(self) -> TransactionPlan[None]:
         """Runs one tick, which starts a checkpoint if necessary.
@@ -38,26 +38,31 @@ class CheckpointSchedule:
         The method yields nothing. It is a generator because every maintenance task must be one.
         """
         commits = self._wal.commit_count  # also counts the commits of other connections
-        own_commits = self._wal.own_commit_count
+        others_are_main_writers = self._track_main_writers(commits)
         is_quiet = commits == self._commits_at_last_tick
-        # This process counts as idle if it has committed at most once since the previous tick. One
-        # commit is allowed because even a worker without jobs commits an occasional heartbeat.
-        this_process_is_idle = own_commits - self._own_commits_at_last_tick <= 1
-        others_have_ever_committed = commits != own_commits
-        others_are_main_writers = this_process_is_idle and others_have_ever_committed
         self._commits_at_last_tick = commits
-        self._own_commits_at_last_tick = own_commits
 
         self._notice_other_processes_checkpoints(commits, is_quiet=is_quiet)
-        if commits != self._wal.commit_count_at_checkpoint:
+        has_uncopied_commits = commits != self._wal.commit_count_at_checkpoint
+        if has_uncopied_commits:
             self._handle_uncopied_commits(
                 commits, is_quiet=is_quiet, others_are_main_writers=others_are_main_writers
             )
         yield from ()
 
+    def _track_main_writers(self, commits: int) -> bool:
+        """Returns True if this process has been idle since the previous tick, and other connections
+        write to the database. Saves this process's commit count for the next tick."""
+        own_commits = self._wal.own_commit_count
+        # One commit still counts as idle, because even a worker without jobs commits heartbeats.
+        this_process_is_idle = own_commits - self._own_commits_at_last_tick <= 1
+        self._own_commits_at_last_tick = own_commits
+        others_have_ever_committed = commits != own_commits
+        return this_process_is_idle and others_have_ever_committed
+
     def _notice_other_processes_checkpoints(self, commits: int, *, is_quiet: bool) -> None:
-        """Records that all commits have been copied, if any process has finished a checkpoint since
-        the last commit. This process then does not repeat that checkpoint."""
+        """Avoids repeating another process's checkpoint. If a checkpoint has finished since the
+        last commit, this marks all commits as copied."""
         checkpoints = self._shared_state.numbers[CHECKPOINT_COUNT]
         if not is_quiet:
             self._checkpoints_at_last_commit = checkpoints
@@ -76,9 +81,9 @@ class CheckpointSchedule:
             self._wal.commit_count_at_checkpoint = commits
         elif is_quiet or self._checkpointer.is_checkpoint_urgent():
             if others_are_main_writers:
-                # Avoid the write lock. If another connection's transaction has read and then finds
-                # the lock taken, SQLite fails its write instead of waiting. Allow the lock only if
-                # the others are still writing, because the copying might otherwise never catch up.
+                # Copy without blocking them, because SQLite fails a blocked write immediately if
+                # its transaction has already read. But constant writes can outrun the copying, so
+                # unless the database is quiet, allow blocking as a last resort.
                 self._checkpointer.checkpoint_beside_other_writers(may_block_them=not is_quiet)
             else:
                 self._checkpointer.checkpoint()

@@ -5,15 +5,11 @@ An operation is one unit of database work, such as a send. Commits are slow, so 
 tickets wait in the `Backlog`, a FIFO queue. This module stores each result or error in its ticket.
 The writer thread later delivers the result or error to the caller.
 
-A ticket runs alone, *outside the group*, in these cases:
-
-- Its operation probably needs no transaction.
-- The group's transaction has failed. Each of the group's tickets is then retried alone.
-- A ticket in the group is short of disk space, which can be freed only between transactions. The
-  group is then rolled back on purpose, and each ticket is retried alone.
+If the group's transaction fails, each of its tickets is retried alone. If disk space runs short,
+the transaction is given up on purpose, because space can be freed only between transactions.
 
 mqlite keeps some disk space in reserve, so that consumers can empty the queues on a full disk. A
-*send*, which here means any operation with a nonzero estimated size, may not use that space.
+send may not use that space. Here, any operation with a nonzero estimated size counts as a send.
 """
 
 from __future__ import annotations
@@ -43,11 +39,8 @@ MAX_GROUP_DURATION_S: Final = 0.02
 _ANY_SIZE: Final = 2**63
 """A size limit for `Backlog.take_operation` that every ticket meets."""
 _CLEANUP_TICKET_CLASS: Final = Ticket
-"""The exact class of the tickets for mqlite's own cleanup work. All other tickets have a waiting
-caller, and belong to a subclass of `Ticket`.
-
-A cleanup ticket runs even after its deadline, because it has no caller that would retry the work.
-"""
+"""mqlite queues its own cleanup work as plain `Ticket` objects, whereas a caller that waits for a
+result uses a subclass. Cleanup work runs even after its deadline, as no caller would retry it."""
 
 
 class GroupCommitter(Committer):
@@ -58,13 +51,14 @@ class GroupCommitter(Committer):
 
     def run_group(self, backlog: Backlog, taken: list[Ticket]) -> None:
         """Runs a group of tickets from the backlog in one transaction, and stores each result or
-        error in its ticket. If the transaction fails, each ticket is retried outside the group.
+        error in its ticket. If the transaction fails, each ticket is retried alone.
 
         Tickets are appended to `taken` as they leave the backlog. So the writer thread can respond
         to their callers even if this method raises.
         """
-        if self._try_run_first_outside_group(backlog, taken):
+        if self._try_run_first_alone(backlog, taken):
             return
+
         # A checkpoint copies SQLite's write-ahead log into the database file, which makes the file
         # grow. On a nearly full disk, run the checkpoint while there is still space for that.
         if self._reserve.needs_checkpoint:
@@ -81,6 +75,7 @@ class GroupCommitter(Committer):
             self.rollback()
             self._fail_group(backlog, taken, error)
             return
+
         try:
             self._run_until_group_is_full(backlog, taken)
             # Estimate how much the write-ahead log grows: one unit for each ticket, and more for a
@@ -90,19 +85,22 @@ class GroupCommitter(Committer):
         except (sqlite3.Error, TransactionLost):
             self.rollback()
             for ticket in taken:
-                self._retry_outside_group(ticket)
-        else:
-            self.publish_effects()
-            for ticket in taken:
-                if ticket.error is None:
-                    try:
-                        ticket.result = self.recheck_leases(ticket.result)
-                    except LockLost as error:  # a message's lease expired during the commit
-                        ticket.error = error
+                self._retry_alone(ticket)
+            return
 
-    def _try_run_first_outside_group(self, backlog: Backlog, taken: list[Ticket]) -> bool:
-        """Tries to run the backlog's first operation without a transaction. Some operations often
-        need none, such as a receive, which writes nothing if its queue is empty.
+        self.publish_effects()  # the actions that had to wait for the commit, such as wake-ups
+        # A lease is a receiver's time-limited lock on a message. It can expire during a slow
+        # commit, so update the results that contain leases.
+        for ticket in taken:
+            if ticket.error is None:
+                try:
+                    ticket.result = self.recheck_leases(ticket.result)
+                except LockLost as error:
+                    ticket.error = error
+
+    def _try_run_first_alone(self, backlog: Backlog, taken: list[Ticket]) -> bool:
+        """Tries to run the backlog's first operation alone, if it might need no write lock. For
+        example, a receive writes nothing if its queue is empty.
 
         Returns False if the operation is still in the backlog, and must run in the group.
         """
@@ -111,12 +109,12 @@ class GroupCommitter(Committer):
         if first is None or operation is None or not operation.try_without_write_lock:
             return False
 
-        # If this is the only ticket, a group would save nothing. `_run_outside_group` starts a
+        # If this is the only ticket, a group would save nothing. `_run_alone` starts a
         # transaction if the operation turns out to need one.
         if len(backlog.waiting) == 1:
             if (ticket := backlog.take_operation(_ANY_SIZE)) is not None:
                 taken.append(ticket)
-                self._run_outside_group(ticket)
+                self._run_alone(ticket)
             return True
 
         # Leave the operation to the group if it will probably write: if it is a send, or a receive
@@ -156,11 +154,11 @@ class GroupCommitter(Committer):
         """Calls `run` with the ticket's operation, and stores the result or error in the ticket.
 
         Raises TransactionLost if the group's transaction has failed, or must be given up for lack
-        of disk space. `run_group` then rolls back, and retries each ticket outside the group.
+        of disk space. `run_group` then rolls back, and retries each ticket alone.
         """
         is_send = ticket.size_bytes != 0
-        # The base class sets `_attempt_in_progress` while a transaction is open. A ticket that runs
-        # alone has not begun its transaction yet, so an open transaction must be the group's.
+        # `_attempt_in_progress` means that a transaction is open. At this point that is true only
+        # in a group: for a ticket that runs alone, `run` opens the transaction later.
         is_in_group = self._attempt_in_progress
         if is_in_group and is_send and self._reserve.needs_measurement_for(ticket.size_bytes):
             # The send may not fit on the disk. To find out, mqlite must run a checkpoint and then
@@ -178,16 +176,16 @@ class GroupCommitter(Committer):
             raise
         except BaseException as error:
             if isinstance(error, sqlite3.Error) and is_disk_full(error) and not is_send:
-                # Outside the group, the operation can use the space that is reserved for consumers.
+                # When retried alone, the operation can use the space reserved for consumers.
                 raise TransactionLost from error
             ticket.error = as_unavailable_error(error) or error
 
-    def _retry_outside_group(self, ticket: Ticket) -> None:
+    def _retry_alone(self, ticket: Ticket) -> None:
         ticket.error = None
         self.on_retry()
-        self._run_outside_group(ticket)
+        self._run_alone(ticket)
 
-    def _run_outside_group(self, ticket: Ticket) -> None:
+    def _run_alone(self, ticket: Ticket) -> None:
         """Runs and commits one ticket by itself. Cleanup work may already be past its deadline, so
         it gets extra time to wait for the write lock."""
         min_wait_s = DEFAULT_LOCK_TIMEOUT_S if type(ticket) is _CLEANUP_TICKET_CLASS else 0
