@@ -7,7 +7,7 @@ __version__ = "0.3.0"
 TYPE_CHECKING = False  # importing `typing` would slow down short commands
 
 # Each public name is listed twice. The imports are for type checkers and for tools that bundle
-# programs. At run time the table loads a name on first use, so `mqlite version` loads no engine.
+# programs. At run time, a name in `_NAMES` loads on first use, so `mqlite version` loads no engine.
 if TYPE_CHECKING:
     from .api.messages import AsyncMessage as AsyncMessage, Message as Message
     from .broker.serve import asgi as asgi

@@ -81,8 +81,8 @@ def _expiry(expires: str | None, expires_at_ms: int | None) -> datetime | None:
 
 @contextmanager
 def _add_key_id_to_errors(id_: str) -> Iterator[None]:
-    """After some errors, it is unknown whether the key was created. This reports the key's id with
-    such an error, so that the user can look the key up.
+    """Adds the key's id to errors that leave it unknown whether the key was created, so that the
+    user can look the key up.
 
     Those errors are an interrupt, OutcomeUnknown, and a plain MqliteError, which means an
     unrecognized response. A definite refusal has its own subclass.

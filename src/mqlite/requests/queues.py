@@ -46,9 +46,9 @@ def create_queue(
 ) -> Request[None]:
     """Create a queue, or update the settings of an existing one of the same kind.
 
-    In an update, an omitted setting is reset to its default, as in Go mqlite. The exceptions are
-    the `retry_` settings, `max_counts`, `retain_completed`, `keep_leases` and `claim_order`, which
-    keep their values. Raises NameConflict.
+    In an update, an omitted setting is reset to its default, as in the original Go version of
+    mqlite. The exceptions are the `retry_` settings, `max_counts`, `retain_completed`,
+    `keep_leases` and `claim_order`, which keep their values. Raises NameConflict.
     """
     config = ConfigFields(kind=checks.validate_text(kind, "kind"), **to_stored_settings(settings))
     return CreateQueue(name=name, config=config)
@@ -57,8 +57,11 @@ def create_queue(
 def delete_queue(
     name: str, *, generation: str | None = None, discard_messages: bool = False
 ) -> RequestGenerator[None]:
-    """Delete a queue, which must be empty unless `discard_messages` is true. Without `generation`,
-    the current one is looked up once. Raises NotFound, QueueNotEmpty, QueueChanged."""
+    """Delete a queue, which must be empty unless `discard_messages` is true.
+
+    `generation` identifies the queue, in case it is deleted and created again. It defaults to the
+    queue's generation at the start of this call. Raises NotFound, QueueNotEmpty, QueueChanged.
+    """
     if generation is None:
         generation = current_generation((yield ListQueues()), name)
     yield DeleteQueue(

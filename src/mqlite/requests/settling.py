@@ -170,8 +170,8 @@ def abandon(
     try:
         dead_lettered: bool = yield request
     except Unsupported:
-        # An older broker knows neither `error` nor `attempt`. Only `error` may be dropped, so a
-        # retry cannot help if there is no `error`, or if there is an `attempt`.
+        # An older broker knows neither `error` nor `attempt`. If `error` was the only obstacle,
+        # retry without it. An `attempt` is never dropped silently.
         if not error or attempt:
             raise
         request.error = ""

@@ -13,9 +13,10 @@ After a redrive, the application may enqueue a new job to do B's work: a *replac
 A then fails again, and the user retries A. This retry must not restore B, or the work would be done
 twice.
 
-A replacement is a job like B that was enqueued after the redrive. Each new job gets a higher
-sequence number (`seq`). So the redrive *marks* B's kept message with the highest existing number,
-in the column `redriven_after`. If the mark is 40, only jobs from 41 on can be replacements.
+A job counts as B's replacement if it has the same task and queue as B, shares a predecessor with B,
+and was enqueued after the redrive. To check the last condition, the redrive *marks* B's kept
+message: it stores the newest job's sequence number (`seq`) in the column `redriven_after`. If that
+number is 40, only jobs from 41 on can be replacements.
 
 The generators yield SQL statements, which the store (the database backend) runs.
 """
@@ -32,8 +33,11 @@ import msgspec
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement
 
-# In the SQL below, `+ 0` and `|| ''` do not change a value. They keep the query planner from using
-# an index on that column, where another index is faster.
+# Idioms in the SQL below:
+# - `+ 0` and `|| ''` leave a value unchanged, but keep the planner off that column's slower index.
+# - `CROSS JOIN ... ON` is an ordinary join, whose tables SQLite must read in the written order.
+# - `(SELECT ... LIMIT 1) IS NOT NULL` means that such a row exists.
+# A row of `mqlite_dependencies` links a dependent (`job_id`) to a predecessor (`after_id`).
 
 _DEPENDENT_ERROR_PREFIX: Final = "it comes after job "
 """The start of the error text of a job that was canceled because of a predecessor."""
@@ -101,8 +105,7 @@ MARK_LEFT_CANCELED: Final = Sql.write("""
     UPDATE mqlite_finished SET redriven_after = (SELECT max(seq) FROM mqlite_jobs WHERE seq > 0)
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id + 0 = 0
 """)
-"""Marks the kept messages of the given dependents with the highest sequence number of any job. The
-column `redriven_after` is read back as `CanceledDependent.last_seq_at_redrive`."""
+"""Marks the kept messages of the given dependents with the highest sequence number of any job."""
 
 
 class RestoreOutcome(NamedTuple):
@@ -130,22 +133,21 @@ class CanceledDependent(msgspec.Struct):
     """The key that kept duplicates of this job from being enqueued. The job gave up the key when it
     was canceled."""
     group_id: str
-    last_seq_at_redrive: int | None
-    """The mark on the job's kept message: the highest sequence number that existed when a redrive
-    left this job canceled. The value is 0 if there was no such redrive, and None if the job has no
-    kept message."""
+    redriven_after: int | None
+    """The highest sequence number that existed when a redrive left this job canceled. It is 0 if
+    there was no such redrive, and None if the job has no kept message."""
     predecessor_ids: list[str] = []
     is_replaced: bool = False
     """Whether this job has a replacement, or depends on a job that has a replacement."""
 
     @property
     def message_is_kept(self) -> bool:
-        return self.last_seq_at_redrive is not None
+        return self.redriven_after is not None
 
     @property
     def was_left_canceled(self) -> bool:
         """Whether an earlier redrive has left this job canceled."""
-        return bool(self.last_seq_at_redrive)
+        return bool(self.redriven_after)
 
     @property
     def leaves_work_undone(self) -> bool:

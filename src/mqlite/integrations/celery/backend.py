@@ -94,7 +94,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         return shared_database(self._address, self.options)
 
     def call_with_retries(self, call: Callable[[MQ | Outbox], T]) -> T:
-        """Calls `call` with the open database, and retries transient errors by the retry policy.
+        """Passes the open database to `call`. Transient errors are retried as `retry_policy` says.
 
         If the application has an open transaction on the results' database, `call` may instead get
         an `Outbox`, which works inside that transaction. Errors are then not retried.

@@ -5,7 +5,7 @@ A message passes through the dispatcher like this:
 1. The `Claimer` leases the message, which reserves it for a limited time. From then on, a `Claim`
    object stands for the message. The lease is *lost* if it expires before step 4.
 2. The claims for one handler call form a `Batch`. An *executor*, the object that calls handlers in
-   this process or in a child process, runs the handler on that batch.
+   this process or in a child process, runs the handler on that batch. That call is an *attempt*.
 3. The executor reports the outcome, such as "complete", to `Dispatcher.submit_outcomes`.
 4. The `Settler` *settles* the message, which means that it stores the outcome in the database.
 
@@ -86,8 +86,8 @@ class Dispatcher:
         self.groups = groups
         """One group for each process that runs handlers."""
         self.lanes = lanes = groups[0].lanes
-        """The first group's lanes, by queue name. Each lane has the queue's settings, and a
-        `reporter` that reports errors and counts outcomes."""
+        """A lane for each queue, by name. All groups serve the same queues, so the first group's
+        lanes suffice. A lane's `reporter` reports errors and counts outcomes."""
         self._wait_for_queues = wait_for_queues
         self._clock = clock = mq.clock
         self._left_messages_unsettled = False
@@ -97,7 +97,7 @@ class Dispatcher:
         self._inflight = inflight = InFlight(
             groups, clock, on_change_while_stopped=self.watchdog.wake_event.set
         )
-        """Tracks the batches and claims from their receipt until they are settled."""
+        """Tracks the batches and claims that have been received and are not settled yet."""
         self._drain = HandlerDrain(
             inflight,
             self.watchdog,
@@ -147,7 +147,7 @@ class Dispatcher:
     def start(self) -> None:
         self._claimer.timer.wake()
         self.renewer.scheduler.start("lease renewal")
-        if self._heartbeat_scheduler is self.loop:
+        if self._heartbeat_scheduler is self.loop:  # a local database needs no further threads
             self.loop.start("loop", on_exit=self._heartbeats.send_final_heartbeat)
         else:
             self.loop.start("loop")
@@ -236,7 +236,7 @@ class Dispatcher:
 
     def begin_attempt(self, batch: Batch) -> bool:
         """Called by the executor before it starts a handler. Removes expired claims from the batch,
-        and returns whether any are left."""
+        and returns whether the batch still has a message to handle."""
         now = self._clock.elapsed()
         if lost := [claim for claim in batch.claims if claim.is_lost_at(now)]:
             self._report_lost(lost, "expired before its handler started")
@@ -272,28 +272,29 @@ class Dispatcher:
     def submit_outcomes(self, batch: Batch, outcomes: Iterable[tuple[Claim, Outcome]]) -> None:
         """Passes each message to the settler, together with its handler's outcome.
 
-        A handler may also settle a message itself, for example by completing it explicitly. The
-        outcome given here is then ignored.
+        If the handler has settled a message itself, as with `message.complete()`, the outcome given
+        here is ignored. But the message's sender may still wait for a reply, or for news that the
+        message has failed. The settler sends both, so it gets such a message anyway.
         """
         to_settle = []
         for claim, outcome in outcomes:
-            if claim.settled:
-                # The handler has settled the message. Its call still counts in the statistics,
-                # which the heartbeats send.
+            if claim.settled:  # by the handler, whose attempt still counts in the statistics
                 self._heartbeats.record_attempt(batch, claim)
 
-            if claim.try_begin_settlement():  # The normal case. This reserves it for the settler.
+            if claim.try_begin_settlement():
+                # The normal case. From now on, only the settler may settle the message.
                 claim.outcome = outcome
                 self._heartbeats.record_attempt(batch, claim)
                 to_settle.append(claim)
-            elif not claim.settled:  # The lease is lost, or another thread is settling the message.
+            elif not claim.settled:
+                # The lease is lost, or another thread is settling the message.
                 self._resubmit_or_drop(batch, claim, outcome)
             elif claim.reply is not None or (claim.is_dead_lettered and claim.message.reply_to):
-                # The message is settled, but its sender still waits for the reply, or for news of
-                # the failure. The settler sends both kinds of response, so it gets the claim
-                # anyway. After a reply, it completes the message a second time, which is harmless.
+                # Settled by the handler, but the sender still waits. (After sending a reply, the
+                # settler completes the message a second time, which is harmless.)
                 to_settle.append(claim)
-            else:  # The message is settled, and nothing remains to be sent.
+            else:
+                # Settled by the handler, and nothing remains to be sent.
                 batch.lane.reporter.increment_count(claim.outcome.counted_as)
                 self._inflight.forget_claims([claim])
         self._settler.schedule_settlement(to_settle)
@@ -355,19 +356,19 @@ class Dispatcher:
         if not claims or self.stopping:
             return
         now = self._clock.elapsed()
-        # `claim.deadline` estimates when the lease ends. To be safe, it assumes that the lease
-        # began when the receive request was sent. Suppose that the request waited 25 s for a
-        # message, and then got a 30 s lease. The estimate leaves only 5 s, although 30 s remain. A
-        # renewal corrects the estimate. So if less than a quarter of the lease seems to be left,
-        # renew it now, even if automatic renewal is off.
+        # Renew a lease now if less than a quarter seems to be left, even without `auto_renew`. The
+        # renewal corrects `claim.deadline`, a cautious estimate that counts from when the receive
+        # request was sent. If that request waited 25 s and then got a 30 s lease, the estimate
+        # leaves only 5 s, although 30 s remain.
         expiring_soon = [claim for claim in claims if claim.deadline - now < claim.lease_ms // 4]
         if expiring_soon:
             self.renewer.renew(expiring_soon)
         if claims[0].lane.settings.auto_renew:
             self.renewer.schedule_renewals(claims)
         else:
+            # `renew` has planned a next renewal. A `renew_at` equal to `deadline` cancels it.
             for claim in expiring_soon:
-                claim.renew_at = claim.deadline  # no further renewal
+                claim.renew_at = claim.deadline
         self._queue_hints.on_claimed(claims)  # watches for the cancellation of their jobs
         self._skipped_runs.watch_schedules_of(claims)
         self._deadlines.lease_timer.schedule_by(min([claim.deadline for claim in claims]))

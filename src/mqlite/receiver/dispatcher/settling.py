@@ -9,8 +9,8 @@ The `Settler` processes a claim in these stages:
 1. `schedule_settlement` queues the claim.
 2. If more handlers are about to finish, the settler waits a few milliseconds so that it can send
    their outcomes together. This wait is the *batch window*.
-3. The settler sends the outcome. It sends completions in batches, and also releases that return
-   their messages immediately. It sends all other outcomes one at a time.
+3. The settler sends the outcome. Completions, and releases without a delay, are sent in batches.
+   All other outcomes are sent one at a time.
 4. After a transient error, or if it is unknown whether the request succeeded, the settler retries
    until the message's lease ends. A message counts as settled only when the database or broker has
    confirmed it.

@@ -11,7 +11,7 @@ the start of a request that it sends anyway. There are two cases:
 - A write transaction has not used the cache yet. It sends `SELECT_VERSIONS`, which only reads the
   current version. From then on, it uses the cache of that version.
 
-Both queries also cover the number of the last schema migration, to detect that a newer mqlite has
+Both queries also read which schema migration was applied last, to detect that a newer mqlite has
 changed the tables.
 
 Three classes make up the cache:
@@ -120,7 +120,7 @@ class TransactionCatalogCache:
         self._cache = (
             shared.latest if use_shared_cache else VersionedCatalogCache(catalog_version=None)
         )
-        self._relies_on_cache = False
+        self._has_used_cache = False
         """Whether the transaction has read an entry from `_cache` or added an entry. If so, the
         version of `_cache` must match the database's catalog version."""
         self._version_query_succeeded = False
@@ -131,22 +131,23 @@ class TransactionCatalogCache:
 
     def get_by_name(self, name: str) -> Queue | Topic | None:
         entry = self._cache.get_by_name(name)
-        self._relies_on_cache |= entry is not None
+        self._has_used_cache |= entry is not None
         return entry
 
     def get_queue_by_id(self, id_: int) -> Queue | None:
         entry = self._cache.get_queue_by_id(id_)
-        self._relies_on_cache |= entry is not None
+        self._has_used_cache |= entry is not None
         return entry
 
     def remember(self, entry: Queue | Topic) -> None:
-        # Only a writer adds entries, because its open transaction keeps the catalog from changing.
-        # A reader may have no transaction, so its entry could be newer than the cache's version.
+        # Only a writer adds entries, because its write lock keeps the catalog from changing. Reads
+        # may be sent without BEGIN, so a reader's entry could be newer than the cache's version.
         if not self._read_only:
             self._cache.remember(entry)
-            self._relies_on_cache = True
+            self._has_used_cache = True
 
     def invalidate(self, name: str) -> None:
+        """Call when this transaction changes the named queue or topic."""
         if not self._changed_catalog:
             self._cache = self._cache.copy_with_new_version()
             self._changed_catalog = True
@@ -162,7 +163,7 @@ class TransactionCatalogCache:
     def needs_version_check(self) -> bool:
         """Whether `_CHECK_VERSIONS` must be sent: the transaction has used the cache, and the
         server has not confirmed the version yet."""
-        return self._relies_on_cache and not self._version_query_succeeded
+        return self._has_used_cache and not self._version_query_succeeded
 
     def version_query_for_request(
         self, *, begins_transaction: bool, ends_transaction: bool
@@ -189,8 +190,8 @@ class TransactionCatalogCache:
     def record_version_result(self, row: Row) -> None:
         """Records that the version query has succeeded. Raises SchemaMismatch if a newer mqlite has
         migrated the database."""
-        was_select_versions = not self._relies_on_cache  # `_CHECK_VERSIONS` has no useful result
-        if was_select_versions:
+        if not self._has_used_cache:
+            # The cache is still unused, so the query was `SELECT_VERSIONS`. Adopt its version.
             catalog_version, last_migration = row
             self._cache = self._shared.advance_to(catalog_version, last_migration)
         self._version_query_succeeded = True

@@ -154,10 +154,8 @@ def read_reported_pragmas(connection: sqlite3.Connection) -> dict[str, str | int
 def has_log_reset_bug(version: tuple[int, int, int]) -> bool:
     """Whether this SQLite version has the WAL-reset bug: it can lose pages when two connections
     write and checkpoint."""
-    # The fix is in 3.51.3, and was backported to these two release series. Other earlier series
-    # have no fix, which 1_000_000 expresses as a patch number that is never reached.
-    first_fixed_patch = {(3, 44): 6, (3, 50): 7}
-    return version < (3, 51, 3) and version[2] < first_fixed_patch.get(version[:2], 1_000_000)
+    has_backported_fix = (3, 44, 6) <= version < (3, 45, 0) or (3, 50, 7) <= version < (3, 51, 0)
+    return version < (3, 51, 3) and not has_backported_fix
 
 
 def read_pragma(connection: sqlite3.Connection, name: str) -> Any:

@@ -74,7 +74,7 @@ def parse_time_ms(text: str, field: str) -> int:
         raise InvalidArgument(
             f"{field} must be a time of the years 1 to 9999 such as 2030-01-31T08:00:00Z"
         )
-    return to_epoch_ms(time, field, now=0)  # `now` is only for delays
+    return to_epoch_ms(time, field, now=0)  # `now` is ignored for a datetime
 
 
 def format_optional_time(ms: int) -> str:

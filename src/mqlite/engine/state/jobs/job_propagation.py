@@ -11,9 +11,9 @@ A running job can also enqueue *child jobs*, and pause until they have ended. Ca
 cancels its children. Every canceled job can have dependents and children of its own, so the
 functions here call each other recursively.
 
-A job may end inside the application's own PostgreSQL transaction (`IN_APP_TRANSACTION`). Such a
-transaction can stay open for a long time, so it must not lock other jobs. The transaction therefore
-stores a *follow-up*: a row that asks background maintenance to update those jobs after the commit.
+A job may end inside the application's own PostgreSQL transaction; `yield IN_APP_TRANSACTION` is
+then true. That transaction can stay open for long, so it must not lock other jobs. It stores a
+*follow-up* instead: a row that asks background maintenance to update those jobs after the commit.
 
 Each job has a message, which delivers the job to a worker. The two share a sequence number, `seq`.
 The generators here yield SQL for the store to run; see `engine/steps.py`.
@@ -61,10 +61,12 @@ def end_jobs_and_update_dependents(
 ) -> OperationSteps[CanceledMessagesByQueue]:
     """Ends the given jobs, and unblocks or cancels their dependents.
 
-    Jobs that have already ended are skipped. Only `cancel_children` passes `depth`: 1 if these jobs
-    are the children of a canceled job, 2 for its grandchildren, and so on.
+    Jobs that have already ended are skipped. The two mappings hold each job's last attempt and its
+    return value. `depth` is 1 for the children of a canceled job, 2 for its grandchildren, etc.
     """
     ended = yield from job_ending.mark_ended(seqs, ending, error, report_by_seq, result_by_seq)
+
+    # 1. Update the dependents.
     predecessor_ids = [job.job_id for job in ended if job.has_dependents]
     canceled: CanceledMessagesByQueue = {}
     if predecessor_ids and (yield IN_APP_TRANSACTION):
@@ -75,12 +77,14 @@ def end_jobs_and_update_dependents(
         canceled = yield from _cancel_dependents(
             {job_id: _dependent_error(ending, job_id) for job_id in predecessor_ids}
         )
-    # Cancel the children too. A parent pauses while it has unfinished children, so a job that has
-    # never paused has no children to cancel.
+
+    # 2. Cancel the children of canceled jobs. A parent pauses while it has unfinished children, so
+    # a job that has never paused has none.
     if ending == "canceled" and (parent_ids := [job.job_id for job in ended if job.has_paused]):
         _merge_into(canceled, (yield from cancel_children(parent_ids, depth)))
-    # A concurrency or rate limit has a number of *slots*, and each of its jobs needs a slot to run.
-    # `limit_key` names the job's limit. Free the slots of the ended jobs last, for two reasons:
+
+    # 3. Free the jobs' slots. A job needs a *slot* to run under a concurrency or rate limit, which
+    # `limit_key` names. This step comes last, for two reasons:
     # - Freeing a slot locks the limit until the commit, which delays the limit's other jobs.
     # - An enqueue also locks jobs first and limits second. Using the same order avoids deadlocks.
     limit_key_by_seq = {job.seq: job.limit_key for job in ended}
@@ -139,12 +143,23 @@ def recount_predecessors(
     if not (waiting_seqs := [seq for (seq,) in rows]):
         return {}, set()
     locked_messages = yield from job_dependents.lock_messages(waiting_seqs)
-    state_rows = yield Statement(
-        job_dependents.SELECT_PREDECESSOR_STATES, (json.dumps([*locked_messages]),)
-    )
+    cancel_error_by_seq, newly_ended_counts = yield from _check_predecessors([*locked_messages])
+    recounted_rows = yield from job_dependents.subtract_from_waiting_for(newly_ended_counts)
+    canceled = yield from _cancel_with_dependents(cancel_error_by_seq, locked_messages)
+    _merge_into(canceled, (yield from _unblock_if_done_waiting(recounted_rows)))
+    skipped_seqs = {*waiting_seqs} - locked_messages.keys()
+    return canceled, skipped_seqs
 
-    # A job with a failed or canceled predecessor must be canceled. For any other job, subtract the
-    # predecessors that have ended from its stored count of unfinished predecessors (`waiting_for`).
+
+def _check_predecessors(
+    seqs: Sequence[int],
+) -> OperationSteps[tuple[dict[int, str], dict[int, int]]]:
+    """Finds out what must happen to these waiting jobs. Returns two dicts, by sequence number:
+
+    1. The error for each ordinary dependent that has a failed or canceled predecessor.
+    2. For the other jobs, how much to subtract from the stored count of unfinished predecessors.
+    """
+    state_rows = yield Statement(job_dependents.SELECT_PREDECESSOR_STATES, (json.dumps(seqs),))
     cancel_error_by_seq: dict[int, str] = {}
     newly_ended_counts: dict[int, int] = {}
     for seq, newly_ended_count, unsuccessful_predecessor in state_rows:
@@ -153,9 +168,13 @@ def recount_predecessors(
             cancel_error_by_seq[seq] = _dependent_error(ending, predecessor_id)
         elif newly_ended_count:
             newly_ended_counts[seq] = newly_ended_count
-    recounted_rows = yield from job_dependents.subtract_from_waiting_for(newly_ended_counts)
+    return cancel_error_by_seq, newly_ended_counts
 
-    # Cancel the jobs that have an unsuccessful predecessor, and then the dependents of those jobs.
+
+def _cancel_with_dependents(
+    cancel_error_by_seq: Mapping[int, str], locked_messages: Mapping[int, tuple[int, MessageRef]]
+) -> OperationSteps[CanceledMessagesByQueue]:
+    """Cancels the jobs in `cancel_error_by_seq`, and then their dependents."""
     error_by_predecessor_id: dict[str, str] = {}
     if cancel_error_by_seq:
         error_by_predecessor_id = yield from _cancel_one_level(cancel_error_by_seq)
@@ -167,9 +186,7 @@ def recount_predecessors(
         yield from follow_ups.record(follow_ups.UPDATE_DEPENDENTS, error_by_predecessor_id.keys())
     else:
         _merge_into(canceled, (yield from _cancel_dependents(error_by_predecessor_id)))
-    _merge_into(canceled, (yield from _unblock_if_done_waiting(recounted_rows)))
-    skipped_seqs = {*waiting_seqs} - locked_messages.keys()
-    return canceled, skipped_seqs
+    return canceled
 
 
 def cancel_unneeded_failure_handlers(
@@ -201,7 +218,7 @@ def _cancel_dependents(
     """Cancels all direct and indirect dependents of jobs that have just failed or were canceled.
 
     `error_by_predecessor_id` maps each of those jobs to the error that its dependents will get.
-    Failure handlers are updated last, because a failure is what lets them run.
+    Failure handlers are not canceled with the rest. They are updated last, and may then run.
     """
     canceled: CanceledMessagesByQueue = defaultdict(list)
     ended_ids = [*error_by_predecessor_id]
@@ -221,8 +238,9 @@ def _cancel_dependents(
         ended_ids += error_by_predecessor_id.keys()
         levels_canceled += 1
         if error_by_predecessor_id and levels_canceled == _MAX_LEVELS_CANCELED_SINGLY:
-            # One round for each level would be slow for a long chain. If A -> B -> C -> D remains,
-            # extend {A} to {A, B, C, D}. The next round cancels their dependents: B, C and D.
+            # One round for each level would be slow for a long chain. Suppose that A was just
+            # canceled, in the chain A -> B -> C -> D. Treat B, C and D as canceled predecessors
+            # too. The next round cancels the dependents of all four, which are B, C and D.
             error_by_predecessor_id = yield from job_dependents.extend_to_all_dependents(
                 error_by_predecessor_id
             )
@@ -257,7 +275,7 @@ def _unblock_if_done_waiting(
 
     `recounted_rows` is a result of `subtract_from_waiting_for`.
     """
-    phase_by_seq: dict[int, str] = {}
+    phase_by_seq: dict[int, str] = {}  # the jobs to unblock, each with its current state
     handler_seqs = []
     for seq, waiting_for, phase, is_failure_handler in recounted_rows:
         if waiting_for == 0:

@@ -95,8 +95,8 @@ def migrate(
 ) -> tuple[Migration, ...]:
     """Applies the missing migrations in one transaction, and returns them.
 
-    The database role needs the privilege to change the schema only if a migration or the old
-    version trigger is missing.
+    The database role needs the privilege to change the schema only if a migration is missing, or
+    the trigger that restricts older releases.
 
     The command `mqlite copy` copies one database into another. If the command is interrupted, its
     target is incomplete, and this function refuses that target. Set `allow_unfinished_copy` to

@@ -15,6 +15,9 @@ operating system releases when a process ends:
 
 So if a slot file contains a holder id but is not locked, the leases with that id belong to a dead
 process.
+
+`try_lock()` is exclusive by default. On a slot file, `try_lock(shared=True)` serves as a test: it
+fails while the slot's owner is alive.
 """
 
 from __future__ import annotations
@@ -57,6 +60,7 @@ def slot_suffix(slot: int) -> str:
 
 
 def socket_suffix(slot: int) -> str:
+    """Names the socket through which other processes wake the process in this slot."""
     return f"-p{slot}.sock"
 
 
@@ -105,7 +109,7 @@ class ProcessRegistration:
                 state = CompanionFile(self._database, STATE_FILE_SUFFIX)
             except PermissionError:
                 # Another user has created the file, and may be about to set its permissions. If
-                # that does not happen soon, the file may be left over from an ended process.
+                # that does not happen soon, treat the file as a leftover, and try to delete it.
                 if waited_s > _REGISTRATION_STEP_TIMEOUT_S and not self._remove_stale_state_file():
                     raise
             else:
@@ -135,8 +139,8 @@ class ProcessRegistration:
         self._has_exclusive_lock = state_file.try_lock()
         if not self._has_exclusive_lock and not state_file.try_lock(shared=True):
             return False
-        # The exclusive lock does not prove that this process is the first: others may have locked a
-        # state file that has since been deleted. So look for their locks on the slot files too.
+        # The exclusive lock does not prove that this process is the first. If a user has deleted
+        # the state file, running processes still lock the old one. So test the slot files too.
         any_slot_in_use = any(
             not file.try_lock(shared=True) for _, file in iter_slot_files(self._database)
         )
@@ -151,9 +155,9 @@ class ProcessRegistration:
     def register(self, now_ms: int, *, is_only_process: bool) -> None:
         """Takes a slot. Raises OSError.
 
-        `is_only_process` means that no other process has the database open: `is_first_process` is
-        true, and the caller has found no other lock on the database file itself. Any slot files and
-        shared memory are then left over from earlier processes, and are discarded.
+        Pass `is_only_process=True` if `is_first_process` is true and, in addition, no other process
+        has a lock on the database file itself. Any slot files and shared memory are then left over
+        from earlier processes, and are discarded.
         """
         if is_only_process:
             self._remove_slot_files()
@@ -171,7 +175,7 @@ class ProcessRegistration:
             with suppress(OSError):  # on a full disk, the processes work without shared memory
                 self._state_file.write(bytes(SHARED_MEMORY_BYTES))
         is_attached = self._shared_state.attach(self._database)
-        numbers = self._shared_state.numbers
+        numbers = self._shared_state.numbers  # the memory, as an array of integers
         numbers[OPENED_AT] = numbers[OPENED_AT] or now_ms
         # `OTHER_PROCESS_JOINED` says whether several processes have had the database open. Without
         # shared memory, other processes cannot set this flag for us. To be safe, set it now.
@@ -288,8 +292,7 @@ class ProcessRegistration:
                 self._state_file.try_lock() and self._state_file.is_still_at_path
             )
         if self._has_exclusive_lock:
-            # A running process may have locked an earlier state file that has since been deleted.
-            # So also check that no other slot file is locked.
+            # As in `_try_lock_state_file`, the lock is no proof, so test the slot files too.
             others = (file for slot, file in iter_slot_files(self._database) if slot != self.slot)
             self._has_exclusive_lock = all(file.try_lock(shared=True) for file in others)
         return self._has_exclusive_lock

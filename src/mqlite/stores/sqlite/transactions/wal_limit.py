@@ -115,9 +115,11 @@ class _InTransactionWalLimiter:
             _run_pragma(connection, "wal_autocheckpoint = 0")
         self._previous_data_version = data_version
         if now < self._has_other_writers_until:
+            # Automatic checkpoints are unsafe, so use a background thread.
             watch_wal_size(app_connection.database_path)
             checkpoint_large_wals(in_background=True)
         elif now >= self._next_size_check_at:
+            # This connection seems to be the only writer, so SQLite may run the checkpoints.
             self._next_size_check_at = now + _SIZE_CHECK_INTERVAL_S
             if wal_has_reached(wal_path_of(app_connection.database_path), _LARGE_WAL_BYTES):
                 _run_pragma(connection, f"wal_autocheckpoint = {_MQLITE_AUTOCHECKPOINT_PAGES}")
@@ -179,35 +181,38 @@ class _WatchedWal:
         with (
             delay_forks(),
             suppress(sqlite3.Error),
-            # `guard_connection` keeps a read or the write lock during each checkpoint, which
-            # prevents the WAL-reset bug.
+            # To prevent the WAL-reset bug, `guard_connection` keeps a transaction open while
+            # `checkpoint_connection` runs a checkpoint.
             closing(open_extra_writer(location)) as guard_connection,
             closing(open_extra_writer(location)) as checkpoint_connection,
         ):
-            # Run two checkpoints. The first does most of the copying, and the second shows whether
-            # the WAL grew meanwhile. Each call returns the number of frames in the WAL, and the
-            # number of copied frames. Both numbers are -1 if another checkpoint is running.
-            frames_before, _ = checkpoint_without_write_lock(
-                guard_connection, checkpoint_connection
-            )
-            frames_after, copied_frames = checkpoint_without_write_lock(
-                guard_connection, checkpoint_connection
-            )
-            writers_keep_appending = frames_before >= 0 and frames_after > frames_before
-            # An open read transaction can also keep a checkpoint from finishing, and blocking the
-            # writers would not help then. Rule that out: the second checkpoint must have copied at
-            # least the frames that the first one saw.
-            copying_is_unhindered = copied_frames >= frames_before
-            if (
-                writers_keep_appending
-                and copying_is_unhindered
-                and wal_has_reached(wal_path_of(self.database), _BLOCK_WRITERS_AT_BYTES)
-            ):
+            copied_frames, is_outpaced = _checkpoint_twice(guard_connection, checkpoint_connection)
+            if is_outpaced and wal_has_reached(wal_path_of(self.database), _BLOCK_WRITERS_AT_BYTES):
                 _checkpoint_with_write_lock(guard_connection, checkpoint_connection)
             made_progress = copied_frames != self._previous_copied_frames
             if made_progress:
                 self._previous_copied_frames = copied_frames
                 self.next_size_check_at = monotonic() + _SIZE_CHECK_INTERVAL_S
+
+
+def _checkpoint_twice(
+    guard_connection: sqlite3.Connection, checkpoint_connection: sqlite3.Connection
+) -> tuple[int, bool]:
+    """Runs two checkpoints without blocking writers. The first does most of the copying, and the
+    second shows whether the WAL grew meanwhile.
+
+    Returns the number of copied frames, and whether the writers are outpacing the checkpoints.
+    """
+    # Each call returns (frames in the WAL, copied frames), or (-1, -1) during another checkpoint.
+    frames_before, _ = checkpoint_without_write_lock(guard_connection, checkpoint_connection)
+    frames_after, copied_frames = checkpoint_without_write_lock(
+        guard_connection, checkpoint_connection
+    )
+    wal_has_grown = frames_before >= 0 and frames_after > frames_before
+    # If even the old frames remain uncopied, an open read transaction is in the way. Blocking the
+    # writers would not help then.
+    old_frames_are_copied = copied_frames >= frames_before
+    return copied_frames, wal_has_grown and old_frames_are_copied
 
 
 def _checkpoint_with_write_lock(
