@@ -5,8 +5,9 @@ its slot while it waits for the other job. If every slot holds such a waiting jo
 to run the awaited job.
 
 To detect this deadlock, each waiting job keeps writing a *marker*: a short-lived entry in the
-database's key-value store, which says that the job is waiting. Workers list their running jobs in
-their heartbeats. If every slot holds a job that has a marker, `result()` raises an error.
+database's key-value store, which holds the id of the awaited job. Workers list their running jobs
+in their heartbeats. From both, `result()` finds out whether any slot will become free, and raises
+an error if none will.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any, Final
 
-from mqlite.errors import MqliteError, PermissionDenied, Unavailable, Unsupported
+from mqlite.errors import MqliteError, NotFound, PermissionDenied, Unavailable, Unsupported
 from mqlite.receiver.reports import log
 from mqlite.requests import activity, jobs, values
 from mqlite.requests.base import RequestGenerator
@@ -71,8 +72,8 @@ def _wait_unless_deadlocked(
     deadlocked = False
     while not (job.finished or deadlocked):
         # If the check cannot be made, just keep waiting.
-        with suppress(Unavailable, PermissionDenied, Unsupported):
-            yield values.set_value(_marker_key(caller_id), b"", ttl=_MARKER_TTL_S)
+        with suppress(Unavailable, NotFound, PermissionDenied, Unsupported):
+            yield values.set_value(_marker_key(caller_id), awaited_id.encode(), ttl=_MARKER_TTL_S)
             deadlocked = yield from _is_deadlocked(job, caller_id, worker_id)
         # Fetch the job even after finding a deadlock, because it may have finished meanwhile.
         job = yield from jobs.get_job(awaited_id, wait=0 if deadlocked else _CHECK_INTERVAL_S)
@@ -88,25 +89,53 @@ def _wait_unless_deadlocked(
 
 
 def _is_deadlocked(awaited: Job, caller_id: str, worker_id: str) -> RequestGenerator[bool]:
-    """Returns whether marked jobs fill every slot of the workers that serve the awaited job's
-    queue."""
+    """Returns whether the awaited job can never finish.
+
+    It is not enough that waiting jobs fill all slots of its queue. One of them may wait for a job
+    in another queue, and free its slot when that job finishes. So this follows each such wait.
+    """
     workers: list[WorkerInfo] = yield activity.list_workers()
+    unchecked_ids = {awaited.id}
+    checked_ids = set()
+    while unchecked_ids:
+        job_id = unchecked_ids.pop()
+        checked_ids.add(job_id)
+        job = awaited if job_id == awaited.id else (yield from jobs.get_job(job_id))
+        if job.finished:
+            return False
+        next_ids = yield from _awaited_by_slot_holders(job, workers, caller_id, worker_id)
+        if next_ids is None:
+            return False
+        unchecked_ids |= next_ids - checked_ids
+    return True
+
+
+def _awaited_by_slot_holders(
+    job: Job, workers: list[WorkerInfo], caller_id: str, worker_id: str
+) -> RequestGenerator[set[str] | None]:
+    """If waiting jobs fill every slot that could run `job`, returns the ids of the jobs that they
+    wait for. Otherwise returns None, because `job` may still finish."""
     draining = [each for each in workers if each.state == "draining"]
-    # A worker that is shutting down takes no new jobs, but may still finish the awaited one.
-    if any(other.job_id == awaited.id for each in draining for other in each.running):
-        return False
-    serving = [each for each in workers if awaited.queue in each.queues and each.state == "running"]
+    # A worker that is shutting down takes no new jobs, but may still finish this one.
+    if any(other.job_id == job.id for each in draining for other in each.running):
+        return None
+    serving = [each for each in workers if job.queue in each.queues and each.state == "running"]
+    if not serving:
+        return None  # a worker for the queue may start later
+    awaited_ids: set[str] = set()
     for worker in serving:
         other_job_ids = {other.job_id for other in worker.running} - {caller_id}
         # The caller is known to be waiting, so leave out its slot on its own worker.
         other_slots = worker.capacity - 1 if worker.id == worker_id else worker.capacity
         if len(other_job_ids) < other_slots:
-            return False  # a slot is free
+            return None  # a slot is free
         if other_slots > 0:
             markers = yield from values.get_values(map(_marker_key, other_job_ids))
             if len(markers) < other_slots:
-                return False  # some job is not waiting, so its slot will become free
-    return bool(serving)  # a queue that has no worker at all is not deadlocked
+                return None  # some job is not waiting, so its slot will become free
+            # A worker of mqlite 0.3.0 writes empty markers, whose waits cannot be followed.
+            awaited_ids.update(each.data.decode() for each in markers.values() if each.data)
+    return awaited_ids
 
 
 def _marker_key(job_id: str) -> str:
