@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+import msgspec
 import pytest
 
 import mqlite
@@ -189,3 +190,13 @@ def test_a_job_may_be_allowed_to_finish_an_attempt_after_its_ttl(world: World, m
     world.clock.advance(SECOND)
     world.maintain()
     assert states(mq, *jobs) == ["completed", "failed", "failed"]
+
+
+def test_a_step_after_a_failure_handler_waits_for_the_step_before_it(mq: MQ) -> None:
+    mq.create_queue("steps")
+    first, handler, last = (mqlite.job("steps", id=name) for name in ("first", "handler", "last"))
+    mq.enqueue_batch(mqlite.chain(first, msgspec.structs.replace(handler, if_failed=True), last))
+    for expected in ("first", "last"):
+        [message] = mq.receive("steps", max_messages=3)
+        assert message.job_id == expected
+        message.complete()

@@ -265,7 +265,8 @@ def chain(*steps: OutJob | Iterable[OutJob], on_failure: OutJob | None = None) -
             ]
             # The next step must not depend on an `if_failed` job. If nothing fails, that job is
             # canceled, which would cancel the next step too.
-            previous_step_ids = [each.id for each in group if not each.if_failed]
+            if ordinary_ids := [each.id for each in group if not each.if_failed]:
+                previous_step_ids = ordinary_ids
     if on_failure is not None and chained:
         [failure_job] = _validated_job_copies([on_failure], "on_failure")
         all_ids = [each.id for each in chained]
