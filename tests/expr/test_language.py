@@ -99,6 +99,11 @@ def test_valid_dates_are_parsed(source: str, text: str) -> None:
     assert run(f"{source}.String()") == text
 
 
+def test_go_string_quotes_a_zone_as_go_does() -> None:
+    text = run('date("2024-01-02").In(timezone("Asia/Tokyo")).GoString()')
+    assert text == 'time.Date(2024, time.January, 2, 9, 0, 0, 0, time.Location("Asia/Tokyo"))'
+
+
 @pytest.mark.parametrize(
     "source",
     [

@@ -122,7 +122,7 @@ def _format_as_go_source(time: Time) -> str:
     arguments = ", ".join(map(str, date_fields + time_fields))
     if time.zone.name in ("UTC", "Local"):
         return f"time.Date({arguments}, time.{time.zone.name})"
-    return f"time.Date({arguments}, time.Location({time.zone.name!r}))"
+    return f'time.Date({arguments}, time.Location("{time.zone.name}"))'
 
 
 _TIME_METHODS: dict[str, Method] = {
