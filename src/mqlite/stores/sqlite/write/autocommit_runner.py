@@ -6,7 +6,7 @@ steps. Two kinds of operation need no transaction:
 - An operation that only reads.
 - A *send*, which adds messages to a queue, if a single INSERT writes all of its data.
 
-If an operation turns out to need more, this runner raises `NeedsTransaction`. The caller then runs
+If an operation turns out to need more, this runner raises `CannotAutocommit`. The caller then runs
 the operation again in a transaction.
 """
 
@@ -39,7 +39,7 @@ because they read only queues, topics and subscriptions (the *catalog*), and the
 change to the catalog."""
 
 
-class NeedsTransaction(Exception):
+class CannotAutocommit(Exception):
     """The operation must run in a transaction. Nothing was written."""
 
 
@@ -73,7 +73,7 @@ class AutocommitRunner(SqliteRunner):
         self.is_send = False
         """Whether the current operation is a send. The caller sets this before each run."""
         # Refuse every write that reaches the base class. A send's INSERT does not reach it.
-        self.before_write = _raise_needs_transaction
+        self.before_write = _refuse_autocommit
         self._handlers[InsertSingleMessage] = self._insert_single_message
         self._sqlite_name_cache = name_cache
         self._has_trigger = False
@@ -81,19 +81,19 @@ class AutocommitRunner(SqliteRunner):
     def _call_before_write_once(self) -> NoReturn:
         """Refuses the write. The inherited method would also clear `before_write`, and so let the
         writes of later operations through."""
-        raise NeedsTransaction
+        raise CannotAutocommit
 
     def _execute_statement(self, step: Statement) -> list[Row]:
         if self.is_send and step.sql not in _QUEUE_LOOKUPS:
-            raise NeedsTransaction
+            raise CannotAutocommit
         return super()._execute_statement(step)
 
     def _execute_final_statement(self, step: FinalStatement) -> Any:
         """Runs an operation's final statement if it is a send's INSERT, and returns the new row
-        ids. Raises NeedsTransaction for any other statement."""
+        ids. Raises CannotAutocommit for any other statement."""
         insert = step.step  # a `FinalStatement` wraps the actual step
         if not isinstance(insert, Insert) or not self.is_send or len(insert.rows) > MAX_INSERT_ROWS:
-            raise NeedsTransaction
+            raise CannotAutocommit
         row_count = len(insert.rows)
         sql = autocommit_send.insert_if_catalog_current(insert.into.text, insert.values, row_count)
         values = insert.rows[0] if row_count == 1 else chain.from_iterable(insert.rows)
@@ -126,7 +126,7 @@ class AutocommitRunner(SqliteRunner):
             )
         except sqlite3.IntegrityError:
             # A job with this id already exists. Dealing with that takes more than one statement.
-            raise NeedsTransaction from None
+            raise CannotAutocommit from None
         if self._connection.total_changes == changes_before:
             raise StaleNameCache
         [(seq, is_first_in_group)] = self.execute(autocommit_send.SELECT_TRIGGER_RESULT).fetchall()
@@ -137,5 +137,5 @@ class AutocommitRunner(SqliteRunner):
         return int(seq)
 
 
-def _raise_needs_transaction() -> NoReturn:
-    raise NeedsTransaction
+def _refuse_autocommit() -> NoReturn:
+    raise CannotAutocommit

@@ -51,7 +51,7 @@ from mqlite.stores.sqlite.processes.shared_memory import OTHER_PROCESS_JOINED, W
 from mqlite.stores.sqlite.runner import SqliteRunner
 from mqlite.stores.sqlite.write.autocommit_runner import (
     AutocommitRunner,
-    NeedsTransaction,
+    CannotAutocommit,
     StaleNameCache,
 )
 from mqlite.stores.sqlite.write.disk_full_recovery import DiskFullRecovery
@@ -308,7 +308,7 @@ class Committer:
                 self._name_cache.clear()
                 self.rollback()
                 continue
-            except NeedsTransaction:
+            except CannotAutocommit:
                 self.rollback()
                 return NEEDS_TRANSACTION  # type: ignore[no-any-return]
             except sqlite3.Error as error:
