@@ -186,7 +186,8 @@ def end_by_sql(mq: mqlite.Embedded, end: str) -> None:
 
 
 def test_commit_or_rollback_by_sql_is_detected(mq: mqlite.Embedded) -> None:
-    for end in ("/* hidden */ COMMIT", "-- hidden\nROLLBACK"):
+    # A nested comment hides a statement from the check before it runs.
+    for end in ("/* /* */ -- */\nCOMMIT", "/* /* */ -- */\nROLLBACK"):
         with pytest.raises(mqlite.TransactionClosed):
             end_by_sql(mq, end)
     mq.send("q", b"free")
