@@ -81,18 +81,10 @@ class ThroughputEstimator:
         """
         is_first_call = not self.has_sampled
         traffic_by_time = self._consume_traffic(traffic, queue_ids_by_name, now) if traffic else {}
-        counts_by_time = self._estimate_past_samples(traffic_by_time, now)
-
+        counts_by_time = self._estimate_past_samples(traffic_by_time, now) if is_first_call else {}
         counter_growth = self._take_counter_growth(event_totals)
-        if is_first_call and now - self._counters_started_at > 2 * SAMPLE_INTERVAL_MS:
-            # The counters have run for several minutes, and do not record when an event happened.
-            # Putting all their events into one sample would show a false peak, so ignore them.
-            counter_growth.clear()
-        # Avoid counting an event twice. If the counters were already running during a past minute,
-        # the events of that minute are both in its reconstructed sample and in `counter_growth`.
-        for sample_time, counts in counts_by_time.items():
-            if sample_time > self._counters_started_at:
-                counter_growth -= counts
+        if is_first_call:
+            counter_growth = self._without_past_events(counter_growth, counts_by_time, now)
         counts_by_time[now] = self._estimate_next_sample(
             traffic_by_time.get(now, _TrafficCounts()), from_counters=counter_growth
         )
@@ -101,8 +93,7 @@ class ThroughputEstimator:
     def _estimate_past_samples(
         self, traffic_by_time: Mapping[int, _TrafficCounts], now: int
     ) -> dict[int, _MetricCounts]:
-        """Reconstructs the samples before `now` from the traffic alone. After the first call of
-        `take_samples`, all traffic is assigned to `now`, so the result is empty."""
+        """Reconstructs the samples before `now` from the traffic alone."""
         oldest_time = min(traffic_by_time, default=now)
         counts_by_time: dict[int, _MetricCounts] = {}
         for sample_time in range(oldest_time, now, SAMPLE_INTERVAL_MS):
@@ -111,16 +102,31 @@ class ThroughputEstimator:
             )
         return counts_by_time
 
+    def _without_past_events(
+        self, from_counters: _MetricCounts, past_samples: Mapping[int, _MetricCounts], now: int
+    ) -> _MetricCounts:
+        """Takes all events that the counters have seen since they started, and returns those that
+        belong in the sample for `now`."""
+        if now - self._counters_started_at > 2 * SAMPLE_INTERVAL_MS:
+            # The counters have run for several minutes, and do not record when an event happened.
+            # Putting all their events into one sample would show a false peak, so ignore them.
+            return Counter()
+        for sample_time, counts in past_samples.items():
+            if sample_time > self._counters_started_at:
+                # The counters were running in that minute, so they include its events too.
+                from_counters = from_counters - counts
+        return from_counters
+
     def _consume_traffic(
         self, traffic: Traffic, queue_ids_by_name: Mapping[str, int], now: int
     ) -> dict[int, _TrafficCounts]:
         """Returns the traffic grouped by sample time, and remembers where the next read starts."""
-        is_first_traffic = self.traffic_position is None
+        covers_past_day = self.traffic_position is None  # true of the first successful read
         self.traffic_position = traffic.position
-        if is_first_traffic and self.has_sampled:
-            # The first traffic covers the whole past day, but it has come too late, so discard it.
-            # Samples exist already, and the history cannot insert minutes before them. Putting a
-            # day of events into the current sample instead would show a false peak.
+        if covers_past_day and self.has_sampled:
+            # Earlier calls had no traffic, and took their samples without it. Discard the day's
+            # events: the history cannot insert minutes before existing samples, and putting them
+            # all into the current sample would show a false peak.
             return {}
         return _group_by_sample_time(
             traffic, queue_ids_by_name, now, spread_over_minutes=not self.has_sampled
@@ -181,7 +187,10 @@ def _group_by_sample_time(
     grouped: dict[int, _TrafficCounts] = defaultdict(_TrafficCounts)
 
     def sample_for(minute_start: int) -> _TrafficCounts:
-        return grouped[min(minute_start + SAMPLE_INTERVAL_MS, now) if spread_over_minutes else now]
+        if not spread_over_minutes:
+            return grouped[now]
+        minute_end = minute_start + SAMPLE_INTERVAL_MS
+        return grouped[min(minute_end, now)]
 
     existing_ids = set(queue_ids_by_name.values())
     row_counts_by_metric = {

@@ -1,8 +1,11 @@
 """A base class for context managers whose cleanup runs even if Ctrl-C arrives at the worst moment.
 
-A signal handler can raise an exception, an *interrupt*, on entry to any Python function. That
-includes `__exit__`, whose cleanup is then skipped. The class here relies on CPython's reference
-counting instead: the cleanup is in a generator, and a generator is closed when it is freed.
+A signal handler can raise an exception, an *interrupt*, on entry to any Python function. If that
+function is `__exit__`, an ordinary context manager never cleans up.
+
+So the class here keeps the cleanup in a generator, which only the `with` statement keeps alive.
+CPython frees the generator when the statement ends, even after an interrupt. Freeing a generator
+closes it, which runs its `finally` blocks.
 """
 
 from __future__ import annotations
@@ -22,18 +25,20 @@ class _ExitDescriptor:
 
     This works because a `with` statement looks up `__exit__` before it calls `__enter__`:
 
-    1. It looks up `__exit__`. `__get__` creates the generator, and returns an exit function that
-       holds the only strong reference to it.
-    2. It calls `__enter__`, which finds the generator through a weak reference and starts it.
-    3. It calls the exit function, which finishes the generator. If an interrupt prevents that, the
-       statement still drops the function, and CPython closes the generator.
+    1. The statement looks up `__exit__`. `__get__` creates the generator, and returns an exit
+       function that holds the only strong reference to the generator.
+    2. The statement calls `__enter__`, which starts the generator through a weak reference.
+    3. After its body, the statement calls the exit function, which finishes the generator. If an
+       interrupt prevents that, the statement still discards the function, and so frees the
+       generator.
+
+    Without a `with` statement, `__enter__` creates the generator itself. It pushes the generator
+    onto the stack `_explicitly_entered`, from which the exit function pops it.
     """
 
     def __get__(
         self, manager: InterruptSafeContextManager[Any] | None, _: type
     ) -> Callable[..., None]:
-        # The first two cases are for use without a `with` statement. `__enter__` then creates the
-        # generator and appends it to `_explicitly_entered`, and the exit function pops it.
         if manager is None:
             # An ExitStack looks `__exit__` up on the class, and passes the instance later.
             return lambda manager, *exc_info: _finish_generator(
@@ -42,12 +47,12 @@ class _ExitDescriptor:
         if manager._explicitly_entered:
             # `__enter__` was called by hand, and has already started a generator.
             return partial(_finish_generator, manager._explicitly_entered.pop)
-        # The normal case: step 1 above.
+        # A `with` statement is being entered: step 1 above.
         generator = manager._enter_and_exit()
         manager._pending_generator = ref(generator)
         exit_function: Any = partial(_finish_generator, manager._pending_generator)
-        # Keep the generator alive for exactly as long as the exit function. Do not pass it as an
-        # argument: an interrupt's traceback would keep arguments alive, and so delay the cleanup.
+        # This attribute is never read: it is the strong reference. If the generator were an
+        # argument instead, an interrupt's traceback would keep it alive, and delay the cleanup.
         exit_function.generator = generator
         return exit_function  # type: ignore[no-any-return]
 

@@ -72,7 +72,7 @@ class Child:
         self._batches_by_slot: dict[int, ChildBatch] = {}
         """The batches whose outcomes the child has not reported yet, by slot index."""
         self._retired = False
-        """Whether this child starts no more handlers, because it is to be replaced or stopped."""
+        """Whether this child refuses new batches, because it will be replaced or stopped."""
         self._last_measured_memory_bytes = 0
         self._relayed_logs: queue.SimpleQueue[protocol.LogRecords] = queue.SimpleQueue()
 
@@ -108,8 +108,9 @@ class Child:
         self._executor.listener = self
         self._executor.link = self._link
         self._workers.attach(self)
-        # Allow writing cron schedules again. A child that joins a running worker suspends that
-        # while it loads the application, so that it cannot overwrite a newer release's schedules.
+        # The reconciler writes the application's cron schedules to the database. A child that joins
+        # a running worker suspends it while loading the application, so as not to overwrite the
+        # schedules of a newer release. Loading is now over.
         reconciler.set_suspended(suspended=False)
         self._last_measured_memory_bytes = processes.resident_memory_bytes(os.getpid())
         descriptions = [
@@ -154,6 +155,7 @@ class Child:
         batches = self._batches_by_slot
         match frame:
             case protocol.StartJobs(queue_name, encoded_batches, worker_stamp):
+                # The stamp holds the worker's id, and its clock's offset from the database's time.
                 self._handlers_by_queue[queue_name].lane.worker_stamp = worker_stamp
                 self._executor.start(
                     [
@@ -215,13 +217,14 @@ class Child:
 
     def _interrupt_after_timeout(self, batch: ChildBatch) -> None:
         """Interrupts a handler, and tells the supervisor where it hangs."""
-        if self._executor.is_starved(batch):  # another task blocks the event loop
+        # An async handler may have timed out only because another task blocks the event loop.
+        if self._executor.is_starved(batch):
             self._shared_slots.mark_event_loop_blocked(batch.slot_index)
         blocker = self._describe_event_loop_blocker(batch)
         error = self._executor.timeout_error(batch)
         details = describe_failure(error, with_traceback=batch.lane.settings.tracebacks)
         batch.forced_error = error  # the attempt now fails, whatever the handler returns
-        self._executor.interrupt(batch)
+        self._executor.interrupt(batch)  # also forbids the handler to settle its messages
         self._link.send(protocol.TimeoutLocation(batch.slot_index, details, blocker))
 
     def _describe_event_loop_blocker(self, batch: ChildBatch) -> str:
@@ -263,9 +266,9 @@ class Child:
         batch.ended_at = _clock.elapsed()
         timed_out = batch.forced_error is not None
         if timed_out:
-            # The timeout marked the claims as "taken", so that the handler could not settle them.
-            # Remove that mark until `submit_outcomes`. Otherwise the executor would treat the
-            # claims as lost, and would not log the timeout or pass it to `on_error`.
+            # The executor is about to log the timeout and pass it to `on_error`, but it skips lost
+            # claims. These claims look lost, because interrupting the handler has set their flag
+            # `taken_from_handler`. So clear that flag; `_hand_over_claims` sets it again.
             for claim in batch.claims:
                 claim.set_taken_from_handler(taken=False)
         return True
@@ -287,24 +290,20 @@ class Child:
             # If the handler has settled the message itself, count the outcome that it chose.
             final_outcome = claim.outcome if claim.settled else outcome
             batch.lane.reporter.increment_count(final_outcome.counted_as)
-
-        timed_out = batch.forced_error is not None
+        _hand_over_claims(batch)
+        self._send_report(batch, report)
         for claim in batch.claims:
-            claim.set_taken_from_handler(taken=timed_out)  # `end_attempt` removed this mark
-            # From now on, only the supervisor may settle the message. A thread that the handler
-            # left running must not, because the slot will be reused for another batch.
-            claim.hand_over_to_supervisor()
+            claim.clear_references()
 
-        # If the handler succeeded and returned no result, the child can report that through shared
-        # memory instead of sending a frame. This works only while the supervisor polls that memory.
+    def _send_report(self, batch: ChildBatch, report: protocol.ToSupervisor) -> None:
+        """Sends the report as a frame, unless it can be written to the batch's slot instead. That
+        works only for a success without a result, and only while the supervisor polls the slots."""
         fits_in_slot = type(report) is protocol.MessageCompleted and report.result is None
         reported_in_shared_memory = fits_in_slot and self._shared_slots.try_report_completion(
             batch.slot_index, batch.ended_at
         )
         if not reported_in_shared_memory:
             self._link.send(report)
-        for claim in batch.claims:
-            claim.clear_references()
 
     def _build_report(
         self, batch: ChildBatch, outcomes: Sequence[tuple[Claim, Outcome]]
@@ -320,27 +319,17 @@ class Child:
         is_plain_success = isinstance(outcome, Complete) and claim.state is ClaimState.HELD
         if is_plain_success and not needs_full_report:
             return protocol.MessageCompleted(batch.slot_index, batch.ended_at, _result_bytes(claim))
-        results = []
-        for claim, outcome in outcomes:
-            _, lock_token = claim.lease
-            results.append(
-                protocol.MessageOutcome(
-                    lock_token,
-                    encode_outcome(outcome),
-                    _result_bytes(claim),
-                    claim.reply,
-                    claim.exception_details,
-                )
-            )
-        # Find out whether the handler has left threads running. Compare the thread counts only if
-        # this child has no other batch, because another handler could have started the new threads.
-        has_new_threads = (
-            not self._batches_by_slot and threading.active_count() > batch.thread_count_at_start
-        )
-        left_threads_running = bool(batch.pending_thread_calls or has_new_threads)
+        results = [_to_message_outcome(claim, outcome) for claim, outcome in outcomes]
         return protocol.AttemptEnded(
-            batch.slot_index, batch.ended_at, results, left_threads_running
+            batch.slot_index, batch.ended_at, results, self._has_left_threads_running(batch)
         )
+
+    def _has_left_threads_running(self, batch: ChildBatch) -> bool:
+        """Whether the batch's handler, which has ended, still has work running in other threads."""
+        # If this child has other batches, their handlers could have started any new threads.
+        was_only_batch = not self._batches_by_slot
+        has_new_threads = was_only_batch and threading.active_count() > batch.thread_count_at_start
+        return bool(batch.pending_thread_calls or has_new_threads)
 
     def stop_with_error(self, error: BaseException) -> None:
         self._retire(f"a handler raised {describe_exception(error)}")
@@ -381,6 +370,26 @@ def _mark_claim_lost(batch: Batch, lost_token: str, *, canceled: bool) -> None:
             claim.cancel()
         else:
             claim.mark_lost()
+
+
+def _hand_over_claims(batch: Batch) -> None:
+    """Lets only the supervisor settle the messages from now on. A thread that the handler left
+    running must not settle them, because the slot will be reused for another batch."""
+    timed_out = batch.forced_error is not None
+    for claim in batch.claims:
+        claim.set_taken_from_handler(taken=timed_out)  # restores what `end_attempt` cleared
+        claim.hand_over_to_supervisor()
+
+
+def _to_message_outcome(claim: Claim, outcome: Outcome) -> protocol.MessageOutcome:
+    _, lock_token = claim.lease
+    return protocol.MessageOutcome(
+        lock_token,
+        encode_outcome(outcome),
+        _result_bytes(claim),
+        claim.reply,
+        claim.exception_details,
+    )
 
 
 def _result_bytes(claim: Claim) -> bytes | None:

@@ -75,7 +75,7 @@ _MIN_EXPIRY: Final = "?1"
 _MAX_EXPIRY: Final = "?2"
 _HIGHEST_COUNTED_SEQ: Final = "?3"  # earlier reads have counted the sends up to this `seq`
 _MAX_RECEIPTS: Final = "?4"
-_SPACE: Final = "?5"  # always b" "
+_SPACE: Final = "?5"  # always b" ", the separator in a receipt's `digest`
 
 # A receipt has no column for the queue id. But in the receipt of a completion, the column `digest`
 # starts with the queue id and a space, as in "42 abc...". These branches of an SQL CASE extract the
@@ -85,20 +85,25 @@ _QUEUE_ID_CASES: Final = " ".join(
     for digits in range(1, 13)
 )
 _COMPLETION_RECEIPTS: Final = f"""
-        SELECT seq, expires_at, CASE {_QUEUE_ID_CASES} END AS queue,
-               (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = newest.seq) AS job
+        SELECT seq, expires_at, CASE {_QUEUE_ID_CASES} END AS queue_id_digits,
+               (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = newest.seq) AS has_job
           FROM (SELECT seq, digest, expires_at FROM mqlite_receipts
                  ORDER BY seq DESC LIMIT {_MAX_RECEIPTS}) AS newest
          WHERE expires_at BETWEEN {_MIN_EXPIRY} AND {_MAX_EXPIRY} AND length(digest) > 16"""
 """Selects the receipts of the completions in a time range. Other operations leave receipts too, but
-their `digest` is only 16 bytes long. `job` is NULL if the message did not belong to a job."""
+their `digest` is only 16 bytes long. `has_job` is 1 for the message of a job, otherwise NULL."""
 SELECT_RECEIPTS: Final = Sql.no_lock(f"""
-    SELECT queue, (expires_at - {RECEIPT_LIFETIME_MS}) / {MINUTE_MS}, count(*),
-           count(CASE WHEN expires_at = {_MAX_EXPIRY} THEN 1 END),
-           count(CASE WHEN seq > {_HIGHEST_COUNTED_SEQ} AND job IS NULL THEN 1 END), max(seq) FROM ({_COMPLETION_RECEIPTS}) AS completions
+    SELECT queue_id_digits,
+           (expires_at - {RECEIPT_LIFETIME_MS}) / {MINUTE_MS} AS epoch_minute,
+           count(*) AS completed,
+           count(CASE WHEN expires_at = {_MAX_EXPIRY} THEN 1 END) AS completed_in_final_ms,
+           count(CASE WHEN seq > {_HIGHEST_COUNTED_SEQ} AND has_job IS NULL THEN 1 END)
+               AS not_yet_counted_as_sent,
+           max(seq) AS highest_seq
+      FROM ({_COMPLETION_RECEIPTS}) AS completions
      GROUP BY 1, 2
 """)
-"""Counts completions by queue and minute. `_CompletionRow` names the six columns. A receipt stores
+"""Counts completions by queue and minute. `_CompletionRow` explains the columns. A receipt stores
 only its expiry time, so the time of the completion is that minus the receipt's lifetime."""
 
 
@@ -106,8 +111,8 @@ class _CompletionRow(NamedTuple):
     """A row of `SELECT_RECEIPTS`: the completions of one queue in one minute."""
 
     queue_id_digits: bytes | None
-    minute: int
-    """Minutes since the epoch."""
+    """The queue id as text, such as b"42"."""
+    epoch_minute: int
     completed: int
     completed_in_final_ms: int
     """How many of the completions happened in the last millisecond of the time range.
@@ -144,6 +149,7 @@ class TrafficPosition(NamedTuple):
     completed_in_final_ms: Counter[int]
     """The completions in the millisecond `read_at` that have been counted, by queue id."""
     attempt_totals: dict[task_history.TaskKey, AttemptTotals]
+    """The totals that workers had reported at `read_at`, by queue name and task name."""
 
 
 class Traffic(NamedTuple):
@@ -183,13 +189,9 @@ def read_traffic_since(
     )
     completions = _completions_with_queue_id(receipt_rows)
     completed, completed_in_final_ms = _count_completions(completions, previous)
-    # A completed message without a job has no row left with its send time, so it counts as sent
-    # in the minute of its completion.
-    sent_and_completed_rows = [
-        (queue_id, row.minute, row.not_yet_counted_as_sent, row.highest_seq)
-        for queue_id, row in completions
-    ]
-    sent, highest_seq = _sum_by_minute([*sent_and_completed_rows, *job_rows, *message_rows])
+    sent, highest_seq = _sum_by_minute(
+        [*_sends_from_receipts(completions), *job_rows, *message_rows]
+    )
     failed, highest_failure_id = _sum_by_minute(failure_rows)
 
     attempt_totals = yield from _read_attempt_totals()
@@ -225,7 +227,7 @@ def _count_completions(
     by_minute: CountsByMinute = defaultdict(Counter)
     in_final_ms: Counter[int] = Counter()
     for queue_id, row in completions:
-        by_minute[row.minute * MINUTE_MS][queue_id] += row.completed
+        by_minute[row.epoch_minute * MINUTE_MS][queue_id] += row.completed
         in_final_ms[queue_id] += row.completed_in_final_ms
     if previous:
         # The two reads overlap by one millisecond, so subtract what the previous one counted.
@@ -234,9 +236,18 @@ def _count_completions(
     return by_minute, in_final_ms
 
 
+def _sends_from_receipts(completions: list[tuple[int, _CompletionRow]]) -> list[Row]:
+    """Returns rows like those of `SELECT_JOBS`, for the sent messages of which only a receipt is
+    left. Their send time is lost, so they count as sent in the minute of their completion."""
+    return [
+        (queue_id, row.epoch_minute, row.not_yet_counted_as_sent, row.highest_seq)
+        for queue_id, row in completions
+    ]
+
+
 def _sum_by_minute(rows: list[Row]) -> tuple[CountsByMinute, int]:
-    """Adds up rows of the shape that `SELECT_JOBS` returns. Also returns the highest sequence
-    number or id that they count, or 0 if there are no rows."""
+    """Adds up rows of the form `(queue id, minute, count, highest seq or failure id)`. Also returns
+    the maximum of the last column, or 0 if there are no rows."""
     counts: CountsByMinute = defaultdict(Counter)
     highest_seq_or_id = 0
     for queue_id, minute, count, highest_in_row in rows:

@@ -38,15 +38,17 @@ RESTART_FATAL_GATHERS: Final = Sql.write(f"""
      WHERE {_IS_FATAL_WAIT_OF_JOBS} AND kind = 'gather' RETURNING job_id, id, children
 """)
 SELECT_FAILED_CHILDREN: Final = Sql.no_lock("""
-    SELECT a.queue_id, a.job_id, a.seq
-      FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-     WHERE d.job_id = ?1 AND d.place >= ?2 AND d.place < ?3 AND a.phase || '' = 'failed'
+    SELECT child.queue_id, child.job_id, child.seq
+      FROM mqlite_dependencies AS link
+     CROSS JOIN mqlite_jobs AS child ON child.job_id = link.after_id
+     WHERE link.job_id = ?1 AND link.place >= ?2 AND link.place < ?3
+       AND child.phase || '' = 'failed'
 """)
 """Selects the failed children of one gather.
 
-A row of `mqlite_dependencies` links a parent (`job_id`) to one child (`after_id`). A parent can
-have several gathers, so the column `place` tells their rows apart: the children of one gather have
-consecutive numbers. The query reads the rows of the parent `?1` with `?2 <= place < ?3`.
+A row of `mqlite_dependencies` links a parent (`job_id`) to one child (`after_id`). The column
+`place` numbers the parent's links, and each gather of that parent has its own range of numbers.
+Parameters: the parent's id, and the start and end of the gather's range.
 
 Appending `|| ''` to `phase` keeps the database from using an index on that column, which would be
 slower here.
@@ -58,6 +60,11 @@ def reset_fatal_waits(job_ids: Collection[str]) -> OperationSteps[dict[int, dict
     as `{queue id: {job id: sequence number}}`."""
     job_ids_json = json.dumps([*job_ids])
     yield from _undo_fatal_timeouts(job_ids_json)
+    return (yield from _restart_fatal_gathers(job_ids_json))
+
+
+def _restart_fatal_gathers(job_ids_json: str) -> OperationSteps[dict[int, dict[str, int]]]:
+    """Makes these jobs wait for their children again, and returns the children that failed."""
     gathers = yield Statement(RESTART_FATAL_GATHERS, (job_ids_json,))
     failed_children: dict[int, dict[str, int]] = defaultdict(dict)
     for parent_id, gather_id, child_count in gathers:
@@ -82,9 +89,7 @@ def _undo_fatal_timeouts(job_ids_json: str) -> OperationSteps[None]:
     """
     deleted_waits = yield Statement(DELETE_FATAL_TIMEOUTS, (job_ids_json,))
     for job_id, name, saved_at, count_json in deleted_waits:
-        if not count_json:  # without a count, the fatal timeout was the only one
-            continue
-        caught_timeouts = _parse_timeout_count(count_json) - 1
+        caught_timeouts = _parse_timeout_count(count_json) - 1  # all but the fatal one
         if caught_timeouts > 0:
             fatal = 0
             value = b"%d" % caught_timeouts
@@ -93,8 +98,8 @@ def _undo_fatal_timeouts(job_ids_json: str) -> OperationSteps[None]:
             )
 
 
-def _parse_timeout_count(count_json: bytes) -> int:
-    """Returns the number of timeouts in the `value` column of a wait. A JSON value that is not an
-    integer means one timeout."""
-    count = json.loads(count_json)
+def _parse_timeout_count(count_json: bytes | None) -> int:
+    """Returns how often a wait has timed out, given its `value` column. If the column holds no
+    integer, the wait has timed out once."""
+    count = json.loads(count_json) if count_json else None
     return count if isinstance(count, int) else 1

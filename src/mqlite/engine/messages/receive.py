@@ -9,6 +9,7 @@ can make messages ready, so a claim may run the follow-ups that are due.
 
 The generators yield steps for the store (the database backend) to run, and get each result back. A
 step can be a SQL statement, a question such as `GET_TIME`, or a notice such as `MessagesReady`.
+Wrapping a statement in `FinalStatement` lets the store commit in the same round trip.
 """
 
 from __future__ import annotations
@@ -108,8 +109,9 @@ def claim(
     - `remote`: the receiver is an HTTP client, so its leases outlive this process.
     - `for_worker`: the receiver is a job worker. Its leases stay valid after their deadline, until
       maintenance reclaims them.
-    - `max_last_deliveries`: how many messages of the batch may be on their *last delivery*, that
-      is, the final attempt that the queue's `max_delivery_count` allows.
+    - `max_last_deliveries`: how many messages of the batch may be on their *last delivery*: the
+      final one that the queue's `max_delivery_count` allows. If the receiver crashes, these
+      messages get no further chance. None means any number.
     - `served_queues`: all the queues that the receiver reads, if it reads several. When jobs in
       different queues share a concurrency or rate limit, the claim uses this list to choose a job.
     - `strict_order`: the receiver always tries `served_queues` in the given order.
@@ -137,29 +139,12 @@ def claim(
             yield MessagesReady(queue.id, count=1)
             return claimed
 
-    # Drop `max_last_deliveries` if the queue's settings make it unnecessary. Enforcing it means
-    # leasing a batch and releasing the excess in one transaction, at two extra round trips.
-    if max_last_deliveries is not None and queue.config.max_delivery_count == 1:
-        limit = min(limit, max_last_deliveries)  # every delivery is a last one
-        max_last_deliveries = None
-    elif queue.config.max_delivery_count >= UNLIMITED_DELIVERIES:
-        max_last_deliveries = None  # in practice, no delivery is a last one
-
-    # Expire old messages, and return early if there is nothing to claim.
+    limit, max_last_deliveries = _simplify_limits(queue, limit, max_last_deliveries)
     if queue.is_delivery_paused or not limit:
         return claimed
-    next_expiry_at = yield GetEarliestDueTime(TTL_EXPIRY_DUE)
-    if next_expiry_at <= now:
-        yield from expire_active(queue, now)
-    if (yield RUNS_WITHOUT_WRITE_LOCK):
-        # The store has not taken the write lock yet. Avoid taking it just to poll an empty queue.
-        ready_rows = yield Statement(ANY_READY, (queue.id, now))
-        if not ready_rows:
-            return claimed
-    if (yield FOLLOW_UPS_EXPECTED):
-        # An application's transaction has recently recorded follow-ups. Run them now, because a
-        # program that commits and then claims must see all effects of its commit.
-        yield from follow_up_runner.run_due(wait_for_lock=True).create_steps()
+    may_have_messages = yield from _prepare_queue(queue, now)
+    if not may_have_messages:
+        return claimed
 
     # If the receiver is in this process, the lock token identifies the process. Maintenance can
     # then reclaim the receiver's leases when the process ends.
@@ -168,8 +153,7 @@ def claim(
     if for_worker:
         token = worker_leases.add_worker_mark(token)
     deadline = now + (lease_ms or queue.config.lock_duration_ms)
-    # If no statement follows the one that leases the messages, the store can commit in the same
-    # round trip. Wrapping a statement in `FinalStatement` allows the store to do so.
+    # With `attempt_id` or `max_last_deliveries`, more SQL may run after the loop below.
     lease_is_last_statement = not attempt_id and max_last_deliveries is None
 
     # Take the messages. A try can find nothing although the queue is not empty. In that case,
@@ -213,6 +197,36 @@ def claim(
     if on_claimed is not None:
         on_claimed(claimed)
     return claimed
+
+
+def _simplify_limits(
+    queue: Queue, limit: int, max_last_deliveries: int | None
+) -> tuple[int, int | None]:
+    """Returns an equivalent `(limit, max_last_deliveries)`, with None as the second value if the
+    queue's settings allow that. Enforcing `max_last_deliveries` costs two extra round trips."""
+    if max_last_deliveries is not None and queue.config.max_delivery_count == 1:
+        return min(limit, max_last_deliveries), None  # every delivery is a last one
+    if queue.config.max_delivery_count >= UNLIMITED_DELIVERIES:
+        return limit, None  # in practice, no delivery is a last one
+    return limit, max_last_deliveries
+
+
+def _prepare_queue(queue: Queue, now: int) -> OperationSteps[bool]:
+    """Expires old messages and runs follow-ups, where necessary. Returns False if it is already
+    certain that no message is ready."""
+    next_expiry_at = yield GetEarliestDueTime(TTL_EXPIRY_DUE)
+    if next_expiry_at <= now:
+        yield from expire_active(queue, now)
+    if (yield RUNS_WITHOUT_WRITE_LOCK):
+        # The store has not taken the write lock yet. Avoid taking it just to poll an empty queue.
+        ready_rows = yield Statement(ANY_READY, (queue.id, now))
+        if not ready_rows:
+            return False
+    if (yield FOLLOW_UPS_EXPECTED):
+        # An application's transaction has recently recorded follow-ups. Run them now, because a
+        # program that commits and then claims must see all effects of its commit.
+        yield from follow_up_runner.run_due(wait_for_lock=True).create_steps()
+    return True
 
 
 def _lease_one(
@@ -268,7 +282,8 @@ def _lease_several(
         return
     sort_in_claim_order(rows)
     claimed.extend(map(columns.message_from_row, rows))
-    # SQLite computes this column as it leases each row, so only the last row leased may say false.
+    # Each row says whether another message is ready. On SQLite, the early rows count the rest of
+    # this batch as ready. So messages remain only if every row says so.
     claimed.has_more = all(map(itemgetter(MORE_READY_INDEX), rows))
     claimed.visible_at_by_seq = {row[SEQ_INDEX]: row[VISIBLE_AT_INDEX] for row in rows}
     yield WorkDue(LEASE_EXPIRY_DUE, deadline)
@@ -295,11 +310,12 @@ def _remove_obstacles(
     - A follow-up is due, and the messages become ready only after the follow-up has run.
     """
     check = Statement(SELECT_OBSTACLES, (queue.id, now, limit, now))
-    # If the queue is simply empty, this check ends the claim, so the store may commit with it. Any
-    # further statements might then run in a new transaction.
+    # Usually the queue is simply empty, and this check is the claim's last statement. So let the
+    # store commit with it. If more statements follow after all, they may get a new transaction.
     can_commit = lease_is_last_statement and is_first_try
     [(any_standby, follow_up_id)] = yield (FinalStatement(check) if can_commit else check)
-    has_ready_messages = any_standby is not None  # the SQL gives NULL if no message is ready
+    # `any_standby` is None if no message is ready, and otherwise 1 or 0.
+    has_ready_messages = any_standby is not None
     if any_standby:
         rows = yield Statement(LOCK_NEXT_READY_ROWS, (queue.id, now, limit))
         standby_seqs = [seq for seq, is_standby in rows if is_standby]
@@ -312,7 +328,7 @@ def _remove_obstacles(
     if follow_up_id:
         yield from follow_up_runner.run_due(wait_for_lock=True).create_steps()
     # Retry if this claim has just run follow-ups. Also retry if a message is ready by now, because
-    # another transaction may have run them since the first try.
+    # another transaction may have run the follow-ups since the first try.
     return follow_up_id is not None or has_ready_messages
 
 

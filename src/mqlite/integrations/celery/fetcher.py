@@ -37,6 +37,15 @@ _MAX_BACKOFF_S: Final = 2.0
 _JOIN_TIMEOUT_S: Final = 2.0
 
 
+def _wait_timeout_s(capacity: int, is_claiming_ahead: bool) -> float | None:
+    """Returns how long the fetcher waits for more capacity, or None to wait until it is woken."""
+    if is_claiming_ahead:
+        return SAMPLE_PERIOD_S  # check regularly whether tasks still finish quickly
+    if capacity > 0:
+        return _FULL_BATCH_WAIT_S
+    return None
+
+
 class Fetcher:
     """Claims from a fixed set of queues. The channel replaces its fetcher when that set changes.
 
@@ -99,7 +108,7 @@ class Fetcher:
                 if not is_transient(error):
                     self._on_fatal_error(error)
                     return
-                if not backoff_s:
+                if not backoff_s:  # log only the first failure of an outage
                     logger.warning("cannot receive messages; retrying: %s", error)
                 backoff_s = min(max(backoff_s * 2, _FIRST_BACKOFF_S), _MAX_BACKOFF_S)
                 self._stopped.wait(backoff_s)
@@ -118,32 +127,30 @@ class Fetcher:
             is_claiming_ahead = window.claim_ahead_count > 0
             if self._stopped.is_set():
                 return 0
-            if capacity > 0 and (waited_for_full_batch or capacity >= window.preferred_claim_size):
-                return min(capacity, MAX_RECEIVE_BATCH)
-            if capacity < 0 and not is_claiming_ahead:
-                self._release_surplus(-capacity)
-            waited_for_full_batch = capacity > 0  # after the wait below, a small batch will do
-            if is_claiming_ahead:
-                # Wake up regularly, so that `update_claim_ahead` can stop the claiming ahead if the
-                # tasks have become slow.
-                window.capacity_changed.wait(SAMPLE_PERIOD_S)
-            elif capacity > 0:
-                window.capacity_changed.wait(_FULL_BATCH_WAIT_S)
+            if capacity > 0:
+                if waited_for_full_batch or capacity >= window.preferred_claim_size:
+                    return min(capacity, MAX_RECEIVE_BATCH)
+                waited_for_full_batch = True  # after the wait below, a small batch will do
             else:
-                window.capacity_changed.wait()
+                waited_for_full_batch = False
+                if capacity < 0 and not is_claiming_ahead:
+                    self._release_surplus(-capacity)
+            window.capacity_changed.wait(_wait_timeout_s(capacity, is_claiming_ahead))
 
     def _read_capacity_and_request_wakeup(self) -> int:
         """Returns the free capacity, which is negative if the window holds too many messages.
 
-        Settlements normally wake this thread only once a large batch fits, which may take long. So
-        if the thread is about to wait without a timeout, the very next settlement must wake it.
+        If the window is full and the fetcher is not claiming ahead, the fetcher will wait without a
+        timeout. This method then requests a wakeup at the very next settlement. By default, the
+        window wakes the fetcher only once a large batch fits, which may take long.
         """
         window = self._window
-        # Request the wakeup before the read, or a settlement just after the read would be missed.
+        # Set the flag first, and clear it below if it is not needed. If it were set only after
+        # reading the capacity, a settlement between those two steps would not wake the fetcher.
         window.wake_on_next_settlement = True
         capacity = window.free_capacity
         will_wait_without_timeout = capacity <= 0 and not window.claim_ahead_count
-        window.wake_on_next_settlement = will_wait_without_timeout  # withdraws a needless request
+        window.wake_on_next_settlement = will_wait_without_timeout
         return capacity
 
     def _release_surplus(self, count: int) -> None:
@@ -160,7 +167,7 @@ class Fetcher:
         The queues that have messages take turns. With `strict_order`, this method instead always
         chooses the first queue that has messages.
         """
-        # While claiming ahead, wait only briefly, so that `update_claim_ahead` keeps running.
+        # While claiming ahead, wait only briefly, to notice soon if the tasks have become slow.
         wait = SAMPLE_PERIOD_S if self._window.claim_ahead_count else _LONG_POLL_S
         if len(self._queues) == 1:
             [name] = self._queues

@@ -3,8 +3,9 @@
 The messages for one call of a handler form a `Batch`. Each batch occupies one *slot*, and the
 worker receives messages only for free slots.
 
-A `QueueLane` counts the slots of one queue in one process, and may run `lane.concurrency` handlers
-at once. All the lanes of that process (`lane.group`) together may run `group.max_running` handlers.
+A *lane* (`QueueLane`) counts the slots of one queue in one process. The lanes of a process form a
+*group*. Two limits apply: a lane may run `lane.concurrency` handlers at a time, and the whole group
+may run `group.max_running`.
 
 A lane normally has one slot for each handler that it may run. Fast handlers would then spend most
 of their time waiting for the next receive. So their lane gets extra slots to *prefetch*: to receive
@@ -28,15 +29,14 @@ MAX_UNSETTLED: Final = 2 * MAX_RECEIVE_BATCH
 stops receiving when it has about this many unsettled messages."""
 PREFETCH_WINDOW_MS: Final = 50
 """A lane that prefetches gets one slot for each handler call that ended in the last
-`PREFETCH_WINDOW_MS`. So the lane holds only as many batches as it can finish in about that time.
-The `prefetch` setting caps the extra slots, through the `maxlen` of `lane.recent_end_times`."""
+`PREFETCH_WINDOW_MS`. So the lane holds only as many batches as it can finish in about that time."""
 
 
 def count_idle_handlers(lane: QueueLane) -> int:
     """Returns how many more handlers the lane could start immediately."""
     idle_in_lane = lane.concurrency - lane.slots_in_use
-    idle_in_process = lane.group.max_running - lane.group.slots_in_use
-    return max(min(idle_in_lane, idle_in_process), 0)
+    idle_in_group = lane.group.max_running - lane.group.slots_in_use
+    return max(min(idle_in_lane, idle_in_group), 0)
 
 
 def refresh_capacity(lane: QueueLane, clock: Clock) -> int:
@@ -46,53 +46,63 @@ def refresh_capacity(lane: QueueLane, clock: Clock) -> int:
     slots in use has dropped to that threshold.
     """
     capacity = lane.concurrency
-    must_not_prefetch = (
-        # A *redelivery* is a message that was received before, but not completed. Such a message
-        # may have crashed the process last time. If it does so again, the prefetched messages lose
-        # a delivery too, and a queue delivers each message only a limited number of times.
-        lane.last_response_had_redelivery
-        # Prefetched messages would delay messages that arrive later in a queue of higher priority.
-        or lane.group.has_queue_priorities
-        or lane.queue_seems_empty
-    )
-    if not must_not_prefetch:
-        window_start = clock.elapsed() - PREFETCH_WINDOW_MS
-        while lane.recent_end_times and lane.recent_end_times[0] <= window_start:
-            lane.recent_end_times.popleft()
-        capacity = max(capacity, len(lane.recent_end_times))
+    if _may_prefetch(lane):
+        capacity = max(capacity, _count_recent_calls(lane, clock))
     # Receive again once half of the slots are free, or as soon as a handler would be idle.
     lane.refill_threshold = max(capacity // 2, lane.concurrency - 1)
     return capacity
+
+
+def _may_prefetch(lane: QueueLane) -> bool:
+    if lane.last_response_had_redelivery:
+        # A message has arrived that was delivered before, so it may be one that crashes the
+        # process. A queue delivers each message only a limited number of times, and a crash would
+        # waste one of those deliveries for every prefetched message.
+        return False
+    if lane.group.has_queue_priorities:
+        # Prefetched messages would delay messages that arrive later in a queue of higher priority.
+        return False
+    return not lane.queue_seems_empty
+
+
+def _count_recent_calls(lane: QueueLane, clock: Clock) -> int:
+    """Returns how many handler calls ended in the last `PREFETCH_WINDOW_MS`, and forgets older
+    calls. The lane remembers at most `concurrency + prefetch` calls, which caps its capacity."""
+    window_start = clock.elapsed() - PREFETCH_WINDOW_MS
+    while lane.recent_end_times and lane.recent_end_times[0] <= window_start:
+        lane.recent_end_times.popleft()
+    return len(lane.recent_end_times)
 
 
 def count_reservable_slots(lane: QueueLane, capacity: int, idle_handlers: int) -> int:
     """Returns how many of the lane's `capacity` slots the next receive request may fill."""
     if lane.slots_in_use > lane.refill_threshold:
         return 0
-    # Receive nothing while a message that may be on its last allowed delivery waits to start. If a
-    # newer message started first and crashed the process, the queue would give up on the waiting
-    # message, although that delivery never reached a handler.
+    # `batch_to_start_first` is set if a received message may be on its last allowed delivery.
+    # Receive nothing until that batch has started. Otherwise a newer message could start first and
+    # crash the process, and the waiting message would lose its last chance to run.
     batch_to_start_first = lane.batch_to_start_first
     if batch_to_start_first and batch_to_start_first.began_at is None:
         return 0
-    # Limit the total of running, waiting and unsettled work, because a crash makes the queue
-    # deliver all of it again. After a redelivery, a crash is more likely, so the total is smaller.
-    max_held = lane.concurrency + (0 if lane.last_response_had_redelivery else MAX_UNSETTLED)
+    # After a crash, the queue delivers every running, waiting or unsettled message again. So limit
+    # how many the lane holds, and more strictly if a redelivered message makes a crash more likely.
+    max_held = lane.concurrency
+    if not lane.last_response_had_redelivery:
+        max_held += MAX_UNSETTLED
     usable_slots = min(capacity, max_held - lane.unsettled_count)
     free_slots = max(usable_slots - lane.slots_in_use, 0)
-    may_prefetch = capacity > lane.concurrency
-    return free_slots if may_prefetch else min(free_slots, idle_handlers)
+    has_prefetch_slots = capacity > lane.concurrency
+    return free_slots if has_prefetch_slots else min(free_slots, idle_handlers)
 
 
 def has_prefetched(lane: QueueLane) -> bool:
     """Returns whether the lane has batches that wait for a handler."""
     group = lane.group
-    # Batches wait if the lane or the process uses more slots than it has handlers. But a slot also
-    # counts as in use while it is only reserved for a receive request. So count the batches too.
-    has_more_batches_than_handlers = len(group.batches) > min(lane.concurrency, group.max_running)
-    return has_more_batches_than_handlers and (
-        lane.slots_in_use > lane.concurrency or group.slots_in_use > group.max_running
-    )
+    # Count the batches first. `slots_in_use` alone would mislead, because it includes empty slots
+    # that are reserved for a receive request.
+    if len(group.batches) <= min(lane.concurrency, group.max_running):
+        return False  # there is a handler for every batch
+    return lane.slots_in_use > lane.concurrency or group.slots_in_use > group.max_running
 
 
 def select_prefetched(batches: Sequence[Batch]) -> list[Batch]:

@@ -1,7 +1,8 @@
 """Runs the engine's operations over one connection to PostgreSQL.
 
 An *operation* is a generator that yields steps, such as SQL statements. The base class `Driver`
-passes each step to a handler. This module has the handlers that talk to the server.
+passes each step to a handler. This module has the handlers that talk to the server. They call
+`render`, which translates a statement from SQLite's dialect and reports the locks that it needs.
 
 An operation also yields *effects*: actions that must wait for the commit, such as waking a
 receiver. To *publish* an effect means to carry it out.
@@ -109,8 +110,8 @@ class PostgresRunner(Driver):
         if floors_by_queue is None:
             floors_by_queue = ScanFloorsByQueue()
         self._scanner = FloorScanner(floors_by_queue, schema, run_probe=self._query_raw)
-        """Makes a search for messages to receive start at a *floor*: a position in the index beyond
-        the leftover entries of deleted messages. Runs any other statement unchanged."""
+        """Runs statements. It speeds up those that search for messages to receive, by starting them
+        at the queue's *floor*: the index position after the entries of deleted messages."""
         self._locker = TransactionLocker(self.execute)
         self._may_autocommit = True
         """Whether statements may autocommit. mqlite's SQL needs the isolation level READ COMMITTED,
@@ -151,13 +152,15 @@ class PostgresRunner(Driver):
         transaction.
         """
         self.effects.clear()
+        # `Driver` passes this flag to the operation. If it is set, a send may yield the step
+        # `InsertSingleMessage`, which autocommits. The flag stays set if a transaction begins.
         self.is_outside_transaction = allow_autocommit_send and self._may_autocommit
-        """Whether a send may yield `InsertSingleMessage`, a step that autocommits. This is decided
-        once per operation. To learn whether a transaction is open now, use `in_transaction`."""
         self.in_application_transaction = operation is None
         self.is_safe_to_retry = operation is not None and operation.is_safe_to_retry
         self._read_only = operation is not None and operation.read_only
-        self._async_lease_commit = operation is not None and not self._leases_wait_for_disk
+        self._lease_commit_skips_disk_wait = (
+            operation is not None and not self._leases_wait_for_disk
+        )
         """Whether a commit that only changes leases may return before it is on the disk."""
         self._exclude_other_writers = exclude_other_writers
         self._block_catalog_changes = block_catalog_changes
@@ -165,7 +168,11 @@ class PostgresRunner(Driver):
         self._locker.reset(
             operation=operation, initial_locks=initial_locks, timeout_ms=self._lock_timeout_ms
         )
+        self._has_unpublished_autocommit = False
+        """Whether a write has autocommitted, and its effects have not been published yet."""
+        self._reset_cache_state()
 
+    def _reset_cache_state(self) -> None:
         self._initial_cache = self._shared_cache.latest
         """The shared cache that the operation started with. Its version is the one to check."""
         self._name_cache = self._initial_cache
@@ -177,13 +184,10 @@ class PostgresRunner(Driver):
         self._incremented_version: int | None = None
         """The catalog version that this transaction has written, if any."""
 
-        # These three flags decide whether `run` ends with an extra query for the catalog version.
+        # These three flags are the input of `_check_version_if_result_is_suspect`.
         self._has_used_cache = False
         self._has_contacted_server = False
         self._autocommit_found_no_rows = False
-
-        self._has_unpublished_autocommit = False
-        """Whether a write has autocommitted, and its effects have not been published yet."""
 
     def run(self, operation: Operation[T]) -> T:
         """Returns the operation's result. Raises RestartOperation if the cache was stale."""
@@ -208,6 +212,18 @@ class PostgresRunner(Driver):
             # because a rollback of the new transaction would discard them.
             self._has_unpublished_autocommit = False
             self.publish_autocommitted_effects(self.take_effects())
+        version = self._send_begin()
+        self._autocommit_found_no_rows = False  # `run` need not repeat the version check below
+        if version != self._initial_cache.catalog_version:
+            if self._has_used_cache:
+                self._shared_cache.latest = VersionedNameCache(version)  # an empty cache
+                raise RestartOperation
+            # The operation has not looked at the stale cache yet, so it can simply switch.
+            self._name_cache = self._initial_cache = self._shared_cache.advance_to(version)
+        self._locker.take_initial_locks()
+
+    def _send_begin(self) -> int:
+        """Sends BEGIN, and returns the catalog version, which the same request reads."""
         begin_sql = catalog_version.build_begin_sql(
             self._schema,
             lock_timeout_ms=self._lock_timeout_ms,
@@ -227,14 +243,7 @@ class PostgresRunner(Driver):
             pass
         [(version,)] = self._cursor.fetchall()
         self._has_contacted_server = True
-        self._autocommit_found_no_rows = False  # `run` need not repeat the version check below
-        if version != self._initial_cache.catalog_version:
-            if self._has_used_cache:
-                self._shared_cache.latest = VersionedNameCache(version)  # an empty cache
-                raise RestartOperation
-            # The operation has not looked at the stale cache yet, so it can simply switch.
-            self._name_cache = self._initial_cache = self._shared_cache.advance_to(version)
-        self._locker.take_initial_locks()
+        return int(version)
 
     # Keeping the cache of queues and topics valid.
 
@@ -340,7 +349,7 @@ class PostgresRunner(Driver):
         super()._handle_catalog_change(step)
 
     def _execute_statement(self, step: Statement) -> list[Row]:
-        rendered = render(self._schema, step.sql, self._async_lease_commit)
+        rendered = render(self._schema, step.sql, self._lease_commit_skips_disk_wait)
         if rendered.is_exclusive and not self._exclude_other_writers:
             raise NeedsExclusiveLock  # the operation must run again, with other writers locked out
         if rendered.advisory_key is not None:  # some of the parameters are keys to lock first
@@ -362,8 +371,9 @@ class PostgresRunner(Driver):
             return super()._execute_statements(step)
         parameter_rows = [self._adapt_to_encoding(sql, each.params) for each in step]
         column_types, parameters = Columns.from_rows(parameter_rows)
-        # The combined query loops over arrays, one for each parameter whose value differs between
-        # the statements. If no parameter differs, the query would have nothing to loop over.
+        # A parameter whose value differs between the statements has become an array. For example,
+        # (1, "a") and (2, "a") become ([1, 2], "a"). The combined query loops over the arrays, so
+        # it needs at least one.
         if not any(column_type.is_array for column_type in column_types):
             return super()._execute_statements(step)
         rendered = render(self._schema, sql)
@@ -382,31 +392,38 @@ class PostgresRunner(Driver):
         if self.in_transaction or not self._may_autocommit:
             return super()._execute_final_statement(step)
 
-        # An `Insert` checks the catalog version itself, with `_insert_guard_query`.
         if isinstance(final, Insert):
             if len(final.rows) > _MAX_INSERT_ROWS:
                 return self._insert(final)  # several statements, in a transaction
-            ids = self._insert_rows(final, final.rows, autocommit=True)
-            if not ids:
-                # The cache is stale, or the isolation level is too strict. Before the restart,
-                # `_check_version` replaces the cache or turns autocommit off.
-                self._check_version()
-                raise RestartOperation
-            return ids
-
-        # Any other statement has no such check. If it finds no rows, `run` checks afterwards.
-        rendered = render(self._schema, final.sql, self._async_lease_commit)
+            return self._autocommit_insert(final)
+        rendered = render(self._schema, final.sql, self._lease_commit_skips_disk_wait)
         # Use a transaction if the statement may wait for a lock, because `begin_transaction` sets
         # the lock timeout. `ExecuteMany` needs one too, because it can be several statements.
         if rendered.may_wait_for_row_lock or isinstance(final, ExecuteMany):
             return super()._execute_final_statement(step)
-        parameters = self._adapt_to_encoding(final.sql, final.params)
-        rows = self._scanner.run(final.sql, rendered.sql, parameters, self._query_autocommit)
+        return self._autocommit_statement(final, rendered.sql)
+
+    def _autocommit_insert(self, step: Insert) -> list[int]:
+        """Inserts the rows without a transaction, and returns their ids."""
+        ids = self._insert_rows(step, step.rows, autocommit=True)
+        if not ids:
+            # `_insert_guard_query` has stopped the INSERT: the cache is stale, or the isolation
+            # level is too strict. `_check_version` replaces the cache or turns autocommit off, so
+            # that the restarted operation can succeed.
+            self._check_version()
+            raise RestartOperation
+        return ids
+
+    def _autocommit_statement(self, step: Statement, rendered_sql: str) -> list[Row]:
+        """Runs a statement without a transaction. The statement does not check the catalog version,
+        so if it finds no rows, `run` checks the version afterwards."""
+        parameters = self._adapt_to_encoding(step.sql, step.params)
+        rows = self._scanner.run(step.sql, rendered_sql, parameters, self._query_autocommit)
         if not rows:
             self._autocommit_found_no_rows = True
-        elif final.sql.lock_mode == "write":
-            # The write is committed, and a restart would repeat it. So `run` must not check the
-            # version, even if an earlier statement found no rows.
+        elif step.sql.lock_mode == "write":
+            # Cancel any version check that an earlier statement has requested. The check could
+            # restart the operation, which would repeat this committed write.
             self._autocommit_found_no_rows = False
             self._has_unpublished_autocommit = True
         return rows

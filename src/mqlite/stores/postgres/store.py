@@ -100,6 +100,15 @@ _MIN_POLLED_PASS_INTERVAL_MS: Final = 300_000
 _MIN_OTHER_PASS_INTERVAL_MS: Final = 60_000
 
 
+def _is_simple_send(operation: Operation[Any]) -> bool:
+    """Whether the operation is a send that may need only one INSERT.
+
+    Such a send sets `try_without_write_lock`. Receives and some other operations set that flag too,
+    but their `estimated_bytes` (the amount of data to add) is 0.
+    """
+    return operation.try_without_write_lock and operation.estimated_bytes > 0
+
+
 class PostgresStore(RemoteStore):
     """The `Store` on PostgreSQL. Each operation is a transaction of its own, in READ COMMITTED."""
 
@@ -192,14 +201,15 @@ class PostgresStore(RemoteStore):
         pool.run(work, _SHORT_POOL_WAIT_S)
 
     def start(self, *, prefer_for_maintenance: bool = False) -> None:
-        # A receive does not always check that its cached queue is current. It relies on the poller,
-        # which clears the cache when another process has changed a queue. So poll every second.
+        # Poll every second, even while no caller waits. Receives use cached queue settings, and
+        # rely on the poller to clear that cache when another process has changed a queue.
         self._wakeups.polls_without_waiters = True
         super().start()
 
     def delegate_maintenance(self) -> None:
-        """Leaves periodic maintenance to another process. The poller then runs only to keep
-        `_server_clock` accurate, until `start` is called or a caller waits, as for a message."""
+        """Leaves periodic maintenance to another process, and polls only often enough to keep
+        `_server_clock` accurate. Normal polling resumes after `start`, or once a caller waits for a
+        message or an event."""
         self._wakeups.polls_without_waiters = False
         self._maintenance.runs_at_intervals = False
 
@@ -215,14 +225,13 @@ class PostgresStore(RemoteStore):
         is_interruptible = (
             threading.current_thread() is threading.main_thread() or forks.is_gevent_patched()
         )
-        if operation.try_without_write_lock and operation.estimated_bytes:
-            # Together, these two fields mark a send that may need only one INSERT. Interrupting
-            # such a send leaves nothing to undo.
-            may_run_inline = True
+        if _is_simple_send(operation):
+            may_run_inline = True  # interrupting a single INSERT leaves nothing to undo
         elif is_interruptible:
-            may_run_inline = False
+            may_run_inline = False  # so that interrupting the caller cannot stop it halfway
         else:
-            # With a `merge_spec`, prefer the thread pool, which can batch similar operations.
+            # An operation with a `merge_spec` can be batched with others, but only in the
+            # thread pool.
             may_run_inline = not operation.merge_spec
         if may_run_inline and not self._thread_pool.is_busy:
             # This line means `acquired = lock.acquire(blocking=False)`. In that plain form, a
@@ -244,34 +253,42 @@ class PostgresStore(RemoteStore):
     ) -> T:
         """Runs the operation on a pooled connection, and retries it after conflicts. Unless
         `waits_for_locks` is set, it raises LockContended after a short wait for a lock."""
-
-        def run_with_lock_timeout(connection: Connection) -> T:
-            started = monotonic()
-            if operation.fail_fast_if_locked:
-                lock_timeout_s = _FAIL_FAST_LOCK_WAIT_S
-            elif waits_for_locks:
-                lock_timeout_s = max(deadline - started, _FIRST_LOCK_WAIT_S)
-            else:
-                lock_timeout_s = _FIRST_LOCK_WAIT_S
-            try:
-                return self._run_and_commit(connection, operation, lock_timeout_s)
-            except LockNotAvailable as error:
-                if waits_for_locks:
-                    raise  # this was already the long wait; `with_retries` handles the error
-                if monotonic() - started < lock_timeout_s:
-                    # The runner ends a wait early if it could deadlock. A longer timeout would not
-                    # help, so leave this error to `with_retries` too.
-                    raise
-                # The short wait has run out. Have the thread pool retry with a long wait.
-                raise LockContended from error
+        work = partial(self._run_with_lock_timeout, operation, deadline, waits_for_locks)
 
         def try_once() -> T:
             pool = self._main_connections
             if operation.is_settlement and pool.in_use_count == pool.size:
                 pool = self._settlement_connections
-            return pool.run(run_with_lock_timeout, deadline - monotonic())
+            return pool.run(work, deadline - monotonic())
 
         return failures.with_retries(try_once, deadline, self._storage_meter.record_retry)
+
+    def _run_with_lock_timeout(
+        self,
+        operation: Operation[T],
+        deadline: float,
+        waits_for_locks: bool,
+        connection: Connection,
+    ) -> T:
+        """Chooses how long the operation may wait for a database lock, and runs the operation."""
+        started = monotonic()
+        if operation.fail_fast_if_locked:
+            lock_timeout_s = _FAIL_FAST_LOCK_WAIT_S
+        elif waits_for_locks:
+            lock_timeout_s = max(deadline - started, _FIRST_LOCK_WAIT_S)
+        else:
+            lock_timeout_s = _FIRST_LOCK_WAIT_S
+        try:
+            return self._run_and_commit(connection, operation, lock_timeout_s)
+        except LockNotAvailable as error:
+            if waits_for_locks:
+                raise  # this was already the long wait; `with_retries` handles the error
+            if monotonic() - started < lock_timeout_s:
+                # The runner ends a wait early if it could deadlock. A longer timeout would not
+                # help, so leave this error to `with_retries` too.
+                raise
+            # The short wait has run out. Have the thread pool retry with a long wait.
+            raise LockContended from error
 
     def _run_and_commit(
         self, connection: Connection, operation: Operation[T], lock_timeout_s: float
@@ -289,12 +306,12 @@ class PostgresStore(RemoteStore):
             connection.execute("DISCARD PLANS", prepare=False)
         started = monotonic()
 
-        # Start in the cheapest way: with no extra locks, and for a send that may need only one
-        # INSERT, without BEGIN and COMMIT. The `except` clauses below make the next run stricter.
+        # Start in the cheapest way: take no extra locks, and run a simple send without BEGIN and
+        # COMMIT. The `except` clauses below change these settings for the next run.
         exclude_other_writers = False
         initial_locks = NO_LOCKS
         catalog_conflict_count = 0
-        allow_autocommit_send = operation.try_without_write_lock and operation.estimated_bytes > 0
+        allow_autocommit_send = _is_simple_send(operation)
         while True:
             runner.reset(
                 operation,

@@ -43,8 +43,8 @@ this is free, no copy is made, so that ending a job frees space."""
 
 _KEEP_ARGUMENTS_IF_REQUESTED: Final = 1
 _KEEP_NO_ARGUMENTS: Final = -1
-"""Values for the SQL condition `keep_arguments = ?`, which decides whether a job's arguments are
-copied. The column is 1 if the job wants a copy, and otherwise 0. So -1 matches no job."""
+"""A job's arguments are copied if its column `keep_arguments` equals a parameter, which has one of
+these two values. The column is 1 if the job wants a copy, and otherwise 0. So -1 matches no job."""
 
 Ending = Literal["completed", "failed", "canceled"]
 FINAL_PHASES: Final = get_args(Ending)
@@ -58,6 +58,13 @@ listing shows, so that the listing can detect truncation. Use `.format` to fill 
 alias that the enclosing statement has for `mqlite_jobs`."""
 _JSON_ENTRY_OF_JOB: Final = """json_extract(?, '$."' || seq || '"')"""
 """SQL that looks up the job's `seq` in a JSON parameter, such as `{"7": ..., "8": ...}`."""
+_BYPASS_PARENT_TRIGGER: Final = "awaited = awaited + min(awaited, 1)"
+"""Adds 1 to the column `awaited` if it is above 0, which means that a parent waits for the job.
+
+mqlite 0.2 may share a PostgreSQL database, and ends jobs without resuming their parents. A trigger
+makes up for that: it fires when an awaited job ends and `awaited` stays the same. This module
+resumes the parents itself, so it changes the value to keep the trigger from firing.
+"""
 
 
 def _message_column_sql(column: str) -> str:
@@ -90,13 +97,8 @@ def end_job_set_clause(
     - `former_key`, if the job did not complete: its `unique_key`, which kept duplicates from being
       enqueued. Ending the job frees the key, but a retry needs it back.
     """
-    # `awaited` is above 0 if a parent waits for this job. On PostgreSQL, a trigger schedules the
-    # parent to be resumed if such a job ends with `awaited` unchanged. The trigger exists for
-    # mqlite 0.2, which may share the database and does not resume parents. `mark_ended` resumes
-    # them itself, so change the value to avoid the trigger. A value of 0 stays 0.
-    increment_if_awaited = "awaited = awaited + min(awaited, 1)"
     return f"""phase = {phase}, error = {error}, finished_at = {now}, forget_at = {now} + retain_ms,
-           unique_key = '', {increment_if_awaited}, waiting_for = 0,
+           unique_key = '', {_BYPASS_PARENT_TRIGGER}, waiting_for = 0,
            attempts = coalesce({_message_column_sql("delivery_count")}, attempts),
            lease_until = CASE WHEN {canceled} = 1
                               THEN coalesce({_message_column_sql("locked_until")}, 0) ELSE 0 END,
@@ -124,8 +126,8 @@ END_JOBS: Final = Sql.write(
     """,
     stores_error_text=True,
 )
-"""Ends unfinished jobs, and returns the fields of `EndedJob`. `mark_ended` lists the parameters.
-The last three are JSON: the results and the attempt summaries by `seq`, and the list of `seq`s."""
+"""Ends unfinished jobs, and returns the fields of `EndedJob`. It takes the `shared_parameters` in
+`mark_ended`, followed by the result of `_json_parameters`."""
 COPY_ATTEMPTS: Final = Sql.write("UPDATE mqlite_jobs SET attempts = ?, arguments = ? WHERE seq = ?")
 """Saves the delivery count and arguments of a job whose message is deleted before the job ends."""
 SET_ERROR: Final = Sql.write(
@@ -199,34 +201,45 @@ def mark_ended(
     statements = []
     for start in range(0, len(seqs), batch_size):
         batch = seqs[start : start + batch_size]
-        attempt_summaries = {
-            seq: failure_history.attempt_summary_values(report_by_seq[seq])
-            for seq in batch
-            if seq in report_by_seq
-        }
-        results = {seq: result_by_seq[seq] for seq in batch if seq in result_by_seq}
-        json_parameters = [
-            msgspec.json.encode(each).decode() for each in (results, attempt_summaries, batch)
-        ]
+        json_parameters = _json_parameters(batch, report_by_seq, result_by_seq)
         statements.append(Statement(END_JOBS, (*shared_parameters, *json_parameters)))
     if len(statements) == 1:
         row_lists = [(yield statements[0])]
     else:
         row_lists = yield tuple(statements)  # one list of rows for each statement
     ended = [EndedJob(*row) for row in sorted(chain.from_iterable(row_lists))]
+    yield from _notify_about(ended)
+    return ended
 
+
+def _json_parameters(
+    seqs: Sequence[int],
+    report_by_seq: Mapping[int, AttemptReport],
+    result_by_seq: Mapping[int, str],
+) -> list[str]:
+    """Returns three JSON texts: the jobs' results, their attempt summaries, and their `seqs`."""
+    attempt_summaries = {
+        seq: failure_history.attempt_summary_values(report_by_seq[seq])
+        for seq in seqs
+        if seq in report_by_seq
+    }
+    results = {seq: result_by_seq[seq] for seq in seqs if seq in result_by_seq}
+    return [msgspec.json.encode(each).decode() for each in (results, attempt_summaries, seqs)]
+
+
+def _notify_about(ended: Sequence[EndedJob]) -> OperationSteps[None]:
+    """Wakes the callers, workers and parent jobs that must learn that these jobs have ended."""
     for job in ended:
         yield job_ended_signal(job.job_id)
         if job.lease_until:  # the job was canceled while running
             yield running_job_canceled_signal(job.queue_name)
-            # Workers ask for the ids of canceled jobs, in requests that last up to `MAX_WAIT_MS`.
-            # So keep the job's row for that long after the lease ends. Once the row is deleted, a
-            # new job can take the same id, and a worker could mistake it for the canceled job.
+            # Keep the job's row, and so keep its id from being reused, while a worker may still be
+            # notified of the cancellation. Otherwise the worker could stop a new job with that id.
+            # A worker's request for canceled ids can outlast the lease by up to `MAX_WAIT_MS`.
             yield ExecuteMany(EXTEND_RETENTION, [(job.lease_until + MAX_WAIT_MS, job.seq)])
     if awaited_ids := [job.job_id for job in ended if job.is_awaited]:
         parent_ids = yield from waits.select_parent_ids(awaited_ids)
         yield from job_phases.resume_parked_jobs(parent_ids)
-    return ended
 
 
 def mark_canceled(error_by_seq: Mapping[int, str]) -> OperationSteps[list[EndedJob]]:

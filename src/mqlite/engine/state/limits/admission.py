@@ -2,7 +2,8 @@
 
 A job with a limit names a *limit key*, such as a customer's id. Jobs with the same key share a
 number of *slots*, and a job needs a slot to run. A concurrency limit of 2, for example, means two
-slots.
+slots. Each job carries its own value for the limit, so the number of free slots depends on which
+job wants one: `key.free_slot_count(job)`.
 
 A worker starts a job by *claiming* (receiving) the job's message from a queue. Slots are given out
 before that, so an ordinary claim need not check any limit:
@@ -10,10 +11,10 @@ before that, so an ordinary claim need not check any limit:
 1. A *waiting* job has no slot, and its message is normally hidden from workers.
 2. Free slots go to the waiting jobs by priority and then by age. A job that gets one is a *holder*,
    and workers can see its message.
-3. A worker claims the holder. Until then, the holder is unstarted, and can still lose its slot.
+3. A worker claims the holder. Until then, the holder is *unstarted*, and can still lose its slot.
 
-If another transaction has locked a job's message, the job is skipped: `slot_changes` leaves it as
-it is, and adds its sequence number (`seq`) to the key's `skipped_seqs`.
+A job cannot gain or lose a slot while another transaction has locked its message. Such a job is
+*skipped*: its sequence number (`seq`) goes into `key.skipped_seqs`, and the key is retried later.
 
 The generators here yield SQL for the store to run, and get the resulting rows back.
 """
@@ -26,10 +27,11 @@ from itertools import starmap
 
 from mqlite.engine.state import follow_ups
 from mqlite.engine.state.limits import slot_changes, slot_queries
-from mqlite.engine.state.limits.slot_queries import LimitKeyState, WaitingJob
+from mqlite.engine.state.limits.slot_queries import LimitKeyState, UnstartedJob, WaitingJob
 from mqlite.engine.steps import (
     IN_APP_TRANSACTION,
     OperationSteps,
+    Row,
 )
 
 
@@ -38,9 +40,9 @@ def assign_slots(
 ) -> OperationSteps[None]:
     """Gives the slots of these limit keys to the jobs that should have them.
 
-    A job that had to wait for its slot gets a new position in its queue, so that one key's backlog
-    does not delay all other jobs. `newly_due_seqs` are the jobs that have only just become due.
-    They have not waited, so they keep their positions.
+    When a job gets its slot, it is placed behind a few jobs that have no limit, so that one key's
+    backlog cannot delay the whole queue. The jobs in `newly_due_seqs` keep their positions, because
+    they have only just become due, and are not part of a backlog.
 
     During a claim, `claiming_queue_id` is the queue that the worker claims from. Otherwise it is 0.
     """
@@ -79,30 +81,40 @@ def _fill_free_slots(
     If `give_slots` has to skip a job, that job's slot stays free. The next round of the loop then
     offers the slot to a later job.
     """
-    while True:
-        # For example, with 3 free slots and 2 skipped jobs, read 6 rows: 3 jobs for the slots, the
-        # 2 skipped jobs (the query returns them too), and 1 job to become `next_waiting_job`.
-        rows_to_read: dict[LimitKeyState, int] = {}
-        for key in keys:
-            free_slots = key.free_slot_count(key.next_waiting_job) if key.next_waiting_job else 0
-            if free_slots > 0:
-                rows_to_read[key] = free_slots + len(key.skipped_seqs) + 1
-        if not rows_to_read:
-            return
+    while rows_to_read := _count_rows_to_read(keys):
         row_lists = yield from slot_queries.select_each(
             slot_queries.SELECT_WAITING, [(key.name, count) for key, count in rows_to_read.items()]
         )
         chosen: list[tuple[LimitKeyState, WaitingJob]] = []
         for key, rows in zip(rows_to_read, row_lists, strict=True):
-            jobs = [job for job in starmap(WaitingJob, rows) if job.seq not in key.skipped_seqs]
-            # If the query returned as many rows as requested, more jobs may be waiting. Then save
-            # the last job for `next_waiting_job`, because None there would mean that no job waits.
+            jobs = _unskipped_jobs(key, rows)
+            # If more jobs may wait beyond these rows, leave the last job for the next round.
+            # Otherwise `next_waiting_job` could become None, which means that no job is left.
             more_may_wait = len(rows) == rows_to_read[key]
-            admitted = key.jobs_that_fit(jobs[:-1] if more_may_wait else jobs)
+            candidates = jobs[:-1] if more_may_wait else jobs
+            admitted = key.jobs_that_fit(candidates)
             chosen += [(key, job) for job in admitted]
             still_waiting = jobs[len(admitted) :]
             key.next_waiting_job = still_waiting[0] if still_waiting else None
         yield from slot_changes.give_slots(chosen, keep_position_seqs=newly_due_seqs)
+
+
+def _count_rows_to_read(keys: Sequence[LimitKeyState]) -> dict[LimitKeyState, int]:
+    """Returns how many waiting jobs to read for each key that has a free slot and a waiting job.
+
+    For example, with 3 free slots and 2 skipped jobs, read 6 rows: 3 jobs for the slots, the 2
+    skipped jobs (the query returns them too), and 1 job to become `next_waiting_job`.
+    """
+    rows_to_read = {}
+    for key in keys:
+        free_slots = key.free_slot_count(key.next_waiting_job) if key.next_waiting_job else 0
+        if free_slots > 0:
+            rows_to_read[key] = free_slots + len(key.skipped_seqs) + 1
+    return rows_to_read
+
+
+def _unskipped_jobs(key: LimitKeyState, waiting_rows: Iterable[Row]) -> list[WaitingJob]:
+    return [job for job in starmap(WaitingJob, waiting_rows) if job.seq not in key.skipped_seqs]
 
 
 def _revoke_for_higher_priority(
@@ -129,7 +141,7 @@ def _revoke_for_higher_priority(
     )
     outranked = []
     for (key, holders), rows in zip(holders_by_key.items(), row_lists, strict=True):
-        challengers = (job for job in starmap(WaitingJob, rows) if job.seq not in key.skipped_seqs)
+        challengers = _unskipped_jobs(key, rows)
         # `holders` starts at the lowest priority, and `challengers` at the highest. So the weakest
         # holder is compared with the strongest waiting job, and so on.
         outranked += [
@@ -149,8 +161,8 @@ def _offer_slots_to_other_queues(
     queue B is idle, but B's jobs have no slot. The slot would sit unused.
 
     So this function makes B's first waiting job a *standby*: workers can see it although it has no
-    slot. It also marks both jobs as competing for a slot, by setting the `standby` flag of their
-    messages. A claim that finds a marked job first decides which job gets the slot.
+    slot. The messages of both jobs get the `standby` flag, which means "competes for a slot". A
+    claim that finds a flagged message first decides which job gets the slot.
     """
     unstarted_lists = yield from slot_queries.select_unstarted_jobs(keys)
     holders_by_key = {key: jobs for key, jobs in zip(keys, unstarted_lists, strict=True) if jobs}
@@ -161,22 +173,25 @@ def _offer_slots_to_other_queues(
     standbys = []
     for key, job in first_waiting:
         slots_in_other_queues = len(holders_by_key[key]) - holder_counts[key, job.queue_id]
-        # The job becomes a standby only if it could run once those slots are freed. Each job has
-        # its own value for the limit, so even all of them may not be enough. For example, a job
-        # with a concurrency limit of 1 cannot run while any other job of its key is running.
+        # Check that taking over all those slots would let the job run. For example, if its
+        # limit is 1 and 3 slots are in use, `free_slot_count` is -2, so all 3 must be freed.
         if slots_in_other_queues and key.free_slot_count(job) + slots_in_other_queues > 0:
             standbys.append((key, job))
     yield from slot_changes.activate_messages(standbys, newly_due_seqs, as_standbys=True)
-
-    # `activate_messages` has marked the standbys. Now mark the holders too. Otherwise a worker that
-    # serves both queues could start A's job without noticing B's job, even if it prefers queue B.
-    # Holders in `claiming_queue_id` need no mark, because the current claim is about to take them.
     keys_with_standby = {key for key, _ in standbys}
-    seqs_to_mark = [
-        job.seq
-        for key in keys_with_standby
-        for job in holders_by_key[key]
-        if not job.has_standby_flag and job.queue_id != claiming_queue_id
+    competing_holders = [job for key in keys_with_standby for job in holders_by_key[key]]
+    yield from _flag_holders(competing_holders, claiming_queue_id)
+
+
+def _flag_holders(holders: Iterable[UnstartedJob], claiming_queue_id: int) -> OperationSteps[None]:
+    """Sets the `standby` flag of holders that compete with a standby.
+
+    Without the flag, a worker that serves both queues could start the holder without noticing the
+    standby, even if the worker prefers the standby's queue. Holders in `claiming_queue_id` need no
+    flag, because the current claim is about to take them.
+    """
+    seqs = [
+        job.seq for job in holders if not job.has_standby_flag and job.queue_id != claiming_queue_id
     ]
-    if seqs_to_mark:
-        yield from slot_changes.set_standby_flag_if_active(seqs_to_mark)
+    if seqs:
+        yield from slot_changes.set_standby_flag_if_active(seqs)

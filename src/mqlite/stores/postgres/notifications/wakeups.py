@@ -1,7 +1,8 @@
 """Wakes this process's waiters when another process commits something that they wait for.
 
-A *waiter* is a blocked thread or asyncio task, and waits on a numeric id. A *receiver* waits for
-messages, on the id of its queue. Other ids stand for events, such as the end of a job.
+A *waiter* is a blocked thread or asyncio task. A numeric id says what it waits for. A waiter that
+wants messages is a *receiver*, and uses the id of its queue. Other waiters use the id of an event,
+such as the end of a job.
 
 Each process runs two threads:
 
@@ -75,9 +76,9 @@ class Wakeups:
         logger: logging.Logger | InterruptSafeLogger,
     ) -> None:
         self.polls_without_waiters = True
-        """Whether to poll every second even before the first waiter arrives, to keep the cached
-        queues current. If False, the listener polls in that phase only when it is time to compare
-        the local clock with the server's."""
+        """Applies only until the first waiter arrives. If True, the listener polls every second,
+        which keeps the cached queue settings current. If False, it polls only when the local clock
+        is due to be compared with the server's."""
         self._connect = connect
         self._run_on_pooled_connection = run_on_pooled_connection
         self._poller = poller
@@ -96,6 +97,7 @@ class Wakeups:
         self._is_polling_only = False
         """Whether the listener has found that notifications do not arrive."""
         self._has_polled_since_connect = False
+        """Whether the listener's current connection has worked at least once."""
         self._stopped = threading.Event()
         self._outages = OutageTracker(logger, self._stopped)
         self._sender = NotificationSender(
@@ -163,13 +165,18 @@ class Wakeups:
             self._first_waiter_arrived.set()
 
     def _run_listener(self) -> None:
-        """Polls until there is a first waiter, and listens from then on."""
+        self._poll_until_first_waiter()
+        self._listen_and_reconnect()
+
+    def _poll_until_first_waiter(self) -> None:
         while not self._first_waiter_arrived.wait(_POLL_S):
             if self.polls_without_waiters or self._poller.is_clock_sync_due:
                 # Do not log a failed poll. If the server is down, the application's own calls fail
                 # too, and report the outage.
                 with suppress(psycopg.Error, Unavailable):
                     self._run_on_pooled_connection(self._poll)
+
+    def _listen_and_reconnect(self) -> None:
         while not self._stopped.is_set():
             self._has_polled_since_connect = False
             try:
@@ -185,18 +192,10 @@ class Wakeups:
     def _listen(self, connection: Connection) -> None:
         """Alternates between polling and receiving notifications, until `stop` or a connection
         error."""
-        connection.execute(
-            f"LISTEN {self._common_channel}; LISTEN {self._private_channel}", prepare=False
-        )
-        gets_notifications = self._can_receive_notifications(connection)
-        if gets_notifications:
-            connection.execute(_DISABLE_IDLE_TIMEOUT)
-        else:
-            self._fall_back_to_polling(connection)
-        self._is_polling_only = not gets_notifications
+        gets_notifications = self._try_start_listening(connection)
         subscribed_channels = {self._common_channel}
-        # Notifications that were sent before a LISTEN are lost. So follow each LISTEN with a *full*
-        # poll, which also wakes the waiters on events. Other polls wake only receivers.
+        # Notifications that were sent before a LISTEN are lost. To catch up, follow each LISTEN
+        # with a *full* poll, which covers every kind of waiter instead of only receivers.
         self._poller.make_next_poll_full()
         while not self._stopped.is_set():
             new_channels = self._wanted_channels - subscribed_channels
@@ -211,6 +210,19 @@ class Wakeups:
                 self._receive_until(connection, monotonic() + _POLL_S)
             else:
                 self._stopped.wait(_FALLBACK_POLL_S)
+
+    def _try_start_listening(self, connection: Connection) -> bool:
+        """Subscribes to the common and private channels. Returns whether notifications arrive."""
+        connection.execute(
+            f"LISTEN {self._common_channel}; LISTEN {self._private_channel}", prepare=False
+        )
+        gets_notifications = self._can_receive_notifications(connection)
+        if gets_notifications:
+            connection.execute(_DISABLE_IDLE_TIMEOUT)
+        else:
+            self._fall_back_to_polling(connection)
+        self._is_polling_only = not gets_notifications
+        return gets_notifications
 
     def _poll(self, connection: Connection) -> None:
         self._poller.poll(connection, full_poll_interval_s=_POLL_S)
@@ -234,27 +246,28 @@ class Wakeups:
 
     def _receive_until(self, connection: Connection, deadline: float) -> bool:
         """Wakes the waiters whose ids arrive in notifications. Returns True as soon as a
-        notification arrives on the private channel, or False at the deadline or after `stop`.
-
-        A notification's payload is a comma-separated list of ids, called *wake codes*. A plain id
-        such as "7" wakes one receiver of queue 7. An id with a minus sign, such as "-9", wakes all
-        waiters on id 9.
-        """
+        notification arrives on the private channel, or False at the deadline or after `stop`."""
         while (remaining_s := deadline - monotonic()) > 0 and not self._stopped.is_set():
             notifications = [*connection.notifies(timeout=remaining_s, stop_after=1)]
             wake_codes = {code for each in notifications for code in each.payload.split(",")}
-            if FOLLOW_UP_WAKE_CODE in wake_codes:
-                # This special code wakes no waiter. It announces a *follow-up*: work that a
-                # transaction has left for background maintenance to do.
-                self._poller.schedule_follow_ups()
-            for id_ in self._waiters.active_channels():  # `Waiters` calls its ids "channels"
-                if f"-{id_}" in wake_codes:
-                    self._waiters.wake_channel(id_)
-                elif str(id_) in wake_codes:
-                    self._waiters.wake_one_receiver(id_)
+            self._handle_wake_codes(wake_codes)
             if any(each.channel == self._private_channel for each in notifications):
                 return True
         return False
+
+    def _handle_wake_codes(self, wake_codes: set[str]) -> None:
+        """Acts on the entries of a notification's payload. A code such as "7" wakes one receiver of
+        queue 7. A code with a minus sign, such as "-9", wakes all waiters on id 9."""
+        if FOLLOW_UP_WAKE_CODE in wake_codes:
+            # This special code wakes no waiter. It announces a *follow-up*: work that a
+            # transaction has left for background maintenance to do.
+            self._poller.schedule_follow_ups()
+        # In the method names of `Waiters`, "channel" means an id, not a NOTIFY channel.
+        for id_ in self._waiters.active_channels():
+            if f"-{id_}" in wake_codes:
+                self._waiters.wake_channel(id_)
+            elif str(id_) in wake_codes:
+                self._waiters.wake_one_receiver(id_)
 
     def _fall_back_to_polling(self, connection: Connection) -> None:
         # The proxy will lend this session to other clients, which must not get our notifications.
