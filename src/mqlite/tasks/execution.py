@@ -12,11 +12,6 @@ A task can pause, for example to sleep for a day, without occupying a worker. Th
 2. The handler catches `Parked`, and returns the saved outcome to the worker.
 3. When the wait is over, the task's function runs again from its start. The database has a *record*
    of how the wait ended, so this time the waiting function does not pause.
-
-A record can make the job fail. For example, it says that the wait timed out, so the waiting
-function raises an error, in this run and in every later one. The handler marks such a record as the
-cause of the failure. If a user then retries the job, mqlite resets the record, and the job waits
-again.
 """
 
 from __future__ import annotations
@@ -73,14 +68,16 @@ def build_task_route(
                 if isinstance(result, CoroutineType):  # e.g. a lambda called an async function
                     result = asyncio.run(result)
             except BaseException as error:
-                if not _is_parking(context, error):
-                    context._mark_records_that_caused(error)
-                    _raise_translated_error_if_any(error, context, retry_policy)
-                    raise
-            # A returned `Reject` fails the job, just like a raised one.
+                if _is_parking(context, error):
+                    return context._park_outcome
+                # The error may come from a record, such as that of a wait that timed out. Mark the
+                # record, so that a manual retry of the job waits again instead of failing again.
+                context._mark_records_that_caused(error)
+                _raise_replacement_if_needed(error, context, retry_policy)
+                raise
             if not context._park_outcome and isinstance(result, Reject):
-                context._mark_records_that_caused(result)
-            # If the task has asked to park, park it, even if it caught `Parked` and returned.
+                context._mark_records_that_caused(result)  # as for a raised `Reject`
+            # `_park_outcome` is set here if the task caught `Parked` and returned. Park it anyway.
             return context._park_outcome or _apply_retry_policy(result, message, retry_policy)
 
     async def async_handler(message: Any) -> Any:
@@ -92,10 +89,11 @@ def build_task_route(
                 if isawaitable(result):  # a caching decorator may return a plain value instead
                     result = await result
             except BaseException as error:
-                if not _is_parking(context, error):
-                    await context._mark_records_that_caused_async(error)
-                    _raise_translated_error_if_any(error, context, retry_policy)
-                    raise
+                if _is_parking(context, error):
+                    return context._park_outcome
+                await context._mark_records_that_caused_async(error)
+                _raise_replacement_if_needed(error, context, retry_policy)
+                raise
             if not context._park_outcome and isinstance(result, Reject):
                 await context._mark_records_that_caused_async(result)
             return context._park_outcome or _apply_retry_policy(result, message, retry_policy)
@@ -126,7 +124,7 @@ def _apply_retry_policy(result: Any, message: BaseMessage, retry_policy: RetryPo
     return result
 
 
-def _raise_translated_error_if_any(
+def _raise_replacement_if_needed(
     error: BaseException, context: TaskContext, retry_policy: RetryPolicy
 ) -> None:
     """Raises a replacement for `error` if the worker should see a different exception. Otherwise
@@ -135,7 +133,7 @@ def _raise_translated_error_if_any(
         # The task asked for a retry, so apply its attempt limit and backoff.
         assert context.message is not None
         raise retry_policy.outcome_of_requested_retry(context.message, error) from error.__cause__
-    # If the task could not store an intermediate result, a retry would fail in the same way.
+    # Fail for good if an intermediate result cannot be stored, because a retry would not help.
     if rejection := context._rejection_for_unstorable_result(error):
         raise rejection from error
     if isinstance(error, BaseExceptionGroup):

@@ -8,8 +8,14 @@ message may be deleted while the row stays. An action therefore searches in two 
 - In the table of jobs, for finished jobs.
 - In the queues, for messages. This search also finds every job that still has its message.
 
-Jobs and messages use different names for their states. For example, the message of a "running" job
-is "locked". A filter accepts both kinds of name.
+A filter accepts the names of both job states and message states. These are the names that differ:
+
+    Job state   Message state        Meaning
+    queued      active               ready for a worker
+    running     locked               a worker has it
+    failed      dead_lettered        will not be tried again
+    blocked     deferred             waits for other jobs
+    limited     deferred or active   waits for a concurrency or rate limit
 """
 
 from __future__ import annotations
@@ -28,8 +34,8 @@ from mqlite.types.messages import PeekedMessage
 
 _MESSAGE_STATES_BY_JOB_STATE: Final[dict[str, Sequence[str]]] = {
     **{job: (message,) for message, job in JOB_STATE_BY_MESSAGE_STATE.items()},
-    "blocked": ("deferred",),  # The job waits for other jobs.
-    "limited": ("deferred", "active"),  # The job waits for a concurrency or rate limit.
+    "blocked": ("deferred",),
+    "limited": ("deferred", "active"),
 }
 """Maps a job state to the states that the job's message can be in. A state that is not listed, such
 as "scheduled", has the same name for jobs and messages."""
@@ -56,12 +62,14 @@ class BulkFilter(msgspec.Struct, frozen=True, kw_only=True):
     def message_states_among(self, allowed_states: Sequence[str]) -> list[str]:
         """Translates the filter's `states` to message states, and returns the ones that are in
         `allowed_states`. A filter without states gives all of `allowed_states`."""
+        if not self.states:
+            return list(allowed_states)
         selected = {
             message_state
             for state in self.states
             for message_state in _MESSAGE_STATES_BY_JOB_STATE.get(state, [state])
         }
-        return [state for state in allowed_states if state in selected or not selected]
+        return [state for state in allowed_states if state in selected]
 
     def includes(self, message: PeekedMessage) -> bool:
         """Returns whether the filter selects a message that was found in a queue.
@@ -81,19 +89,16 @@ class BulkFilter(msgspec.Struct, frozen=True, kw_only=True):
             job_state = "limited" if hold_reason == "limited" else "queued"
             return "active" in self.states or job_state in self.states
         if message.state == "deferred":
-            # In a filter, "deferred" names the job state with `jobs_only`. Otherwise it names the
-            # message state, which also covers blocked and limited jobs.
-            selects_every_deferred_message = "deferred" in self.states and not self.jobs_only
-            return selects_every_deferred_message or hold_reason in self.states
+            if self.jobs_only:
+                # "deferred" then means the job state, which excludes blocked and limited jobs.
+                return hold_reason in self.states
+            return "deferred" in self.states or hold_reason in self.states
         return True  # any other message state stands for just one job state
 
     def finished_job_states(self) -> Sequence[str]:
         """Returns which of "completed", "failed" and "canceled" to search for in the table of
         jobs."""
-        # The table of jobs has the job's subject and error, but not the message's other fields. If
-        # the filter has a condition on another field, only the queues can be searched.
-        has_other_conditions = replace(self.peek_filter, subject="", error="").is_search
-        if has_other_conditions:
+        if self._has_message_only_conditions():
             return ()
         wanted = [JOB_STATE_BY_MESSAGE_STATE.get(state, state) for state in self.states]
         if self.jobs_only:
@@ -101,6 +106,12 @@ class BulkFilter(msgspec.Struct, frozen=True, kw_only=True):
         # Leave out "failed". Without `jobs_only`, that state selects only dead letters (failed
         # messages), and the search of the queues finds those.
         return [state for state in ("completed", "canceled") if state in wanted]
+
+    def _has_message_only_conditions(self) -> bool:
+        """Whether `peek_filter` tests a field that the table of jobs lacks. Of the message's
+        fields, only the subject and the error can be searched in that table."""
+        remaining_conditions = replace(self.peek_filter, subject="", error="")
+        return remaining_conditions.is_search
 
 
 class BulkCursor(NamedTuple):

@@ -61,11 +61,12 @@ class _JobRow(NamedTuple):
     queue_id: int
     subject: str
     phase: str
+    """The job's state, such as "completed"."""
     delivery_count: int
     finished_at: int
     lease_until: int
     """If the job was canceled while a worker was running it, the time at which that worker's lease
-    ends. Otherwise 0."""
+    (its lock on the job) ends. Otherwise 0."""
     report_json: str | None
     """The worker's `AttemptReport` of the last attempt, with details such as number and timing."""
 
@@ -85,7 +86,7 @@ class _HistoryRow(NamedTuple):
     """A row of `SELECT_FAILURES`."""
 
     outcome_code: int
-    """How the run ended:
+    """How the run ended, from the column `rejected`:
 
     - 0: it failed.
     - 1: the worker rejected the message, which made the message a dead letter.
@@ -134,17 +135,8 @@ def attempts(
 
     timeline = _Timeline(queue, _initial_max_attempts(queue, job, history))
     _add_history(timeline, history, include_uncounted)
-    # Add the latest attempt, unless it is in the history.
-    if job is not None and job.phase == "completed":
-        _add_attempt_that_ended_job(timeline, "completed", job, history)
-    elif job is not None and job.phase == "canceled" and job.lease_until:  # canceled while running
-        _add_attempt_that_ended_job(timeline, "canceled", job, history)
-    elif message_rows:
-        message = _MessageRow(*message_rows[0])
-        if message.state == "locked" and queue is not None:  # a worker has the message
-            yield from _add_running_attempt(timeline, seq, message)
-        else:
-            _add_attempt_that_ended_message(timeline, message, history)
+    message = _MessageRow(*message_rows[0]) if message_rows else None
+    yield from _add_latest_attempt(timeline, queue, seq, job, message, history)
     return timeline.attempts
 
 
@@ -167,11 +159,13 @@ def _initial_max_attempts(
     for report in reports:
         if report.max_attempts:
             return report.max_attempts
-    # A job that has a subject may run a task, which is a Python function named by that subject.
-    # A task can have its own maximum, which only the workers know. So the maximum of such a job is
-    # unknown until a worker has stored a report.
+    if queue is None:
+        return 0
+    # A job's subject may name a task: a Python function that can have its own maximum. Only workers
+    # know that maximum. So the queue's limit is shown only once a worker has reported without one.
     may_run_task = job is not None and bool(job.subject)
-    if queue is None or (may_run_task and not any(report.worker for report in reports)):
+    worker_has_reported = any(report.worker for report in reports)
+    if may_run_task and not worker_has_reported:
         return 0
     return queue.config.max_delivery_count
 
@@ -223,8 +217,8 @@ class _Timeline:
         # A job can get extra attempts after a crash. Do not show "attempt 4 of 3".
         if number > self._max_attempts:
             return 0
-        # Nor show "3 of 3" if a fourth attempt follows. A worker that reports a maximum uses the
-        # outcome "failed" if the job will be retried, and "rejected" if it will not.
+        # Do not show "attempt 3 of 3" if the job gets a fourth. For a report that has a maximum,
+        # "failed" means that the job is retried, because a final failure would be "rejected".
         has_next_attempt = bool(report.max_attempts) and outcome == "failed"
         if number == self._max_attempts and has_next_attempt:
             return 0
@@ -256,6 +250,26 @@ def _outcome_of(row: _HistoryRow) -> AttemptOutcome:
     if row.outcome_code in UNCOUNTED_OUTCOME_BY_CODE:
         return UNCOUNTED_OUTCOME_BY_CODE[row.outcome_code]
     return "failed" if row.outcome_code == 0 else "rejected"
+
+
+def _add_latest_attempt(
+    timeline: _Timeline,
+    queue: Queue | None,
+    seq: int,
+    job: _JobRow | None,
+    message: _MessageRow | None,
+    history: list[_HistoryRow],
+) -> OperationSteps[None]:
+    """Adds the running or final attempt, if there is one that the history lacks."""
+    if job is not None and job.phase == "completed":
+        _add_attempt_that_ended_job(timeline, "completed", job, history)
+    elif job is not None and job.phase == "canceled" and job.lease_until:  # canceled while running
+        _add_attempt_that_ended_job(timeline, "canceled", job, history)
+    elif message is not None:
+        if message.state == "locked" and queue is not None:  # a worker has the message
+            yield from _add_running_attempt(timeline, seq, message)
+        else:
+            _add_attempt_that_ended_message(timeline, message, history)
 
 
 def _add_attempt_that_ended_job(

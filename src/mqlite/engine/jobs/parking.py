@@ -38,6 +38,8 @@ from mqlite.engine.steps import (
 )
 from mqlite.types.jobs import OutJob
 
+_NO_WAIT: Final = ""
+"""The `kind` with which a job only goes back into its queue."""
 _MAX_WAIT_MS: Final = 1000 * 365 * 24 * 3600 * 1000
 """Limits a wait to about 1,000 years, so that clients can still display its deadline as a date."""
 
@@ -52,8 +54,8 @@ INSERT_WAIT: Final = Sql.write("""
 """Starts a wait, and returns its id. If the job already has a wait of this name and kind, that wait
 is restarted only if it has timed out. Otherwise nothing changes, and no row is returned.
 
-A restart clears `fatal`, the flag that the wait made the job fail. It must not reset the column
-`value`, which counts the wait's timeouts."""
+A restart clears the column `fatal`, which is 1 if the timeout made the job fail. The restart leaves
+the column `value` alone, because that column counts how often the wait has timed out."""
 SELECT_WAIT: Final = Sql.no_lock(f"""
     SELECT c.id, c.due_at, CASE WHEN c.state <> 'waiting' OR {waits.WAIT_IS_OVER_SQL} THEN 1 ELSE 0 END
       FROM mqlite_checkpoints AS c WHERE c.job_id = ? AND c.name = ? AND c.kind = ?
@@ -71,17 +73,31 @@ PARK_MESSAGE: Final = Sql.write("""
 """)
 """Ends the lease of the message `?3`, and sets its state to `?1` and its due time to `?2`.
 
-The statement clears the time to live. It also lowers the delivery count, so that parking does not
-use up one of the job's attempts.
+It also changes these columns:
 
-The statement also sets `enqueued_at` to the due time. The message of a failed job is kept only
-until it reaches a certain age, counted from `enqueued_at`. Without the update, a job that waited
-for weeks and then failed could lose its message immediately.
+- The time to live is cleared, as in `CLEAR_TTL`.
+- `delivery_count` goes down, so that parking does not use up one of the job's attempts.
+- `enqueued_at` becomes the due time. A failed job's message is deleted at a certain age, counted
+  from that column. A job that waits for weeks and then fails could otherwise lose it immediately.
 """
 CLEAR_TTL: Final = Sql.write("UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE seq = ?")
+"""Clears a message's time to live, so that its job does not expire with its work partly done."""
+
+
+class _WaitRequest(NamedTuple):
+    """What a job asks to wait for."""
+
+    kind: str
+    """One of "sleep", "wait" (for a signal) and "gather", or `_NO_WAIT`."""
+    name: str
+    duration_ms: int = 0
+    children: Sequence[OutJob] = ()
+    max_child_bytes: int = 0
 
 
 class _PendingWait(NamedTuple):
+    """A stored wait that is not over yet."""
+
     id: int
     due_at: int
     """The deadline, or 0 for none."""
@@ -102,7 +118,7 @@ def park(
     if kind:
         check_choice("kind", kind, ("sleep", "wait"))
         check_range("the wait in milliseconds", duration_ms, 0, _MAX_WAIT_MS)
-    yield from _park(queue_name, seq, token, kind=kind, name=name, duration_ms=duration_ms)
+    yield from _park(queue_name, seq, token, _WaitRequest(kind, name, duration_ms))
 
 
 def gather(
@@ -110,43 +126,25 @@ def gather(
 ) -> Operation[None]:
     """Enqueues a job's children, unless an earlier run did, and parks the job until they have
     ended. Raises LockLost, and the errors of an enqueue."""
-    create_steps = partial(
-        _park,
-        queue_name,
-        seq,
-        token,
-        kind="gather",
-        name=name,
-        children=children,
-        max_bytes=max_bytes,
-    )
+    request = _WaitRequest("gather", name, children=children, max_child_bytes=max_bytes)
+    create_steps = partial(_park, queue_name, seq, token, request)
     estimated_bytes = send.estimate_bytes([child.message for child in children])
     return Operation("gather", create_steps, estimated_bytes=estimated_bytes)
 
 
-def _park(
-    queue_name: str,
-    seq: int,
-    token: str,
-    *,
-    kind: str,
-    name: str,
-    duration_ms: int = 0,
-    children: Sequence[OutJob] = (),
-    max_bytes: int = 0,
-) -> OperationSteps[None]:
-    """Stores the wait, unless an earlier run did, and parks the job. If `kind` is "" or the wait is
-    already over, the job goes back into its queue instead."""
-    has_wait = kind != ""
+def _park(queue_name: str, seq: int, token: str, request: _WaitRequest) -> OperationSteps[None]:
+    """Stores the wait, unless an earlier run did, and parks the job. If there is nothing to wait
+    for, or the wait is already over, the job goes back into its queue instead."""
+    has_wait = request.kind != _NO_WAIT
     if has_wait:
-        check_name(name)
+        check_name(request.name)
     yield MARK_SAFE_TO_RETRY
     queue = yield from settle.resolve_settlement_queue(queue_name, seq, token)
     now: int = yield GET_TIME
     # A client may send this request twice. To recognize the repetition, this function ends by
     # storing a *receipt*, which holds a digest of the request. If the receipt already exists,
     # `lock_leased_row` returns None.
-    request_digest = receipts.digest(queue.id, seq, token, "parked", kind, name)
+    request_digest = receipts.digest(queue.id, seq, token, "parked", request.kind, request.name)
     message_row = yield from settle.lock_leased_row(queue, seq, token, now, request_digest)
     if message_row is None:  # this is a repetition, so the job is parked already
         return
@@ -156,7 +154,7 @@ def _park(
 
     wait = None
     if has_wait:
-        wait = yield from _store_wait(job_id, kind, name, duration_ms, children, max_bytes, now)
+        wait = yield from _store_wait(job_id, request, now)
     if wait is not None:
         yield from _park_job_and_message(queue, seq, wait.id, wait.due_at, now)
     else:
@@ -166,16 +164,11 @@ def _park(
 
 
 def _store_wait(
-    job_id: str,
-    kind: str,
-    name: str,
-    duration_ms: int,
-    children: Sequence[OutJob],
-    max_bytes: int,
-    now: int,
+    job_id: str, request: _WaitRequest, now: int
 ) -> OperationSteps[_PendingWait | None]:
     """Stores the wait and enqueues any children, unless an earlier run of the job did. Returns the
     wait, or None if it is already over."""
+    kind, name, duration_ms, children, max_child_bytes = request
     has_deadline = kind == "sleep" or duration_ms != 0
     new_due_at = now + duration_ms if has_deadline else 0
     started_rows = yield Statement(
@@ -183,7 +176,7 @@ def _store_wait(
     )
     if started_rows and children:
         [(gather_id,)] = started_rows
-        yield from child_jobs.enqueue_children(job_id, gather_id, children, max_bytes)
+        yield from child_jobs.enqueue_children(job_id, gather_id, children, max_child_bytes)
     # Read the wait back. If an earlier run of the job stored it, the old deadline applies.
     [(wait_id, due_at, is_over)] = yield Statement(SELECT_WAIT, (job_id, name, kind))
     deadline_has_passed = 0 < due_at <= now
@@ -201,13 +194,12 @@ def _park_job_and_message(
         job_phase = "blocked"
         message_state = "deferred"
     limit_key_by_seq = dict((yield Statement(PARK_JOB, (wait_id, job_phase, seq))))
-    # Give up the job's place under its concurrency or rate limit, if it has one. `vacate_slots`
-    # reads the delivery count to see whether the job has run, and so counts toward the rate. It
-    # must therefore come before `PARK_MESSAGE`, which lowers that count.
+    # Give up the job's place under its concurrency or rate limit. This must come before
+    # `PARK_MESSAGE` lowers the delivery count. The job would otherwise seem not to have run, and
+    # would not count toward its rate limit.
     yield from job_limits.vacate_slots(limit_key_by_seq)
     yield ExecuteMany(PARK_MESSAGE, [(message_state, due_at or now, seq)])
-    # If the job is *debounced*, a newer job with the same key replaces it. If such a newer job was
-    # enqueued while this job was running, cancel this job now.
+    # Cancel the job if a newer job that replaces it (by debouncing) was enqueued while it ran.
     yield from superseded.cancel_if_superseded([seq])
     yield CountMessageEvent("released", queue.id)
     if due_at:

@@ -10,7 +10,8 @@ A send has these stages:
 - Insert the rows. `insertion.py` does this.
 
 A send that needs only one SQL statement is atomic without a transaction. mqlite may then run it
-without first taking the database's write lock, which is faster.
+without first taking the database's write lock, which is faster. If the send turns out to need more
+statements, it starts over with the lock.
 
 The generators here do no I/O. They yield *steps*, such as SQL statements. The *store* (the database
 backend) runs each step, and sends the result back into the generator.
@@ -120,12 +121,9 @@ def fits_one_statement(messages: Sequence[OutMessage], size: int) -> bool:
     """Guesses whether one SQL statement can insert all these messages. `size` is the result of
     `estimate_bytes`.
 
-    If so, the store tries the send without the write lock. A wrong guess is harmless: the store
-    then starts over with the lock.
-
-    One message always fits, because `insert_without_write_lock` can insert any message in one
-    statement. Several messages fit only if they have small bodies and no `group_id`. To save time,
-    this function checks just the average size and the first message's `group_id`.
+    One message always fits. Several messages fit only if they have small bodies and no `group_id`.
+    To save time, this function checks just the average size and the first message's `group_id`. A
+    wrong guess only makes the send start over with the write lock.
     """
     count = len(messages)
     if count <= 1:
@@ -170,13 +168,11 @@ def _send(
         return (yield from _send_with_deduplication(queue, messages, times))
 
     # A message's *content* is its body and its properties. Small contents are stored inline, in the
-    # message's own row. If any content is too large for that, `contents` is None, and
-    # `store_contents` below writes separate rows.
+    # message's own row. `contents` is None if any content is so large that it needs a separate row.
     contents = content.try_inline_contents(messages)
     if len(messages) == 1:
-        # The code below needs several statements for large content or for FIFO ordering, and that
-        # requires the write lock. So ask the store whether this send runs without the lock. If it
-        # does, use a special insert that handles those cases in one statement.
+        # The normal insert needs several statements for large content or FIFO ordering. A send
+        # without the write lock may write only once, so it uses a special one-statement insert.
         needs_several_statements = not contents or messages[0].group_id or queue.is_strict_fifo
         if needs_several_statements and (yield RUNS_WITHOUT_WRITE_LOCK):
             seq = yield from insert_without_write_lock(queue, messages[0], times)
@@ -222,44 +218,23 @@ def _insert_new_messages(
     messages: Sequence[OutMessage],
     times: SendTimes,
 ) -> OperationSteps[SequenceNumbers]:
-    """Inserts into each queue the messages that its `DedupResult` lists as new. A duplicate gets
-    the sequence number of its original.
+    """Inserts into each queue the messages that its `DedupResult` lists as new.
 
     If `messages` has just one message, a conflict is raised as DedupConflict. Otherwise the
     conflicts are returned in the result.
     """
-    # Store each message's content once, for all queues that get a copy.
-    copy_counts = [0] * len(messages)
-    for _, dedup_result in dedup_results:
-        for index in dedup_result.new_indexes:
-            copy_counts[index] += 1
-    stored_indexes = [index for index, count in enumerate(copy_counts) if count]
-    stored_contents = yield from content.store_contents(
-        [messages[index] for index in stored_indexes],
-        [copy_counts[index] for index in stored_indexes],
-    )
-    content_by_index = dict(zip(stored_indexes, stored_contents, strict=True))
+    content_by_index = yield from _store_contents_once(dedup_results, messages)
 
     # Insert the copies. If several queues get a message, the last queue's number is returned.
     seqs = SequenceNumbers([0] * len(messages))
     for queue, dedup_result in dedup_results:
-        seq_by_index = dict(dedup_result.duplicates_of_stored)
-        new_indexes = dedup_result.new_indexes
-        if new_indexes:
-            new_seqs = yield from insert_messages(
-                queue,
-                [messages[index] for index in new_indexes],
-                [content_by_index[index] for index in new_indexes],
-                times,
-            )
-            seq_by_index.update(zip(new_indexes, new_seqs, strict=True))
-            yield from dedup.record_keys(queue, dedup_result, seq_by_index, times.now)
-        for index, original_index in dedup_result.duplicates_within_call.items():
-            seq_by_index[index] = seq_by_index[original_index]
+        seq_by_index = yield from _insert_into_queue(
+            queue, dedup_result, messages, content_by_index, times
+        )
         for index, seq in seq_by_index.items():
             seqs[index] = seq
 
-    # Report a conflict only if no queue has accepted the message.
+    # Report a conflict only if no queue has accepted the message. Its number is then still 0.
     seqs.conflicts = {
         index: _conflict_error(messages[index])
         for _, dedup_result in dedup_results
@@ -269,6 +244,48 @@ def _insert_new_messages(
     if seqs.conflicts and len(messages) == 1:
         raise seqs.conflicts[0]
     return seqs
+
+
+def _store_contents_once(
+    dedup_results: Sequence[tuple[Queue, DedupResult]], messages: Sequence[OutMessage]
+) -> OperationSteps[dict[int, content.ContentColumns]]:
+    """Stores each new message's content once, for all queues that get a copy. Returns the contents
+    by index in `messages`."""
+    copy_counts = [0] * len(messages)
+    for _, dedup_result in dedup_results:
+        for index in dedup_result.new_indexes:
+            copy_counts[index] += 1
+    stored_indexes = [index for index, count in enumerate(copy_counts) if count]
+    stored_contents = yield from content.store_contents(
+        [messages[index] for index in stored_indexes],
+        [copy_counts[index] for index in stored_indexes],
+    )
+    return dict(zip(stored_indexes, stored_contents, strict=True))
+
+
+def _insert_into_queue(
+    queue: Queue,
+    dedup_result: DedupResult,
+    messages: Sequence[OutMessage],
+    content_by_index: Mapping[int, content.ContentColumns],
+    times: SendTimes,
+) -> OperationSteps[dict[int, int]]:
+    """Inserts the messages that are new to this queue. Returns sequence numbers by index in
+    `messages`. A duplicate gets the number of its original."""
+    seq_by_index = dict(dedup_result.duplicates_of_stored)
+    new_indexes = dedup_result.new_indexes
+    if new_indexes:
+        new_seqs = yield from insert_messages(
+            queue,
+            [messages[index] for index in new_indexes],
+            [content_by_index[index] for index in new_indexes],
+            times,
+        )
+        seq_by_index.update(zip(new_indexes, new_seqs, strict=True))
+        yield from dedup.record_keys(queue, dedup_result, seq_by_index, times.now)
+    for index, original_index in dedup_result.duplicates_within_call.items():
+        seq_by_index[index] = seq_by_index[original_index]
+    return seq_by_index
 
 
 def _conflict_error(message: OutMessage) -> DedupConflict:

@@ -7,6 +7,9 @@ A *dependent* is a job that runs after other jobs, its *predecessors*. There are
 - A *failure handler* waits until all its predecessors have ended. It is then unblocked if a
   predecessor has failed, and canceled otherwise.
 
+Each dependent stores its number of unfinished predecessors, `waiting_for`. Ending a job normally
+just lowers that number. If the number may be outdated, `recount_predecessors` recomputes it.
+
 A running job can also enqueue *child jobs*, and pause until they have ended. Canceling the parent
 cancels its children. Every canceled job can have dependents and children of its own, so the
 functions here call each other recursively.
@@ -66,7 +69,6 @@ def end_jobs_and_update_dependents(
     """
     ended = yield from job_ending.mark_ended(seqs, ending, error, report_by_seq, result_by_seq)
 
-    # 1. Update the dependents.
     predecessor_ids = [job.job_id for job in ended if job.has_dependents]
     canceled: CanceledMessagesByQueue = {}
     if predecessor_ids and (yield IN_APP_TRANSACTION):
@@ -74,17 +76,16 @@ def end_jobs_and_update_dependents(
     elif ending == "completed":
         canceled = yield from _count_down_dependents(predecessor_ids, ALL_DEPENDENTS)
     else:
-        canceled = yield from _cancel_dependents(
-            {job_id: _dependent_error(ending, job_id) for job_id in predecessor_ids}
-        )
+        errors = {job_id: _dependent_error(ending, job_id) for job_id in predecessor_ids}
+        canceled = yield from _cancel_dependents(errors)
 
-    # 2. Cancel the children of canceled jobs. A parent pauses while it has unfinished children, so
-    # a job that has never paused has none.
+    # Cancel unfinished children. Only a job that has paused, to wait for them, can have any.
     if ending == "canceled" and (parent_ids := [job.job_id for job in ended if job.has_paused]):
-        _merge_into(canceled, (yield from cancel_children(parent_ids, depth)))
+        canceled_children = yield from cancel_children(parent_ids, depth)
+        _merge_into(canceled, canceled_children)
 
-    # 3. Free the jobs' slots. A job needs a *slot* to run under a concurrency or rate limit, which
-    # `limit_key` names. This step comes last, for two reasons:
+    # Free the jobs' *slots*: their places under the concurrency or rate limit named `limit_key`.
+    # This comes last, for two reasons:
     # - Freeing a slot locks the limit until the commit, which delays the limit's other jobs.
     # - An enqueue also locks jobs first and limits second. Using the same order avoids deadlocks.
     limit_key_by_seq = {job.seq: job.limit_key for job in ended}
@@ -122,7 +123,8 @@ def update_dependents(job_ids: Collection[str]) -> OperationSteps[CanceledMessag
         rows = yield Statement(
             job_dependents.SELECT_DEPENDENTS, (json.dumps([*job_ids]), *ALL_DEPENDENTS)
         )
-    canceled, skipped_seqs = yield from recount_predecessors([*{seq for seq, _ in rows}])
+    dependent_seqs = list({seq for seq, _ in rows})
+    canceled, skipped_seqs = yield from recount_predecessors(dependent_seqs)
     # Another transaction has locked the skipped dependents, so try them again a little later.
     yield from follow_ups.record_retry(
         follow_ups.UPDATE_DEPENDENTS,
@@ -139,14 +141,18 @@ def recount_predecessors(
     A job that another transaction has locked is skipped. Returns the messages of the canceled jobs,
     and the sequence numbers of the skipped jobs.
     """
-    rows = (yield Statement(job_dependents.SELECT_WAITING, (json.dumps(seqs),))) if seqs else []
-    if not (waiting_seqs := [seq for (seq,) in rows]):
+    if not seqs:
+        return {}, set()
+    rows = yield Statement(job_dependents.SELECT_WAITING, (json.dumps(seqs),))
+    waiting_seqs = [seq for (seq,) in rows]
+    if not waiting_seqs:
         return {}, set()
     locked_messages = yield from job_dependents.lock_messages(waiting_seqs)
     cancel_error_by_seq, newly_ended_counts = yield from _check_predecessors([*locked_messages])
-    recounted_rows = yield from job_dependents.subtract_from_waiting_for(newly_ended_counts)
-    canceled = yield from _cancel_with_dependents(cancel_error_by_seq, locked_messages)
-    _merge_into(canceled, (yield from _unblock_if_done_waiting(recounted_rows)))
+    updated_rows = yield from job_dependents.subtract_from_waiting_for(newly_ended_counts)
+    canceled = yield from _cancel_waiting_jobs(cancel_error_by_seq, locked_messages)
+    canceled_handlers = yield from _unblock_if_done_waiting(updated_rows)
+    _merge_into(canceled, canceled_handlers)
     skipped_seqs = {*waiting_seqs} - locked_messages.keys()
     return canceled, skipped_seqs
 
@@ -157,7 +163,7 @@ def _check_predecessors(
     """Finds out what must happen to these waiting jobs. Returns two dicts, by sequence number:
 
     1. The error for each ordinary dependent that has a failed or canceled predecessor.
-    2. For the other jobs, how much to subtract from the stored count of unfinished predecessors.
+    2. For the other jobs, how much to subtract from `waiting_for`.
     """
     state_rows = yield Statement(job_dependents.SELECT_PREDECESSOR_STATES, (json.dumps(seqs),))
     cancel_error_by_seq: dict[int, str] = {}
@@ -171,7 +177,7 @@ def _check_predecessors(
     return cancel_error_by_seq, newly_ended_counts
 
 
-def _cancel_with_dependents(
+def _cancel_waiting_jobs(
     cancel_error_by_seq: Mapping[int, str], locked_messages: Mapping[int, tuple[int, MessageRef]]
 ) -> OperationSteps[CanceledMessagesByQueue]:
     """Cancels the jobs in `cancel_error_by_seq`, and then their dependents."""
@@ -185,7 +191,8 @@ def _cancel_with_dependents(
     if (yield IN_APP_TRANSACTION):
         yield from follow_ups.record(follow_ups.UPDATE_DEPENDENTS, error_by_predecessor_id.keys())
     else:
-        _merge_into(canceled, (yield from _cancel_dependents(error_by_predecessor_id)))
+        canceled_dependents = yield from _cancel_dependents(error_by_predecessor_id)
+        _merge_into(canceled, canceled_dependents)
     return canceled
 
 
@@ -238,13 +245,13 @@ def _cancel_dependents(
         ended_ids += error_by_predecessor_id.keys()
         levels_canceled += 1
         if error_by_predecessor_id and levels_canceled == _MAX_LEVELS_CANCELED_SINGLY:
-            # One round for each level would be slow for a long chain. Suppose that A was just
-            # canceled, in the chain A -> B -> C -> D. Treat B, C and D as canceled predecessors
-            # too. The next round cancels the dependents of all four, which are B, C and D.
+            # One round for each level would be slow for a long chain. So add all deeper dependents
+            # to the predecessors. The next round then finds and cancels every remaining level.
             error_by_predecessor_id = yield from job_dependents.extend_to_all_dependents(
                 error_by_predecessor_id
             )
-    return _merge_into(canceled, (yield from _count_down_dependents(ended_ids, FAILURE_HANDLERS)))
+    canceled_handlers = yield from _count_down_dependents(ended_ids, FAILURE_HANDLERS)
+    return _merge_into(canceled, canceled_handlers)
 
 
 def _cancel_one_level(error_by_seq: Mapping[int, str]) -> OperationSteps[dict[str, str]]:
@@ -261,23 +268,23 @@ def _count_down_dependents(
     unblocks a dependent whose count reaches 0. `kinds` is `ALL_DEPENDENTS`, or `FAILURE_HANDLERS`
     to update only the failure handlers."""
     dependents = yield from job_dependents.lock_dependents(ended_ids, kinds)
-    recounted_rows = yield from job_dependents.subtract_from_waiting_for(
+    updated_rows = yield from job_dependents.subtract_from_waiting_for(
         {dependent.ref.seq: len(dependent.predecessor_ids) for dependent in dependents}
     )
-    return (yield from _unblock_if_done_waiting(recounted_rows))
+    return (yield from _unblock_if_done_waiting(updated_rows))
 
 
 def _unblock_if_done_waiting(
-    recounted_rows: Sequence[Row],
+    updated_rows: Sequence[Row],
 ) -> OperationSteps[CanceledMessagesByQueue]:
     """Unblocks each job whose number of unfinished predecessors (`waiting_for`) has reached 0. A
     failure handler is canceled instead if none of its predecessors has failed.
 
-    `recounted_rows` is a result of `subtract_from_waiting_for`.
+    `updated_rows` is a result of `subtract_from_waiting_for`.
     """
     phase_by_seq: dict[int, str] = {}  # the jobs to unblock, each with its current state
     handler_seqs = []
-    for seq, waiting_for, phase, is_failure_handler in recounted_rows:
+    for seq, waiting_for, phase, is_failure_handler in updated_rows:
         if waiting_for == 0:
             phase_by_seq[seq] = phase
             if is_failure_handler:
@@ -285,7 +292,7 @@ def _unblock_if_done_waiting(
     canceled = yield from cancel_unneeded_failure_handlers(handler_seqs)
     for refs in canceled.values():
         for ref in refs:
-            phase_by_seq.pop(ref.seq, None)
+            phase_by_seq.pop(ref.seq, None)  # do not unblock a job that was just canceled
     if phase_by_seq:
         yield from job_phases.unblock_jobs(phase_by_seq)
     return canceled

@@ -6,10 +6,10 @@ application, or the end of the child jobs that it has enqueued. A parked job is 
 - The wait is a row of `mqlite_checkpoints`, and the job's column `parked_in` has that row's id. The
   table's other rows (*checkpoints*) hold the job's saved progress, and the signals sent to it.
 - If the wait has a deadline, the job's message is scheduled for that time. Otherwise the job's
-  `phase` is "blocked". There is no phase "parked", which mqlite 0.2 would not understand.
-- Each child has a row in `mqlite_dependencies`, with the parent in `job_id` and the child in
-  `after_id`. The column `place` numbers a job's rows. Children get negative places, because the
-  places from 0 up list the jobs that must end before the job can start.
+  `phase` is "blocked". (A new phase for parked jobs would be unknown to mqlite 0.2.)
+- A row of `mqlite_dependencies` links the parent (`job_id`) to each child (`after_id`). That table
+  also links a job to the jobs that must end before it starts. The column `place` numbers a job's
+  links, and is negative only for the links to children.
 
 A job and its message have the same sequence number, `seq`. To resume or cancel a job, a transaction
 must lock the message. If it cannot, it records a *follow-up*: a row that asks background
@@ -34,12 +34,11 @@ from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE
 # In the SQL below, adding `+ 0` or `|| ''` to a column does not change the value. It only keeps the
 # query planner from choosing that column's index, which would be slower.
 #
-# `forget_at` is the time at which to delete a finished job. So `forget_at + 0 = 0` means that the
-# job is unfinished.
-#
-# Table aliases: `c` is a wait's checkpoint, `a` is a child job, and `d` links it to its parent.
+# The alias `c` is a row of `mqlite_checkpoints`.
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 _ID_IN_LIST: Final = "job_id IN (SELECT value FROM json_each(?))"
+_IS_UNFINISHED: Final = "forget_at + 0 = 0"
+"""`forget_at` is the time at which to delete a job, and is 0 until the job finishes."""
 
 _FIRST_CHILD_PLACE: Final = f"c.id * -{MAX_JOBS_PER_ENQUEUE}"
 """SQL for the `place` of the first child of the wait `c`. Its other children follow consecutively.
@@ -48,17 +47,17 @@ A job can wait for children several times, so each wait has its own range of pla
 `MAX_JOBS_PER_ENQUEUE` were 10, wait 1 would use -10 to -1, and wait 2 would use -20 to -11.
 """
 _CHILDREN_OF_WAIT: Final = f"""
-    mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-    WHERE d.job_id = c.job_id
-      AND d.place >= {_FIRST_CHILD_PLACE} AND d.place < {_FIRST_CHILD_PLACE} + c.children"""
+    mqlite_dependencies AS link CROSS JOIN mqlite_jobs AS child ON child.job_id = link.after_id
+    WHERE link.job_id = c.job_id
+      AND link.place >= {_FIRST_CHILD_PLACE} AND link.place < {_FIRST_CHILD_PLACE} + c.children"""
 """The FROM and WHERE parts of a query for the children of the wait `c`. The column `c.children`
 is the number of children."""
 WAIT_IS_OVER_SQL: Final = f"""CASE c.kind
     WHEN 'wait' THEN (
-        SELECT s.id FROM mqlite_checkpoints AS s
-         WHERE s.job_id = c.job_id AND s.name = c.name AND s.kind = 'signal') IS NOT NULL
+        SELECT signal.id FROM mqlite_checkpoints AS signal
+         WHERE signal.job_id = c.job_id AND signal.name = c.name AND signal.kind = 'signal') IS NOT NULL
     WHEN 'gather' THEN (
-        SELECT a.seq FROM {_CHILDREN_OF_WAIT} AND a.forget_at + 0 = 0 ORDER BY d.place DESC LIMIT 1) IS NULL
+        SELECT child.seq FROM {_CHILDREN_OF_WAIT} AND child.{_IS_UNFINISHED} ORDER BY link.place DESC LIMIT 1) IS NULL
     ELSE 1 = 0 END"""
 """The SQL condition that the wait in the checkpoint row `c` is over. That depends on its `kind`:
 
@@ -74,16 +73,17 @@ HAS_CHECKPOINTS_SQL: Final = """(
 started. Signals do not count, because they come from outside the job."""
 
 SELECT_UNFINISHED: Final = Sql.no_lock(
-    f"SELECT seq, job_id FROM mqlite_jobs WHERE {_ID_IN_LIST} AND forget_at + 0 = 0"
+    f"SELECT seq, job_id FROM mqlite_jobs WHERE {_ID_IN_LIST} AND {_IS_UNFINISHED}"
 )
 LOCK_MESSAGES: Final = Sql.skip_locked(
     f"SELECT queue_id, expires_at, {MESSAGE_REF_COLUMNS} FROM mqlite_messages WHERE {_SEQ_IN_LIST} ORDER BY seq"
 )
 SELECT_WITH_ENDED_WAIT: Final = Sql.no_lock(f"""
-    SELECT j.seq FROM mqlite_jobs AS j
-     CROSS JOIN mqlite_messages AS m ON m.seq = j.seq
-     CROSS JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
-     WHERE j.{_SEQ_IN_LIST} AND (j.phase = 'blocked' OR (m.state || '' = 'scheduled' AND m.visible_at = c.due_at))
+    SELECT job.seq FROM mqlite_jobs AS job
+     CROSS JOIN mqlite_messages AS message ON message.seq = job.seq
+     CROSS JOIN mqlite_checkpoints AS c ON c.id = job.parked_in
+     WHERE job.{_SEQ_IN_LIST}
+       AND (job.phase = 'blocked' OR (message.state || '' = 'scheduled' AND message.visible_at = c.due_at))
        AND {WAIT_IS_OVER_SQL}
 """)
 """Selects each given job that is still parked, although its wait is over.
@@ -98,11 +98,11 @@ The query checks for one of these instead:
 DEFER_RESUMED_MESSAGES: Final = Sql.write(
     f"UPDATE mqlite_messages SET state = 'deferred', visible_at = ?, sort_at = 0 WHERE {_SEQ_IN_LIST}"
 )
-"""Prepares the messages of resuming jobs for `job_phases.unblock_jobs`, which expects them to be
-due and "deferred" (hidden from workers). Parameters: the current time and the sequence numbers.
+"""Makes messages due and "deferred" (hidden from workers), as `job_phases.unblock_jobs` expects.
+Parameters: the current time and the sequence numbers.
 
-`sort_at` is a message's position in the queue, as a time, and may still hold the wait's deadline.
-Unblocking never lowers that value, so this statement resets it.
+Messages are delivered in the order of their `sort_at` time, which may still be the wait's deadline.
+Resetting it keeps a job that resumes early from being placed behind newer messages.
 """
 CLEAR_TTL: Final = Sql.write(f"""
     UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE {_SEQ_IN_LIST} AND {HAS_CHECKPOINTS_SQL}
@@ -113,18 +113,19 @@ SELECT_PARENTS: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_dependencies
      WHERE after_id IN (SELECT value FROM json_each(?)) AND place + 0 < 0
 """)
-_OTHER_UNFINISHED_PARENT: Final = """(
-        SELECT o.seq FROM mqlite_dependencies AS e CROSS JOIN mqlite_jobs AS o ON o.job_id = e.job_id
-         WHERE e.after_id = a.job_id AND e.place + 0 < 0 AND o.forget_at + 0 = 0 LIMIT 1)"""
-"""SQL that selects an unfinished parent `o` of the child job `a`, or NULL if there is none."""
+_OTHER_UNFINISHED_PARENT: Final = f"""(
+        SELECT other_parent.seq FROM mqlite_dependencies AS other_link
+         CROSS JOIN mqlite_jobs AS other_parent ON other_parent.job_id = other_link.job_id
+         WHERE other_link.after_id = child.job_id AND other_link.place + 0 < 0 AND other_parent.{_IS_UNFINISHED} LIMIT 1)"""
+"""SQL that selects an unfinished parent of the job `child`, or NULL if there is none."""
 SELECT_CHILDREN_OF_CANCELED: Final = Sql.no_lock(f"""
-    SELECT a.seq, p.job_id FROM mqlite_jobs AS p
-     CROSS JOIN mqlite_dependencies AS d ON d.job_id = p.job_id
-     CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-     WHERE p.job_id IN (SELECT value FROM json_each(?)) AND p.phase || '' = 'canceled' AND d.place < 0
-       AND a.forget_at + 0 = 0 AND a.parent_id <> '' AND {_OTHER_UNFINISHED_PARENT} IS NULL
+    SELECT child.seq, parent.job_id FROM mqlite_jobs AS parent
+     CROSS JOIN mqlite_dependencies AS link ON link.job_id = parent.job_id
+     CROSS JOIN mqlite_jobs AS child ON child.job_id = link.after_id
+     WHERE parent.job_id IN (SELECT value FROM json_each(?)) AND parent.phase || '' = 'canceled' AND link.place < 0
+       AND child.{_IS_UNFINISHED} AND child.parent_id <> '' AND {_OTHER_UNFINISHED_PARENT} IS NULL
 """)
-"""Selects the unfinished children `a` of the canceled parents `p`.
+"""Selects the unfinished children of each given job that is canceled.
 
 A job can have a unique key, which prevents duplicates. If a parent enqueues a child with the key of
 an existing job, the existing job becomes the child. Such a child may still be needed after the
@@ -135,7 +136,7 @@ parent is canceled. So the query leaves out:
 """
 DELETE_ORPHANED_CHECKPOINTS: Final = Sql.write(f"""
     DELETE FROM mqlite_checkpoints WHERE {_ID_IN_LIST} AND (
-        SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = mqlite_checkpoints.job_id) IS NULL
+        SELECT job.seq FROM mqlite_jobs AS job WHERE job.job_id = mqlite_checkpoints.job_id) IS NULL
 """)
 
 
@@ -160,10 +161,6 @@ def prepare_to_resume(job_ids: Collection[str]) -> OperationSteps[list[int]]:
     """Returns the sequence numbers of the given jobs that are parked in a wait that is over.
 
     It locks and defers their messages. The caller must then unblock the jobs.
-
-    It also clears the time to live of each given job that has a checkpoint. Saving a checkpoint
-    normally does that, but an application's transaction leaves it to a follow-up, which calls this
-    function.
     """
     if not job_ids:
         return []
@@ -179,8 +176,7 @@ def prepare_to_resume(job_ids: Collection[str]) -> OperationSteps[list[int]]:
     messages = yield from _lock_messages_or_retry_later(job_id_by_seq)
     if not messages:
         return []
-    if seqs_with_ttl := [message.ref.seq for message in messages if message.expires_at]:
-        yield ExecuteMany(CLEAR_TTL, [(json.dumps(seqs_with_ttl),)])
+    yield from _clear_ttl_of_started_jobs(messages)
     locked_seqs = [message.ref.seq for message in messages]
     rows = yield Statement(SELECT_WITH_ENDED_WAIT, (json.dumps(locked_seqs),))
     if resumable_seqs := [seq for (seq,) in rows]:
@@ -189,17 +185,27 @@ def prepare_to_resume(job_ids: Collection[str]) -> OperationSteps[list[int]]:
     return resumable_seqs
 
 
+def _clear_ttl_of_started_jobs(messages: list[_LockedJobMessage]) -> OperationSteps[None]:
+    """Clears the time to live of each job that has a checkpoint.
+
+    Saving a checkpoint normally does that. An application's transaction records a follow-up
+    instead, which gets here through `prepare_to_resume`.
+    """
+    if seqs_with_ttl := [message.ref.seq for message in messages if message.expires_at]:
+        yield ExecuteMany(CLEAR_TTL, [(json.dumps(seqs_with_ttl),)])
+
+
 def lock_children_of_canceled(
     job_ids: Collection[str],
 ) -> OperationSteps[dict[int, list[MessageRef]]]:
     """For each of these jobs that is canceled, locks the messages of its unfinished children.
     Returns the messages by queue id."""
-    parent_id_by_seq: dict[int, str] = {}
+    parent_id_by_child_seq: dict[int, str] = {}
     if job_ids:
         rows = yield Statement(SELECT_CHILDREN_OF_CANCELED, (json.dumps([*job_ids]),))
-        parent_id_by_seq = dict(rows)
+        parent_id_by_child_seq = dict(rows)
     refs_by_queue: dict[int, list[MessageRef]] = defaultdict(list)
-    for message in (yield from _lock_messages_or_retry_later(parent_id_by_seq)):
+    for message in (yield from _lock_messages_or_retry_later(parent_id_by_child_seq)):
         refs_by_queue[message.queue_id].append(message.ref)
     return refs_by_queue
 
@@ -217,7 +223,8 @@ def _lock_messages_or_retry_later(
     """Locks and returns the messages whose sequence numbers are the keys of the dict.
 
     If another transaction has locked the message `seq`, this function skips it, and records a
-    follow-up for the job whose id is `job_to_recheck_by_seq[seq]`.
+    follow-up for the job `job_to_recheck_by_seq[seq]`. That is the message's own job when resuming,
+    and its parent when canceling children.
     """
     if not job_to_recheck_by_seq:
         return []

@@ -6,14 +6,11 @@ limit's *key*. Jobs in different queues can share a key. Each job goes through t
 
 1. The job waits for a slot, with the `phase` "limited". Waiting jobs are served by priority, and
    then oldest first. A job's `seq` is the sequence number of its message, and gives that order.
-2. The job gets a slot, which is a new row in `mqlite_slots`. The job is still *unstarted*, so it
-   can lose the slot to another job.
+2. The job gets a slot, which is a new row in `mqlite_slots`. While the job is *unstarted*, it can
+   lose the slot, for example to a job in another queue that has an idle worker (`standbys.py`).
 3. A worker *claims* (receives) the job's message, and runs the job.
-4. The attempt ends, and the `seq` in the slot's row becomes NULL. The row still counts toward a
-   rate limit until the time `free_at`. After that, the row has *expired*.
-
-A slot is wasted on an unstarted job whose workers are all busy. So a worker of another queue may
-try to claim a job that is still waiting, and move that slot to it; see `standbys.py`.
+4. The attempt ends. A rate limit must still count it, so the slot's row stays, with a `seq` of
+   NULL. The row *expires* at the time `free_at`.
 
 The size of a limit is stored with each job, so jobs with the same key can have different limits.
 
@@ -39,7 +36,7 @@ from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE
 
 _WAITING_COLUMNS: Final = "seq, queue_id, priority, concurrency, rate, per_ms, missed"
 """The columns of a `WaitingJob`."""
-_FROM_WAITING: Final = "FROM mqlite_jobs WHERE limit_key = ?1 AND phase = 'limited'"
+_FROM_WAITING_JOBS: Final = "FROM mqlite_jobs WHERE limit_key = ?1 AND phase = 'limited'"
 """SQL for the waiting jobs of the key `?1`."""
 
 
@@ -54,7 +51,7 @@ def _first_waiting_in_next_queue_sql(after_queue_id: str) -> str:
     The next queue is the queue with the lowest id above `after_queue_id` that has such a job.
     """
     return f"""
-    SELECT {_WAITING_COLUMNS} {_FROM_WAITING} AND queue_id > {after_queue_id} ORDER BY queue_id, priority DESC, seq LIMIT 1
+    SELECT {_WAITING_COLUMNS} {_FROM_WAITING_JOBS} AND queue_id > {after_queue_id} ORDER BY queue_id, priority DESC, seq LIMIT 1
 """
 
 
@@ -79,43 +76,43 @@ SELECT_USAGE: Final = Sql.no_lock(f"""
 - The lowest and the highest queue id among the holders. If they differ, there are several queues.
 """
 SELECT_NEXT_WAITING_JOB: Final = Sql.no_lock(f"""
-    SELECT {_WAITING_COLUMNS}, (SELECT queue_id {_FROM_WAITING} ORDER BY queue_id LIMIT 1),
-           (SELECT queue_id {_FROM_WAITING} ORDER BY queue_id DESC LIMIT 1)
-      {_FROM_WAITING} ORDER BY priority DESC, seq LIMIT 1
+    SELECT {_WAITING_COLUMNS}, (SELECT queue_id {_FROM_WAITING_JOBS} ORDER BY queue_id LIMIT 1),
+           (SELECT queue_id {_FROM_WAITING_JOBS} ORDER BY queue_id DESC LIMIT 1)
+      {_FROM_WAITING_JOBS} ORDER BY priority DESC, seq LIMIT 1
 """)
 """Selects a key's first waiting job. Two more columns hold the lowest and the highest queue id
 among all the key's waiting jobs, to show whether these are in several queues."""
 SELECT_WAITING: Final = Sql.no_lock(
-    f"SELECT {_WAITING_COLUMNS} {_FROM_WAITING} ORDER BY priority DESC, seq LIMIT ?2"
+    f"SELECT {_WAITING_COLUMNS} {_FROM_WAITING_JOBS} ORDER BY priority DESC, seq LIMIT ?2"
 )
 """Selects the first `?2` waiting jobs of a key."""
 SELECT_WAITING_IN_QUEUE: Final = Sql.no_lock(
-    f"SELECT {_WAITING_COLUMNS} {_FROM_WAITING} AND queue_id = ?2 ORDER BY priority DESC, seq LIMIT ?3"
+    f"SELECT {_WAITING_COLUMNS} {_FROM_WAITING_JOBS} AND queue_id = ?2 ORDER BY priority DESC, seq LIMIT ?3"
 )
 """Selects the first `?3` waiting jobs of a key in the queue `?2`."""
 SELECT_FIRST_WAITING_IN_LATER_QUEUES: Final = Sql.no_lock(
     _first_waiting_in_next_queue_sql("?2"),
     postgres=f"""
-    WITH RECURSIVE firsts AS (
+    WITH RECURSIVE first_jobs AS (
         ({_first_waiting_in_next_queue_sql("?2")})
         UNION ALL
-        SELECT next.* FROM firsts, LATERAL ({_first_waiting_in_next_queue_sql("firsts.queue_id")}) AS next)
-    SELECT * FROM firsts
+        SELECT next_job.* FROM first_jobs, LATERAL ({_first_waiting_in_next_queue_sql("first_jobs.queue_id")}) AS next_job)
+    SELECT * FROM first_jobs
     """,
 )
 """Selects a key's first waiting job in each queue whose id is above `?2`.
 
-On PostgreSQL, the recursion steps from one queue to the next. The SQLite version returns only the
-job of the next queue, so the caller must repeat the query. It cannot recurse, because it also runs
-on Turso, a SQLite-compatible database without recursive queries.
+The PostgreSQL version steps from one queue to the next by recursion. The SQLite version must also
+run on Turso, a SQLite-compatible database without recursive queries. It therefore returns only the
+job of the next queue, and the caller repeats the query.
 """
 SELECT_UNSTARTED: Final = Sql.no_lock("""
-    SELECT j.priority, -j.seq, j.queue_id, j.queue_name, s.kept_until,
-           (SELECT m.standby FROM mqlite_messages AS m WHERE m.seq = s.seq)
-      FROM mqlite_slots AS s CROSS JOIN mqlite_jobs AS j ON j.seq = s.seq
-     WHERE s.limit_key = ?1 AND s.free_at IS NULL AND s.attempts = (
-        SELECT m.delivery_count FROM mqlite_messages AS m
-         WHERE m.seq = s.seq AND m.state || '' = 'active')
+    SELECT job.priority, -job.seq, job.queue_id, job.queue_name, slot.kept_until,
+           (SELECT message.standby FROM mqlite_messages AS message WHERE message.seq = slot.seq)
+      FROM mqlite_slots AS slot CROSS JOIN mqlite_jobs AS job ON job.seq = slot.seq
+     WHERE slot.limit_key = ?1 AND slot.free_at IS NULL AND slot.attempts = (
+        SELECT message.delivery_count FROM mqlite_messages AS message
+         WHERE message.seq = slot.seq AND message.state || '' = 'active')
 """)
 """Selects a key's unstarted jobs, as the fields of `UnstartedJob`.
 
@@ -206,9 +203,9 @@ class LimitKeyState:
 
     def jobs_that_fit(self, jobs: Sequence[WaitingJob]) -> Sequence[WaitingJob]:
         """Returns the longest prefix of `jobs` for which there are free slots."""
-        for index, job in enumerate(jobs):
-            if self.free_slot_count(job) <= index:  # the `index` earlier jobs take all free slots
-                return jobs[:index]
+        for jobs_ahead, job in enumerate(jobs):
+            if jobs_ahead >= self.free_slot_count(job):
+                return jobs[:jobs_ahead]
         return jobs[:]
 
     def add_occupied(self, slots: int) -> None:
@@ -220,7 +217,9 @@ class LimitKeyState:
 def select_each(sql: Sql, parameters: Sequence[Row]) -> OperationSteps[list[list[Row]]]:
     """Runs a SELECT once for each set of parameters, and returns the rows of each run. The
     statements are yielded together, so that the PostgreSQL store can merge them into one."""
-    return (yield tuple(Statement(sql, each) for each in parameters)) if parameters else []
+    if not parameters:
+        return []
+    return (yield tuple(Statement(sql, each) for each in parameters))
 
 
 def lock_limit_keys(names: Sequence[str]) -> OperationSteps[list[LimitKeyState]]:
@@ -229,13 +228,12 @@ def lock_limit_keys(names: Sequence[str]) -> OperationSteps[list[LimitKeyState]]
     now: int = yield GET_TIME
     yield ExecuteMany(DELETE_EXPIRED_SLOTS, [(json.dumps(names), now)])
     row_lists = yield tuple(Statement(SELECT_NEXT_WAITING_JOB, (name,)) for name in names)
-    next_waiting_rows = {name: rows[0] for name, rows in zip(names, row_lists, strict=True) if rows}
-    usage_results = yield from select_each(SELECT_USAGE, [(name,) for name in next_waiting_rows])
+    next_job_by_name = {name: rows[0] for name, rows in zip(names, row_lists, strict=True) if rows}
+    names_with_jobs = list(next_job_by_name)
+    usage_results = yield from select_each(SELECT_USAGE, [(name,) for name in names_with_jobs])
     return [
-        LimitKeyState(name, usage_row, next_waiting_row)
-        for (name, next_waiting_row), [usage_row] in zip(
-            next_waiting_rows.items(), usage_results, strict=True
-        )
+        LimitKeyState(name, usage_row, next_job_by_name[name])
+        for name, [usage_row] in zip(names_with_jobs, usage_results, strict=True)
     ]
 
 

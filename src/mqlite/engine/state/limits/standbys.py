@@ -8,14 +8,14 @@ Suppose that there is only one slot:
 
 1. A job in queue A has the slot, but has not started. A job in queue B waits for the slot. Like any
    waiting job, it is hidden from workers, in the state "deferred".
-2. The `admission` module makes B's job a *standby*: workers can see it although it has no slot. It
-   sets the `standby` flag on B's message, and also on A's, because both jobs compete for the slot.
-3. B's worker claims first. The claim finds the flag and calls `reassign_slots`, which *revokes*
-   (takes away) the slot of A's job, and gives it to B's job.
+2. The `admission` module makes B's job a *standby*: workers can see it although it has no slot. The
+   messages of both jobs get the `standby` flag, so claiming either runs `reassign_slots`.
+3. B's worker claims first. `reassign_slots` *revokes* (takes away) the slot of A's job, and gives
+   it to B's job.
 
-A's worker could claim first every time, and B's job would never run. So if B's worker tries to
-claim the job but cannot get it a slot, the job's next slot is *reserved*: for a short time, workers
-that do not serve queue B cannot revoke that slot.
+If A's worker always claimed first, B's job would never run. So mqlite remembers when B's worker
+came for the job and found no slot. The next slot that the job gets is then *reserved*: for a short
+time, workers that do not serve queue B cannot revoke it.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
 sequence number of its message.
@@ -54,8 +54,10 @@ class Claimant(NamedTuple):
         False if `other_queue` is paused, or is None because it was deleted."""
         if not self.strict_order or other_queue is None or other_queue.is_delivery_paused:
             return False
-        names = self.queues
-        return own_queue.name in names and other_queue.name in names[: names.index(own_queue.name)]
+        if own_queue.name not in self.queues:
+            return False
+        earlier_queues = self.queues[: self.queues.index(own_queue.name)]
+        return other_queue.name in earlier_queues
 
 
 def reassign_slots(
@@ -69,9 +71,7 @@ def reassign_slots(
     (hidden from claims). Other waiting jobs with the same limit keys may get slots too.
     """
     now: int = yield GET_TIME
-    rows = yield Statement(SELECT_LIMIT_KEYS, (json.dumps(flagged_seqs),))
-    key_names = sorted({limit_key for _, limit_key, _ in rows})
-    keys = yield from slot_queries.lock_limit_keys(key_names)
+    keys = yield from _lock_limit_keys_of(flagged_seqs)
 
     # For each key, choose the queue whose jobs should get the slots. The first waiting jobs of that
     # queue are the *candidates*.
@@ -83,67 +83,28 @@ def reassign_slots(
     unstarted_by_key = dict(zip(keys, unstarted_lists, strict=True))
     to_revoke: list[tuple[LimitKeyState, UnstartedJob]] = []
     for key, unstarted_jobs in unstarted_by_key.items():
-        if target_queues[key] is queue:
-            revocable = yield from _revocable_in_other_queues(unstarted_jobs, queue, claimant, now)
-        else:
-            # The claimant prefers another queue, so take the slots from the jobs in `queue`.
-            revocable = [job for job in unstarted_jobs if job.queue_id == queue.id]
+        revocable = yield from _revocable_jobs(
+            unstarted_jobs, queue, target_queues[key], claimant, now
+        )
         revoke_count = _count_slots_to_revoke(key, candidates_by_key[key], len(revocable))
         to_revoke += [(key, job) for job in revocable[:revoke_count]]
     yield from slot_changes.revoke_slots(to_revoke, make_standbys=True)
 
-    # Give slots to as many candidates as the limit now allows. Their messages keep their positions
-    # in the queue.
-    to_admit = [
-        (key, job) for key, jobs in candidates_by_key.items() for job in key.jobs_that_fit(jobs)
-    ]
-    yield from slot_changes.give_slots(
-        to_admit, keep_position_seqs={job.seq for _, job in to_admit}
-    )
+    admitted = yield from _give_slots_to_candidates(candidates_by_key)
 
     # Give out any slots that are still free, and choose new standbys.
-    changed_key_names = {key.name for key, _ in (*to_revoke, *to_admit)}
+    changed_key_names = {key.name for key, _ in (*to_revoke, *admitted)}
     yield from admission.assign_slots(changed_key_names, claiming_queue_id=queue.id)
 
     key_names_still_waiting = yield from _clear_flags_and_defer_waiting(flagged_seqs, claimant)
     yield from _schedule_later_assignments(unstarted_by_key, key_names_still_waiting, now)
 
 
-def _count_slots_to_revoke(
-    key: LimitKeyState, candidates: Sequence[WaitingJob], revocable_count: int
-) -> int:
-    """Returns how many slots to take from other jobs, so that the candidates can have them."""
-    if not candidates:
-        return 0
-    # Jobs with the same key can be enqueued with different limits. So `free_slots` is negative if
-    # other jobs already hold more slots than the first candidate's limit allows.
-    free_slots = key.free_slot_count(candidates[0])
-    if free_slots + revocable_count <= 0:
-        return 0  # Even with all these slots revoked, no candidate could run.
-    missing_slots = max(len(candidates) - free_slots, 0)
-    return min(missing_slots, revocable_count)
-
-
-def _schedule_later_assignments(
-    unstarted_by_key: dict[LimitKeyState, list[UnstartedJob]],
-    key_names_still_waiting: set[str],
-    now: int,
-) -> OperationSteps[None]:
-    """Makes background maintenance assign the slots that this claim could not assign."""
-    # Retry soon if the claim skipped a job, for example because another transaction has locked it.
-    yield from follow_ups.record_retry(
-        follow_ups.ASSIGN_SLOTS, [key.name for key in unstarted_by_key if key.skipped_seqs]
-    )
-    # A job may still be waiting because an unstarted job has a reserved slot. The unstarted job
-    # might never start, so try again once the reservation has ended.
-    key_names_with_unstarted = {
-        key.name for key, unstarted_jobs in unstarted_by_key.items() if unstarted_jobs
-    }
-    yield from follow_ups.record(
-        follow_ups.ASSIGN_SLOTS,
-        key_names_still_waiting & key_names_with_unstarted,
-        due_at_ms=now + slot_changes.SLOT_RESERVATION_MS,
-    )
+def _lock_limit_keys_of(seqs: Sequence[int]) -> OperationSteps[list[LimitKeyState]]:
+    """Locks the limit keys of these jobs. Returns the state of each key that has a waiting job."""
+    rows = yield Statement(SELECT_LIMIT_KEYS, (json.dumps(seqs),))
+    key_names = sorted({limit_key for _, limit_key, _ in rows})
+    return (yield from slot_queries.lock_limit_keys(key_names))
 
 
 def _choose_target_queues(
@@ -175,16 +136,19 @@ def _select_candidates(
     }
 
 
-def _revocable_in_other_queues(
-    unstarted_jobs: Sequence[UnstartedJob], own_queue: Queue, claimant: Claimant, now: int
+def _revocable_jobs(
+    unstarted_jobs: Sequence[UnstartedJob],
+    own_queue: Queue,
+    target_queue: Queue,
+    claimant: Claimant,
+    now: int,
 ) -> OperationSteps[list[UnstartedJob]]:
-    """Returns the jobs in other queues whose slots this claim may take.
-
-    The claimant may not take a slot in two cases:
-
-    - The slot is reserved, and the claimant does not serve the job's queue.
-    - The claimant prefers the job's queue to `own_queue`.
-    """
+    """Returns the jobs whose slots a claim from `own_queue` may move to `target_queue`."""
+    if target_queue is not own_queue:
+        # The claimant prefers another queue, so the jobs in `own_queue` give up their slots.
+        return [job for job in unstarted_jobs if job.queue_id == own_queue.id]
+    # Take slots from other queues. Spare a job if its slot is reserved for other workers, or if the
+    # claimant prefers its queue.
     revocable = []
     for job in unstarted_jobs:
         is_reserved_for_others = (
@@ -196,6 +160,33 @@ def _revocable_in_other_queues(
         if not claimant.prefers(other_queue, own_queue):
             revocable.append(job)
     return revocable
+
+
+def _count_slots_to_revoke(
+    key: LimitKeyState, candidates: Sequence[WaitingJob], revocable_count: int
+) -> int:
+    """Returns how many slots to take from other jobs, so that the candidates can have them."""
+    if not candidates:
+        return 0
+    # `free_slots` can be negative, because each job has its own limit. For example, it is -2 if
+    # three jobs hold slots, and the candidate was enqueued with a limit of 1.
+    free_slots = key.free_slot_count(candidates[0])
+    if free_slots + revocable_count <= 0:
+        return 0  # Even with all these slots revoked, no candidate could run.
+    missing_slots = max(len(candidates) - free_slots, 0)
+    return min(missing_slots, revocable_count)
+
+
+def _give_slots_to_candidates(
+    candidates_by_key: dict[LimitKeyState, list[WaitingJob]],
+) -> OperationSteps[list[tuple[LimitKeyState, WaitingJob]]]:
+    """Gives slots to as many candidates as the limits allow, and returns the chosen ones. Their
+    messages keep their positions in the queue."""
+    chosen = [
+        (key, job) for key, jobs in candidates_by_key.items() for job in key.jobs_that_fit(jobs)
+    ]
+    yield from slot_changes.give_slots(chosen, keep_position_seqs={job.seq for _, job in chosen})
+    return chosen
 
 
 def _clear_flags_and_defer_waiting(
@@ -217,3 +208,25 @@ def _clear_flags_and_defer_waiting(
             missed_claim = 1
             yield ExecuteMany(slot_changes.SET_PHASE, [("limited", missed_claim, seqs_json)])
     return {*key_by_waiting_seq.values()}
+
+
+def _schedule_later_assignments(
+    unstarted_by_key: dict[LimitKeyState, list[UnstartedJob]],
+    key_names_still_waiting: set[str],
+    now: int,
+) -> OperationSteps[None]:
+    """Makes background maintenance assign the slots that this claim could not assign."""
+    # Retry soon if the claim skipped a job, for example because another transaction has locked it.
+    yield from follow_ups.record_retry(
+        follow_ups.ASSIGN_SLOTS, [key.name for key in unstarted_by_key if key.skipped_seqs]
+    )
+    # A job may still be waiting because an unstarted job has a reserved slot. The unstarted job
+    # might never start, so try again once the reservation has ended.
+    key_names_with_unstarted = {
+        key.name for key, unstarted_jobs in unstarted_by_key.items() if unstarted_jobs
+    }
+    yield from follow_ups.record(
+        follow_ups.ASSIGN_SLOTS,
+        key_names_still_waiting & key_names_with_unstarted,
+        due_at_ms=now + slot_changes.SLOT_RESERVATION_MS,
+    )

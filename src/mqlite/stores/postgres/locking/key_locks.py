@@ -11,9 +11,9 @@ application's transaction, which may stay open for a long time. So there are two
 - A *row lock* locks the key's row in the table `mqlite_locks`. It is safe to hold for long: it
   blocks no other key, and unlike an advisory lock it uses none of the server's shared memory.
 
-Most keys also get a *legacy lock*, which keeps out processes of mqlite 0.2 during an upgrade. They
-take this advisory lock in exclusive mode. The current version takes it in shared mode, so its
-transactions block version 0.2, but do not block each other.
+Most keys also get a *legacy lock*: the advisory lock that mqlite 0.2 uses for the key. It matters
+during an upgrade, when both versions run. Version 0.2 takes it in exclusive mode, and this version
+in shared mode. So it blocks version 0.2, but never another transaction of this version.
 """
 
 from __future__ import annotations
@@ -35,16 +35,17 @@ class KeyLocks(NamedTuple):
     def for_keys(cls, kind: LockKind, keys: Iterable[str], *, in_app_transaction: bool) -> KeyLocks:
         """Returns the locks that these keys need. `kind` says what the keys are used for."""
         key_set: frozenset[str] = frozenset(keys)
-        if kind in ("engine", "named"):  # keys that only mqlite's own transactions lock
+        if kind in ("engine", "named"):
+            # An application's transaction never locks these two kinds, so an engine lock is enough.
             return cls(legacy_lock_keys=key_set, engine_lock_keys=key_set)
         row_keys = frozenset(row_lock_key(kind, key) for key in key_set)
         if kind == "unique":  # the unique keys of jobs
             # No legacy lock: a unique index already keeps version 0.2 from inserting a duplicate.
             return cls(row_lock_keys=row_keys)
         if kind == "group_send" and not in_app_transaction:
-            # The keys are FIFO groups that messages are being sent to. Another transaction may be
-            # making a group's next message deliverable. That transaction takes the engine lock but
-            # not the row lock, so the send needs the engine lock too, to keep it out.
+            # A send to a FIFO group must keep out two kinds of transaction. The row lock keeps out
+            # other sends to the group. The engine lock keeps out a transaction that is making the
+            # group's next message deliverable.
             return cls(legacy_lock_keys=key_set, engine_lock_keys=key_set, row_lock_keys=row_keys)
         # All other keys, such as deduplication ids, or FIFO groups in an application's transaction.
         return cls(legacy_lock_keys=key_set, row_lock_keys=row_keys)
@@ -81,22 +82,28 @@ _BUCKET_COUNT: Final = 1024
 0 to 1023 are the legacy locks, and buckets 1024 to 2047 are the engine locks."""
 
 
-def _bucket_sql(key_sql: str) -> str:
+def _legacy_bucket_sql(key_sql: str) -> str:
     return f"(hashtextextended({key_sql}, 0) & {_BUCKET_COUNT - 1})::int"
+
+
+def _engine_bucket_sql(key_sql: str) -> str:
+    return f"{_BUCKET_COUNT} + {_legacy_bucket_sql(key_sql)}"
 
 
 def try_engine_lock_sql(key_sql: str) -> str:
     """Returns an SQL condition that tries to take a key's legacy lock and its engine lock."""
-    return f"""(pg_try_advisory_xact_lock_shared({_LOCK_NAMESPACE}, {_bucket_sql(key_sql)})
-        AND pg_try_advisory_xact_lock({_LOCK_NAMESPACE}, {_BUCKET_COUNT} + {_bucket_sql(key_sql)}))"""
+    return f"""(pg_try_advisory_xact_lock_shared({_LOCK_NAMESPACE}, {_legacy_bucket_sql(key_sql)})
+        AND pg_try_advisory_xact_lock({_LOCK_NAMESPACE}, {_engine_bucket_sql(key_sql)}))"""
 
 
+# The next three statements share their parameters: `$1`, `$2` and `$3` are the three fields of
+# `KeyLocks`, as arrays.
 LOCK_ADVISORY: Final = f"""
     SELECT count(CASE WHEN bucket < {_BUCKET_COUNT} THEN pg_advisory_xact_lock_shared({_LOCK_NAMESPACE}, bucket)
                       ELSE pg_advisory_xact_lock({_LOCK_NAMESPACE}, bucket) END)
-      FROM (SELECT {_bucket_sql("name")} AS bucket FROM unnest($1::text[]) AS name
+      FROM (SELECT {_legacy_bucket_sql("name")} AS bucket FROM unnest($1::text[]) AS name
              UNION
-            SELECT {_BUCKET_COUNT} + {_bucket_sql("name")} FROM unnest($2::text[]) AS name
+            SELECT {_engine_bucket_sql("name")} FROM unnest($2::text[]) AS name
              ORDER BY bucket) AS buckets
 """
 """Takes the legacy locks for the keys in `$1`, and the engine locks for those in `$2`, in the order

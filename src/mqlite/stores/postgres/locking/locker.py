@@ -11,17 +11,15 @@ text, so the transaction locks a substitute, which `KeyLocks` chooses. Two types
 - An *engine lock* is a PostgreSQL advisory lock on the key's hash. Unrelated keys can share an
   engine lock, so only operations, which are short, take engine locks.
 
-There are two rules against deadlocks:
+An operation that holds the engine lock of key A never waits for a further key B, because B's holder
+might be waiting for A. If B is taken, the operation rolls back and restarts. Its new transaction
+begins by locking A and B together, in an order that all transactions share.
 
-1. Once an operation holds the engine lock of key A, it does not wait for a further key B, because
-   B's holder might be waiting for A. If B is taken, the operation rolls back and restarts. Its new
-   transaction begins by locking A and B together, in an order that all transactions share. These
-   are its *initial locks*.
-2. Apart from keys, a statement locks the ordinary rows that it changes. Where waiting for such a
-   row might deadlock, the statement gets a short lock timeout.
+Deadlocks remain possible, because statements also lock the messages and jobs that they change. A
+statement with that risk gets a short lock timeout, so that the deadlock ends quickly.
 
-After a lock timeout, an operation is normally retried. It can ask to *fail fast* instead, which
-means to raise Unavailable.
+After a lock timeout, an operation is normally retried. An operation can instead ask to *fail fast*,
+which means to raise Unavailable.
 """
 
 from __future__ import annotations
@@ -59,7 +57,7 @@ slow these statements down, so they are turned off too.
 
 
 class RestartWithLocks(Exception):
-    """The operation must restart, with `locks` as its initial locks. It needs a key that another
+    """The operation must restart, and take `locks` first of all. It needs a key that another
     transaction holds, and waiting for that key could deadlock."""
 
     def __init__(self, locks: KeyLocks) -> None:
@@ -79,60 +77,65 @@ class TransactionLocker:
         self, *, operation: Operation[Any] | None, initial_locks: KeyLocks, timeout_ms: int
     ) -> None:
         """Prepares for a new transaction, which begins with the lock timeout `timeout_ms`.
-        `operation` is None if the transaction belongs to the application."""
+
+        `operation` is None if the transaction belongs to the application. `initial_locks` are the
+        locks to take first, such as those of a `RestartWithLocks`.
+        """
         self._in_app_transaction = operation is None
         self._is_writing_operation = operation is not None and not operation.read_only
-        """False for a read-only operation, and for an application's transaction."""
         self._fails_fast = operation is not None and operation.fail_fast_if_locked
-        self._full_timeout_ms = timeout_ms
-        """The lock timeout for waits that need no short one."""
+        self._normal_timeout_ms = timeout_ms
         self._current_timeout_ms = timeout_ms
-        self._held = initial_locks
+        self._held_locks = initial_locks
         """The key locks that the transaction holds, once `take_initial_locks` has run."""
         self._has_initial_locks = initial_locks != NO_LOCKS
-        self._may_hold_job_rows = False
+        self._may_have_locked_jobs = False
+        """True once a writing operation has used the jobs table in this transaction."""
 
     def take_initial_locks(self) -> None:
         """Takes the locks given to `reset`. Call it right after the transaction has begun."""
-        if self._held != NO_LOCKS:
-            self._take(self._held)
+        if self._held_locks != NO_LOCKS:
+            self._wait_and_take(self._held_locks)
 
     def lock_keys(self, key_spec: LockKeySpec, parameter_rows: Sequence[Sequence[Any]]) -> None:
         """Locks the keys that `key_spec` finds in a statement's parameters, for the rest of the
         transaction. Raises RestartWithLocks if a key is taken and waiting could deadlock."""
         keys = (key for row in parameter_rows for key in key_spec.lock_names(row))
         needed = KeyLocks.for_keys(key_spec.kind, keys, in_app_transaction=self._in_app_transaction)
-        missing = needed.minus(self._held)
+        missing = needed.minus(self._held_locks)
         if missing == NO_LOCKS:
             return
-        may_wait = not self._held.engine_lock_keys  # rule 1 in the module's docstring
-        if may_wait:
-            self._set_timeout(self._full_timeout_ms)  # undo any short timeout
-            self._take(missing)
+        waiting_could_deadlock = bool(self._held_locks.engine_lock_keys)
+        if not waiting_could_deadlock:
+            self._set_timeout(self._normal_timeout_ms)  # undo any short timeout
+            self._wait_and_take(missing)
         elif not self._try_take_without_waiting(missing):
-            raise RestartWithLocks(self._held.plus(missing))
+            raise RestartWithLocks(self._held_locks.plus(missing))
         # Only an operation remembers its locks. An application can release locks unnoticed, by
         # rolling back to a savepoint, so its transaction takes them again each time.
         if not self._in_app_transaction:
-            self._held = self._held.plus(missing)
+            self._held_locks = self._held_locks.plus(missing)
 
     def set_timeout_for_statement(self, *, uses_jobs_table: bool) -> None:
         """Shortens the lock timeout if the next statement might deadlock.
 
         That is possible in two cases:
 
-        - The transaction began with initial locks. Another transaction may hold the row, and be
-          waiting for one of those locks.
+        - The transaction began with initial locks. The statement may need a message that another
+          transaction has locked, while that transaction waits for one of the initial locks.
         - The operation writes, and uses the jobs table in this statement or an earlier one.
           Transactions lock the rows of that table in no fixed order.
         """
-        if uses_jobs_table and self._is_writing_operation and not self._may_hold_job_rows:
-            # This is the first use of the jobs table, so also set the planner's options for it.
-            self._may_hold_job_rows = True
-            self._current_timeout_ms = min(self._full_timeout_ms, _SHORT_TIMEOUT_MS)
-            self._execute(_SET_TIMEOUT_AND_PLANNER, (str(self._current_timeout_ms),))
-        elif self._may_hold_job_rows or self._has_initial_locks:
-            self._set_timeout(min(self._full_timeout_ms, _SHORT_TIMEOUT_MS))
+        if uses_jobs_table and self._is_writing_operation and not self._may_have_locked_jobs:
+            self._prepare_for_jobs_table()
+        elif self._may_have_locked_jobs or self._has_initial_locks:
+            self._set_timeout(min(self._normal_timeout_ms, _SHORT_TIMEOUT_MS))
+
+    def _prepare_for_jobs_table(self) -> None:
+        """Shortens the lock timeout, and sets the query planner's options in the same statement."""
+        self._may_have_locked_jobs = True
+        self._current_timeout_ms = min(self._normal_timeout_ms, _SHORT_TIMEOUT_MS)
+        self._execute(_SET_TIMEOUT_AND_PLANNER, (str(self._current_timeout_ms),))
 
     @property
     def gives_up_after_timeout(self) -> bool:
@@ -141,14 +144,14 @@ class TransactionLocker:
         An operation that may have locked rows of the jobs table is always retried. The cause of
         the timeout might be a deadlock, which a retry resolves.
         """
-        return self._fails_fast and not self._may_hold_job_rows
+        return self._fails_fast and not self._may_have_locked_jobs
 
     def _set_timeout(self, timeout_ms: int) -> None:
         if timeout_ms != self._current_timeout_ms:
             self._current_timeout_ms = timeout_ms
             self._execute(_SET_TIMEOUT, (str(timeout_ms),))
 
-    def _take(self, wanted: KeyLocks) -> None:
+    def _wait_and_take(self, wanted: KeyLocks) -> None:
         try:
             self._execute(*wanted.build_statement())
         except LockNotAvailable as error:

@@ -10,10 +10,11 @@ write-ahead log (WAL). The database file grows later, when a checkpoint copies t
 file. The space that the next checkpoint will need is called the *pending growth*.
 
 If a checkpoint lacks space, mqlite releases the reserve for the checkpoint too. Three quarters of
-the reserve are meant for that, and the rest for consumers. So a reserve of 16 MiB can *absorb*
-12 MiB of pending growth. If 20 MiB are pending, only the other 8 MiB must be free on the disk.
+the reserve are meant for that, and the rest for consumers.
 
-The space that is needed for neither the reserve nor the pending growth is the *send budget*.
+Sends may use the space that is left, the *send budget*. For example, 100 MiB are free besides a
+reserve of 16 MiB, and 20 MiB of growth are pending. The reserve can absorb 12 MiB of that growth.
+The other 8 MiB must come from the free space, so the send budget is about 92 MiB.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ class DiskReserve:
         """Whether a leftover reserve file was deleted. If so, the caller must call `restore` as
         soon as the database is open."""
         self._disk = DiskMeter(database)
-        self._target_bytes = min(RESERVE_BYTES, self._disk.capacity_bytes() // 8)
+        self._full_reserve_bytes = min(RESERVE_BYTES, self._disk.capacity_bytes() // 8)
         """The size that the reserve file should have: at most an eighth of the disk."""
         self.measure_disk(pending_growth_bytes=0)
 
@@ -85,17 +86,20 @@ class DiskReserve:
 
     def _measure_send_budget_bytes(self) -> int:
         """Returns the space that is left for sends. A negative number says how much is missing."""
-        # The disk must hold the whole reserve, and the growth that the reserve cannot absorb.
+        return min(self._send_budget_on_disk(), self._send_budget_below_size_limit())
+
+    def _send_budget_on_disk(self) -> int:
+        """The disk must hold the whole reserve, and the growth that the reserve cannot absorb."""
         excess_growth = max(0, self._pending_growth_bytes - self.max_absorbable_growth_bytes)
-        needed_on_disk = self._target_bytes + excess_growth + _NEVER_ALLOCATED_BYTES
-        # The operating system may also limit the size of each file (`ulimit -f`), and deleting the
-        # reserve file does not help with that. So the database file must stay far enough below
-        # that limit for all of the pending growth, plus `_target_bytes` for consumers.
-        needed_below_size_limit = self._target_bytes + self._pending_growth_bytes
-        return min(
-            self._free_and_reserved_bytes() - needed_on_disk,
-            self._disk.bytes_below_size_limit() - needed_below_size_limit,
-        )
+        needed_bytes = self._full_reserve_bytes + excess_growth + _NEVER_ALLOCATED_BYTES
+        return self._free_and_reserved_bytes() - needed_bytes
+
+    def _send_budget_below_size_limit(self) -> int:
+        """The operating system may limit the size of each file (`ulimit -f`). Releasing the reserve
+        does not help with that, so all of the pending growth must fit below the limit."""
+        kept_for_consumers = self._full_reserve_bytes
+        needed_bytes = kept_for_consumers + self._pending_growth_bytes
+        return self._disk.bytes_below_size_limit() - needed_bytes
 
     def _free_and_reserved_bytes(self) -> int:
         return self._file.size_bytes() + self._disk.free_bytes()
@@ -115,16 +119,15 @@ class DiskReserve:
             # Measure again, because SQLite might have truncated the WAL meanwhile.
             self.measure_disk(self._pending_growth_bytes)
         needed_bytes = _COPIES_ON_DISK * send_bytes
-        if not self.refuses_sends and needed_bytes <= self._send_budget_bytes:
-            self._send_budget_bytes -= needed_bytes
-            self._pending_growth_bytes += send_bytes
-        else:
+        if self.refuses_sends or needed_bytes > self._send_budget_bytes:
             self.largest_refused_send_bytes = max(self.largest_refused_send_bytes, needed_bytes)
             raise Unavailable(
                 "the disk is full; the remaining space is reserved for consumers, to drain the "
                 "queue",
                 reason="disk_full",
             )
+        self._send_budget_bytes -= needed_bytes
+        self._pending_growth_bytes += send_bytes
 
     @property
     def shortfall_bytes(self) -> int:
@@ -146,7 +149,7 @@ class DiskReserve:
     def max_absorbable_growth_bytes(self) -> int:
         """How much pending growth the reserve can absorb: three quarters of its size. The remaining
         quarter is for the consumers' own writes."""
-        return self._target_bytes * 3 // 4
+        return self._full_reserve_bytes * 3 // 4
 
     @property
     def needs_checkpoint(self) -> bool:
@@ -163,25 +166,24 @@ class DiskReserve:
         reserved_bytes = self._file.size_bytes()
         free_bytes = self._disk.free_bytes()
         kept_for_deletions = (
-            0 if deleting else min(_KEPT_FOR_DELETIONS_BYTES, self._target_bytes // 2)
+            0 if deleting else min(_KEPT_FOR_DELETIONS_BYTES, self._full_reserve_bytes // 2)
         )
-        # The growth must fit within three limits. First, new data is written to both the WAL and
-        # the database file, so only half of the free space is available for growth.
+        # New data is written to both the WAL and the database file. So the database file can get
+        # the reserve's space, but only half of the free space.
         room_if_written_twice = reserved_bytes + free_bytes // _COPIES_ON_DISK
-        # Second, the space for deletions must remain free on the disk.
+        # The space for deletions must remain, both on the disk and below the file size limit.
         room_on_disk = reserved_bytes + free_bytes - kept_for_deletions
-        # Third, the file size limit (`ulimit -f`) must still leave the space for deletions.
         room_below_size_limit = self._disk.bytes_below_size_limit() - kept_for_deletions
         return growth_bytes <= min(room_if_written_twice, room_on_disk, room_below_size_limit)
 
     def would_keep_half_of_reserve(self, growth_bytes: int) -> bool:
         """Whether the space left after this growth would be at least half the size of the reserve.
-        On a nearly full disk, storing a job's result or error may grow the database only then."""
+        The caller checks this before it stores a job's result or error on a nearly full disk."""
         wal_bytes = self._disk.wal_bytes()  # counts as available, because the WAL can be truncated
         available_bytes = min(
             self._free_and_reserved_bytes() + wal_bytes, self._disk.bytes_below_size_limit()
         )
-        return available_bytes - growth_bytes >= self._target_bytes // 2
+        return available_bytes - growth_bytes >= self._full_reserve_bytes // 2
 
     # Releasing and restoring the reserve file
 
@@ -200,33 +202,37 @@ class DiskReserve:
         with self._file_lock:
             current_bytes = self._file.size_bytes()
             possible_bytes = current_bytes + self._disk.free_bytes() - _NEVER_ALLOCATED_BYTES
-            new_bytes = min(self._target_bytes, possible_bytes)
-            if current_bytes >= self._target_bytes:  # another process might have restored it
+            new_bytes = min(self._full_reserve_bytes, possible_bytes)
+            if current_bytes >= self._full_reserve_bytes:  # another process might have restored it
                 self._is_released = False
             if new_bytes > current_bytes:
-                try:
-                    self._file.extend_to(new_bytes)
-                    self._is_released = False
-                    self.creation_error = ""
-                except OSError as error:
-                    self._file.delete()
-                    disk_is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
-                    self.creation_error = "" if disk_is_full else str(error)
+                self._extend_file_or_delete_it(new_bytes)
         self.measure_disk(self._pending_growth_bytes)
+
+    def _extend_file_or_delete_it(self, size_bytes: int) -> None:
+        try:
+            self._file.extend_to(size_bytes)
+            self._is_released = False
+            self.creation_error = ""
+        except OSError as error:
+            self._file.delete()
+            disk_is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+            self.creation_error = "" if disk_is_full else str(error)
 
     @property
     def is_depleted(self) -> bool:
         """Whether the disk has too little space to restore the whole reserve file."""
-        return self._free_and_reserved_bytes() < self._target_bytes
+        return self._free_and_reserved_bytes() < self._full_reserve_bytes
 
     def reserve_pending_growth(self) -> None:
-        """Holds space for the next checkpoint, which the growing WAL could otherwise use up.
+        """Extends the reserve file to the size of the pending growth. The WAL could otherwise
+        use up the space that the next checkpoint needs.
 
         For example, if the reserve was released and 3 MiB of growth are pending, this creates a
         reserve file of 3 MiB. The file never exceeds its normal size.
         """
         with self._file_lock:
-            wanted_bytes = min(self._pending_growth_bytes, self._target_bytes)
+            wanted_bytes = min(self._pending_growth_bytes, self._full_reserve_bytes)
             if not self.creation_error and self._file.size_bytes() < wanted_bytes:
                 with suppress(OSError):
                     self._file.extend_to(wanted_bytes)
@@ -234,7 +240,7 @@ class DiskReserve:
     def on_last_close(self) -> None:
         """Deletes the reserve file when the last process closes the database. On a nearly full disk
         the file stays, because the next process will need its space to open the database."""
-        if self._disk.free_bytes() >= self._target_bytes:
+        if self._disk.free_bytes() >= self._full_reserve_bytes:
             self._file.delete()
         else:
             self.restore()

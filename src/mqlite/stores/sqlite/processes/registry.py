@@ -4,10 +4,9 @@ A lease reserves a received message for one process. If that process dies, the o
 leases without waiting for them to expire. They notice the death through file locks, which the
 operating system releases when a process ends:
 
-- Each process holds a shared lock on the *state file*, `<database>-state`. The first process to
-  open the database locks this file exclusively for a while, and so does the last process to close
-  the database. New processes must then wait. All processes also map the state file into memory, and
-  use it as their shared memory.
+- Each process holds a shared lock on the *state file*, `<database>-state`, and maps that file as
+  shared memory. The lock is exclusive while the first process opens the database, and while the
+  last one closes it, so that new processes wait.
 - Each process takes an unused number, called its *slot*. It does so by exclusively locking the
   *slot file* `<database>-p<slot>`.
 - A process that leases messages is a *lease holder*, and picks a random *holder id*. It writes that
@@ -15,9 +14,6 @@ operating system releases when a process ends:
 
 So if a slot file contains a holder id but is not locked, the leases with that id belong to a dead
 process.
-
-`try_lock()` is exclusive by default. On a slot file, `try_lock(shared=True)` serves as a test: it
-fails while the slot's owner is alive.
 """
 
 from __future__ import annotations
@@ -136,28 +132,26 @@ class ProcessRegistration:
     def _try_lock_state_file(self, state_file: CompanionFile, waited_s: float) -> bool:
         """Locks the state file, exclusively if possible, and finds out whether this process is the
         first. Returns False if the caller must try again."""
-        self._has_exclusive_lock = state_file.try_lock()
+        self._has_exclusive_lock = state_file.try_lock()  # exclusive by default
         if not self._has_exclusive_lock and not state_file.try_lock(shared=True):
             return False
         # The exclusive lock does not prove that this process is the first. If a user has deleted
         # the state file, running processes still lock the old one. So test the slot files too.
-        any_slot_in_use = any(
-            not file.try_lock(shared=True) for _, file in iter_slot_files(self._database)
-        )
+        any_slot_in_use = any(_is_owner_alive(file) for _, file in iter_slot_files(self._database))
         self.is_first_process = self._has_exclusive_lock and not any_slot_in_use
         if self._has_exclusive_lock or any_slot_in_use:
             return True
-        # Another process shares the lock but has no slot yet, so that process is starting too. If
-        # both kept a shared lock, neither would count as the first process, and neither would
-        # migrate the database. So retry for a while before accepting the shared lock.
+        # This process got only a shared lock, yet no process has a slot. So another process is
+        # starting at the same moment. If both kept their shared locks, neither would count as the
+        # first, and neither would migrate the database. So retry for a while.
         return waited_s > _REGISTRATION_STEP_TIMEOUT_S
 
     def register(self, now_ms: int, *, is_only_process: bool) -> None:
         """Takes a slot. Raises OSError.
 
-        Pass `is_only_process=True` if `is_first_process` is true and, in addition, no other process
-        has a lock on the database file itself. Any slot files and shared memory are then left over
-        from earlier processes, and are discarded.
+        `is_only_process` means that the caller has confirmed `is_first_process`, by checking that
+        no other process locks the database file itself. Any slot files and shared memory are then
+        left over from earlier processes, and are discarded.
         """
         if is_only_process:
             self._remove_slot_files()
@@ -177,8 +171,8 @@ class ProcessRegistration:
         is_attached = self._shared_state.attach(self._database)
         numbers = self._shared_state.numbers  # the memory, as an array of integers
         numbers[OPENED_AT] = numbers[OPENED_AT] or now_ms
-        # `OTHER_PROCESS_JOINED` says whether several processes have had the database open. Without
-        # shared memory, other processes cannot set this flag for us. To be safe, set it now.
+        # Record whether several processes have had the database open. Without shared memory, this
+        # process would not notice another one joining, so assume that one has.
         numbers[OTHER_PROCESS_JOINED] = not is_only_process or not is_attached
 
     def _try_take_slot(self, slot: int) -> bool:
@@ -224,7 +218,8 @@ class ProcessRegistration:
         """Yields the holder ids of processes that have ended.
 
         The caller must end a holder's leases before it asks for the next id, because this generator
-        then erases the previous id from its slot file.
+        then erases the previous id from its slot file. For `read_slot_files`, see
+        `_lease_holder_slots`.
         """
         for slot in self._lease_holder_slots(read_slot_files=read_slot_files):
             if slot == self.slot:
@@ -233,10 +228,9 @@ class ProcessRegistration:
                 suppress(FileNotFoundError, PermissionError),
                 CompanionFile(self._database, slot_suffix(slot), create=False) as file,
             ):
-                owner_has_ended = file.try_lock(shared=True)
-                if owner_has_ended and (holder_id := _read_holder_id(file)):
-                    # Unlock while the caller ends the leases. If this process were suspended while
-                    # it had the lock, no other process could take over the cleanup.
+                if not _is_owner_alive(file) and (holder_id := _read_holder_id(file)):
+                    # Release the lock that `_is_owner_alive` took. If this process were suspended
+                    # while it had the lock, no other process could take over the cleanup.
                     file.unlock()
                     yield holder_id
                     # Meanwhile the slot may have been cleaned up, and taken by a new process.
@@ -267,9 +261,9 @@ class ProcessRegistration:
     def reregister_if_files_replaced(self, now_ms: int) -> bool:
         """Registers again if the state or slot file was deleted or replaced, and returns whether it
         did. Raises DatabaseLocked, OSError."""
-        if self._slot_file is None or (
-            self._state_file.is_still_at_path and self._slot_file.is_still_at_path
-        ):
+        if self._slot_file is None:
+            return False
+        if self._state_file.is_still_at_path and self._slot_file.is_still_at_path:
             return False
         old_state_file, old_slot_file = self._state_file, self._slot_file
         self._state_file = self._lock_state_file(_REGISTRATION_STEP_TIMEOUT_S * 2)
@@ -292,9 +286,9 @@ class ProcessRegistration:
                 self._state_file.try_lock() and self._state_file.is_still_at_path
             )
         if self._has_exclusive_lock:
-            # As in `_try_lock_state_file`, the lock is no proof, so test the slot files too.
+            # Others may still lock a state file that a user has deleted, so test the slots too.
             others = (file for slot, file in iter_slot_files(self._database) if slot != self.slot)
-            self._has_exclusive_lock = all(file.try_lock(shared=True) for file in others)
+            self._has_exclusive_lock = not any(_is_owner_alive(file) for file in others)
         return self._has_exclusive_lock
 
     def unregister(self, *, is_last_process: bool) -> None:
@@ -318,6 +312,12 @@ class ProcessRegistration:
         for slot in reversed(range(slot_count)):
             remove_companion(self._database, socket_suffix(slot))
             remove_companion(self._database, slot_suffix(slot))
+
+
+def _is_owner_alive(slot_file: CompanionFile) -> bool:
+    """Tests whether a process has the slot, by trying to take a shared lock on its file. If there
+    is no owner, that lock stays until the file is unlocked or closed."""
+    return not slot_file.try_lock(shared=True)
 
 
 def _read_holder_id(slot_file: CompanionFile) -> str:
